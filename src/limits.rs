@@ -310,8 +310,10 @@ pub const GRAVE_LASTS: Duration = Duration::from_secs(3 * DEADLINE_MAX.as_secs()
 pub const GRAVES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long a node remembers which requests were replaced, at least, unless there are more than this many.
 pub const REPLACED_LASTS: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
-/// Replaced requests that were sent twice and are remembered in the storage, since their records have no room for them.
-pub const SENT_TWICE_MAX: usize = 65_536;
+/// Requests that were sent twice and of which the storage is still to be told. Beyond, further ones are refused.
+pub const NOTICES_WAITING_MAX: usize = 65_536;
+/// Stored names of such requests from which on the log warns when they cannot be dropped.
+pub const SENT_TWICE_WARNED: usize = 1_000_000;
 /// Replaced requests that are surely remembered. With some more they take 36 MiB.
 pub const REPLACED_MIN: usize = 1_600_000;
 /// Hints that one node keeps one by one for one target, at most. Those beyond collapse to marks, one for each bucket.

@@ -163,6 +163,8 @@ struct OperationDriver<'a> {
     sent: bool,
     /// Attempts of this round that ended, and how many of them because one side refuses the other.
     ended: (u32, u32),
+    /// What is to be sent once more in the end, and to whom: see [`OperationDriver::give_notice`].
+    notice: Option<Box<(Arc<Target>, Request)>>,
 }
 
 impl<'a> OperationDriver<'a> {
@@ -179,10 +181,44 @@ impl<'a> OperationDriver<'a> {
             round: 1,
             sent: false,
             ended: (0, 0),
+            notice: None,
         }
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
+        let outcome = self.settle(operation).await;
+        if let Some(notice) = self.notice.take() {
+            let (target, request) = *notice;
+            Box::pin(self.give_notice(target, request)).await;
+        }
+        outcome
+    }
+
+    /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the name of a
+    /// write for as long as that can be, but only if a copy tells them that there are several. So one that does has to be answered,
+    /// too: the second, or one more to the node that has just answered. The write is acknowledged whatever comes of this.
+    async fn give_notice(&mut self, target: Arc<Target>, request: Request) {
+        let now = Instant::now();
+        // Nodes of the first protocol keep no names.
+        if now >= self.call.deadline || self.routes().meets_old_nodes() {
+            return;
+        }
+
+        self.send(target, Reason::Notice, (request, None), now);
+        while !self.race.is_empty()
+            && let Ok((attempt, answer)) = timeout_at(self.call.deadline, self.race.next()).await
+        {
+            if attempt.sent.is_none() && answer.is_ok_and(|reply| reply.error().is_none()) {
+                return;
+            }
+            if attempt.reason == Reason::Notice {
+                break;
+            }
+        }
+        tracing::debug!(request = %self.call.trace, "the owners may not know that a write was sent twice");
+    }
+
+    async fn settle(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
         self.ask(operation, Reason::First)?;
         let mut timer = std::pin::pin!(sleep_until(self.wake));
 
@@ -250,21 +286,24 @@ impl<'a> OperationDriver<'a> {
             _ => patience.clamp(CONNECT_PATIENCE, CONNECT_PATIENCE_MAX),
         });
 
-        let (mut request, sent) = operation.request();
-        shorten_lives(&mut request, now - self.began, self.order.view());
-        let left = self.call.deadline.saturating_duration_since(now);
-        self.routes().meter.attempts.one();
-        self.race.start(
-            Attempt::new(target, reason, sent, self.routes().now_us()),
-            left,
-            Traced { trace: self.call.trace, layout: None, request },
-        );
+        self.send(target, reason, operation.request(), now);
 
         let more = self.race.has_room() && !self.order.is_single();
         (self.wake, self.due) = match patience.filter(|_| more) {
             Some(patience) => ((now + patience / 2).min(self.call.deadline), Due::Look(patience / 2)),
             None => (self.call.deadline, Due::Slow),
         };
+    }
+
+    fn send(&mut self, target: Arc<Target>, reason: Reason, (mut request, sent): (Request, Sent), now: Instant) {
+        shorten_lives(&mut request, now - self.began, self.order.view());
+        let is_repeated = !self.race.is_empty() || self.record.maybe;
+        self.routes().meter.attempts.one();
+        self.race.start(
+            Attempt::new(target, reason, sent, is_repeated, self.routes().now_us()),
+            self.call.deadline.saturating_duration_since(now),
+            Traced { trace: self.call.trace, layout: None, request },
+        );
     }
 
     /// Waits a while before the next attempt, which is then due as a repetition.
@@ -290,6 +329,11 @@ impl<'a> OperationDriver<'a> {
             // Whatever is refused here may have been done there.
             self.record.maybe |= operation.unanswered();
         }
+        let is_written = matches!(&reply, Reply::Put(outcomes) if outcomes.iter().any(Result::is_ok));
+        if is_written && self.record.maybe && !attempt.is_repeated {
+            self.notice = Some(Box::new((attempt.target.clone(), operation.request().0)));
+        }
+
         let taken = operation.take(&attempt.sent, reply);
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
             // A refusal comes fast, and must not make the node look as if its answers did.
@@ -301,7 +345,7 @@ impl<'a> OperationDriver<'a> {
             Ok(None) => {
                 self.call.calls.patience.answered(self.size, Duration::from_micros(took));
                 match attempt.reason {
-                    Reason::First => {}
+                    Reason::First | Reason::Notice => {}
                     Reason::Hedge => self.routes().meter.hedges_won.one(),
                     Reason::Failover | Reason::Retry => self.call.calls.patience.retry_helped(),
                 }

@@ -31,6 +31,8 @@ pub(crate) enum Reason {
     Failover,
     /// Another attempt failed.
     Retry,
+    /// The first copy of a write was answered, and the owners are to know that there is another.
+    Notice,
 }
 
 /// Why an attempt brought no reply.
@@ -46,6 +48,8 @@ pub(crate) struct Attempt {
     pub(crate) target: Arc<Target>,
     pub(crate) reason: Reason,
     pub(crate) sent: Sent,
+    /// Whether another attempt was under way when it began, or may have been executed. A write says so then.
+    pub(crate) is_repeated: bool,
     /// By the client's clock.
     pub(crate) started_us: u64,
     /// When the node was last looked at, and how many packets had come from it by then.
@@ -53,8 +57,8 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub(crate) fn new(target: Arc<Target>, reason: Reason, sent: Sent, started_us: u64) -> Self {
-        Self { target, reason, sent, started_us, looked: (started_us, None) }
+    pub(crate) fn new(target: Arc<Target>, reason: Reason, sent: Sent, is_repeated: bool, started_us: u64) -> Self {
+        Self { target, reason, sent, is_repeated, started_us, looked: (started_us, None) }
     }
 
     /// Whether the node has answered nothing, to anybody, since it was last looked at, and not even acknowledged anything.

@@ -28,7 +28,7 @@ const STRAGGLER_FACTOR: u32 = 3;
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
 /// Merges into this replica what the other owners hold of a key, as far as they answer. Returns whether one of them knows that this
-/// write of it was replaced.
+/// write of it was replaced. If its name says that it was sent twice, the question is their notice of that.
 pub(super) async fn learn(
     coordinator: &Arc<Coordinator>,
     slot: &Slot,
@@ -93,7 +93,7 @@ async fn was_replaced(
     by: CallOptions,
 ) -> Option<bool> {
     let Some(request) = request.filter(|_| !coordinator.peer(node).is_old()) else { return Some(false) };
-    let asked = Request::WasReplaced { slot: slot_ref(slot), request: request.plain() };
+    let asked = Request::WasReplaced { slot: slot_ref(slot), request };
     match coordinator.peers.request(node, asked, by).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
         _ => None,

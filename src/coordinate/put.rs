@@ -70,6 +70,7 @@ pub(crate) async fn put(
     let forwarded = matches!(from, Identity::Node(_));
 
     let PutRequest { namespace, items, w, retry, .. } = request;
+    let is_repeated = retry;
     // Its client may have sent it again, to another node.
     let retry = retry || coordinator.gossip.stood_still.holds();
     let extent = extent(coordinator, scope, longest_way(items.len(), total));
@@ -84,6 +85,7 @@ pub(crate) async fn put(
         needed,
         sloppy,
         forwarded,
+        is_repeated,
         mode,
         scope,
         head: &head,
@@ -131,6 +133,8 @@ struct Coordination<'a> {
     sloppy: bool,
     /// Whether another node sent the request here; it is not sent on again then.
     forwarded: bool,
+    /// Whether its sender says that there may be another copy of it.
+    is_repeated: bool,
     mode: WriteMode,
     scope: RequestScope<'a>,
     /// The request without its items.
@@ -167,7 +171,7 @@ impl Coordination<'_> {
         // Others may have what this node lacks: an earlier attempt, which is not to be written a second time, or what an overwrite
         // is to replace, under a later stamp.
         let has_asked = self.head.retry || replaces && coordinator.gossip.late_clock.holds();
-        let was_replaced = has_asked && Box::pin(self.ask_others(&place.slot, item.request, owners)).await;
+        let was_replaced = has_asked && Box::pin(self.ask_others(&place.slot, item.request, owners)).await?;
 
         let reserved = match item.condition {
             Some(condition) if !was_replaced => Some(Box::pin(self.reserve(condition, &item, &place, owners)).await?),
@@ -209,9 +213,11 @@ impl Coordination<'_> {
     }
 
     /// Takes in what the other owners hold of a key. Returns whether one of them knows that this write was replaced.
-    async fn ask_others(&self, slot: &Slot, request: RequestId, owners: Owners<'_>) -> bool {
+    async fn ask_others(&self, slot: &Slot, request: RequestId, owners: Owners<'_>) -> Result<bool, ServeError> {
         let _turn = self.asking.acquire().await;
-        learn::learn(self.coordinator, slot, Some(request), owners, self.needed, self.scope).await
+        let name = if self.is_repeated { request.sent_twice() } else { request.plain() };
+        let is_known_here = self.coordinator.replica.was_replaced(slot, name)?;
+        Ok(learn::learn(self.coordinator, slot, Some(name), owners, self.needed, self.scope).await || is_known_here)
     }
 
     fn stand_ins(&self, partition: PartitionId, coordinates: bool, is_reserved: bool) -> StandIns {
@@ -290,7 +296,7 @@ impl Coordination<'_> {
         let minted = loop {
             match timeout_at(self.scope.deadline, coordinator.replica.mint(mint)).await {
                 Ok(Ok(Minting::Behind(behind))) => {
-                    let was_replaced = Box::pin(self.ask_others(&behind.slot, behind.request, owners)).await;
+                    let was_replaced = Box::pin(self.ask_others(&behind.slot, behind.request, owners)).await?;
                     mint = Mint { was_replaced, has_asked: true, ..*behind };
                 }
                 Ok(Ok(Minting::Done(minted))) => break Ok(minted),

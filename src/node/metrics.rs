@@ -235,6 +235,11 @@ fn queues(core: &Core) -> Vec<Family> {
             "Buckets marked for a node that has too many hints.",
             core.replica.hint_budget().marked(),
         ),
+        Family::gauge(
+            "dynamomini_repeated_write_names",
+            "Names kept against late copies of writes.",
+            total(core.replica.replaced().lock().sent_twice.len()),
+        ),
         Family::gauge("dynamomini_hints_bytes", "Bytes of these hints.", hint_bytes),
         Family::new("dynamomini_hints_oldest_seconds", "Age of the oldest hint that this node keeps; 0 without any.")
             .with([], Value::Gauge(oldest as f64 / 1e3)),

@@ -219,7 +219,7 @@ impl Serve {
             Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
             Request::Digests(slots) => self.fetch(slots.into_iter().map(|(_, slot)| slot), true, scope.deadline).await,
             Request::WasReplaced { slot, request } => {
-                Ok(Reply::WasReplaced(core.replica.was_replaced(&core.places.slot_of(slot)?, request)))
+                core.replica.was_replaced(&core.places.slot_of(slot)?, request).map(Reply::WasReplaced)
             }
             Request::Reserve(wanted) => {
                 Box::pin(coordinate::grant(&core.coordinator, &wanted, scope.deadline)).await.map(Reply::Reserved)

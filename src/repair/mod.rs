@@ -1,9 +1,10 @@
 //! Replicas that differ are brought together again, in the background and without being asked.
 //!
-//! `hints` hands over what owners missed, `sync` compares what they hold, `reap` drops what is dead, `recovery` notices a storage
-//! that went back in time. What clients ask is not known here, nor who is to own data.
+//! `hints` hands over what owners missed, `sync` compares what they hold, `reap` and `names` drop what is not needed any
+//! more, `recovery` notices a storage that went back in time. What clients ask is not known here, nor who is to own data.
 
 pub(crate) mod hints;
+mod names;
 mod packing;
 pub(crate) mod reap;
 pub(crate) mod recovery;
@@ -38,7 +39,7 @@ pub(crate) trait OwnerChanges: Send + Sync {
 pub(crate) struct Repairer {
     base: Base,
     pub(crate) owner_changes: Arc<dyn OwnerChanges>,
-    pub(crate) sync: SyncState,
+    pub(crate) sync: Arc<SyncState>,
     /// What is known of how storages were seen.
     pub(crate) recovery: Recovery,
     /// How long the answer of one replica is waited for.
@@ -61,7 +62,7 @@ impl Repairer {
         Arc::new(Self {
             base,
             owner_changes,
-            sync: SyncState::new(env.rng("sync")),
+            sync: Arc::new(SyncState::new(env.rng("sync"))),
             recovery: Recovery::default(),
             patience,
             process_id: env.rng("life").next_u64(),
@@ -76,6 +77,7 @@ pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("trees", sync::check::run(repairer.clone()));
     repairer.env.job("sync", sync::run(repairer.clone()));
     repairer.env.job("reap", reap::run(repairer.clone()));
+    repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
     repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
 }

@@ -16,7 +16,7 @@ use crate::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replica::op::Minting;
 use crate::replica::op::{Apply, Forget, Merged, Mint, Minted, Op, Reap, RemoveHint, Step};
-use crate::replica::replaced::Replaced;
+use crate::replica::replaced::{Replaced, Storing};
 use crate::replica::sent_twice::{self, Name};
 use crate::replica::stored::{Before, Stored};
 use crate::replica::system;
@@ -88,10 +88,8 @@ pub(crate) struct Plan {
     pub(crate) outcomes: Vec<Result<Outcome, ServeError>>,
     /// The records among what is stored.
     pub(crate) changed: Vec<Changed>,
-    /// The requests that it replaces, to be remembered once it is stored.
-    pub(crate) replaced: Vec<Name>,
-    /// Those that it stores, since records have no room for them, to be remembered then, too.
-    pub(crate) sent_twice: Vec<Name>,
+    /// What is to be remembered of requests once it is stored.
+    pub(crate) names: Storing,
     /// A key that has many siblings by now, and how many.
     pub(crate) crowded: Option<(Slot, usize)>,
     cells: BTreeMap<Slot, Cell>,
@@ -199,7 +197,7 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Batch { mut cells, minter, forgets, mut replaced, mut sent_twice, crowded } = batch;
+    let Batch { mut cells, minter, forgets, replaced, sent_twice, crowded } = batch;
     for (slot, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
             cell.record = Some(record::encode(minter.hash, &slot.key, state));
@@ -214,11 +212,10 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
         mutations.push(Mutation::Put { slot: system::floor_slot(minter.node), value });
     }
 
-    sent_twice.sort_unstable();
-    sent_twice.dedup();
-    sent_twice.retain(|name| !minter.replaced.sent_twice.has(*name));
-    replaced.extend(sent_twice.split_off(sent_twice.len().min(sent_twice::BATCH_MAX)));
-    mutations.extend(minter.replaced.sent_twice.storing(minter.hash, minter.node, &sent_twice));
+    // A batch that only removes must stay one: a full disk takes no other.
+    let keeps = ops.iter().flat_map(Op::kept).next().is_some();
+    let names = if keeps { minter.replaced.storing(replaced, sent_twice) } else { Storing::default() };
+    mutations.extend(minter.replaced.sent_twice.mutations(minter.hash, minter.node, &names.update));
 
     let mut changed = Vec::new();
     for (slot, cell) in &cells {
@@ -237,7 +234,7 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
         }
     }
 
-    Plan { mutations, outcomes, changed, replaced, sent_twice, crowded, cells }
+    Plan { mutations, outcomes, changed, names, crowded, cells }
 }
 
 /// Makes and renews the hints and bucket hints of this batch, now that their records have their final form.
@@ -370,6 +367,11 @@ impl Batch<'_, '_> {
             Put::Added(dot) => (dot, true),
             Put::Repeated(dot) => (dot, false),
         };
+
+        if !state.holds(request) {
+            // Only the record may know that it was replaced, and that will not say so for ever.
+            self.replaced.push(self.name(&mint.slot, request));
+        }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
         // The first coordinator of a repeated one may have ended before it replaced what it had missed.

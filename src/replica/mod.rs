@@ -194,9 +194,19 @@ impl Replica {
         merged.unwrap_or_else(|error| vec![Err(error); count])
     }
 
-    /// Whether a write of this key was replaced here of late.
-    pub(crate) fn was_replaced(&self, slot: &Slot, request: RequestId) -> bool {
-        self.replaced.lock().has(sent_twice::name(self.places.hash(), slot, request))
+    /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores that.
+    pub(crate) fn was_replaced(&self, slot: &Slot, request: RequestId) -> Result<bool, ServeError> {
+        let name = sent_twice::name(self.places.hash(), slot, request);
+        let mut replaced = self.replaced.lock();
+        if request.is_sent_twice() {
+            replaced.give_notice(name)?;
+        }
+        Ok(replaced.has(name))
+    }
+
+    /// What is remembered of requests.
+    pub(crate) fn replaced(&self) -> &Shared {
+        &self.replaced
     }
 
     /// Makes hints or bucket hints, at these places, for a record that is here.

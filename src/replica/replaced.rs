@@ -1,34 +1,36 @@
-//! Which requests were replaced here lately, whatever their number.
+//! Which requests were replaced here, so that a late copy of one changes nothing.
 //!
 //! The problem is a request that is coordinated twice, and one of its versions turns up when the other was replaced long ago:
 //! [`crate::version::names`] tells of it, and how the records themselves recognise most of these *late twins*. What they cannot
-//! hold is remembered here. Whenever a version leaves a record since a later write has seen it, or a version comes that names what
-//! it replaced, the names go into this memory; a version that comes with such a name is left out of the record, and its dot
-//! counts as seen, so that it goes from every replica that has it. A coordinator that is asked for a write with such a name answers
-//! that it is done.
+//! hold is remembered here. A version that comes with a remembered name is left out of the record, and its dot counts as seen, so
+//! that it goes from every replica that has it. A coordinator that is asked for a write with such a name answers that it is done.
+//!
+//! *Why it does not run out.*
+//!
+//! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the other owners
+//!    before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client sends one more before it
+//!    reports success (`client::call`). So the owners that acknowledge such a write have been told.
+//! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
+//! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
+//! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
+//! 5. A twin reaches every owner in the end, so it meets one that has its name.
+//!
+//! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in memory, for
+//! [`limits::REPLACED_LASTS`]. That is also all that helps clients of 0.1.0 whose first copy is answered, since they send no more.
 //!
 //! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under this epoch:
 //! whoever has that version has seen the write, and the write goes wherever that version comes, with or without its twin. When the
-//! storage may have lost something its epoch changes, and all names are forgotten.
-//!
-//! *Why it suffices.* An acknowledged write is at W replicas, and each of them learns from the version itself, or from the one after
-//! it, when it is replaced. A late twin is sent to all owners; the first that knows better tells the others. How late it
-//! can be is bounded by what holds it: a request in a connection or a queue by its deadline and by the idle time of the connection,
-//! which is well within [`limits::REPLACED_LASTS`]. What lay on a disk may be older. That, and what comes after restarts, which
-//! empty this memory, is left to the names in the records.
+//! storage may have lost something its epoch changes, and only the names stay that it still has.
 
-// Nothing here is ever walked through, so the order does not matter; and each write looks something up.
-#![expect(clippy::disallowed_types, reason = "its order is never seen")]
-
-use std::collections::{HashSet, VecDeque};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::replica::sent_twice::{Name, SentTwice};
+use crate::replica::sent_twice::{Name, Names, SentTwice, Update, notice};
 use crate::types::Epoch;
+use crate::wire::rpc::ServeError;
 
 /// The memory of one replica, which its write loop keeps and others ask. Clones share it.
 #[derive(Debug, Clone)]
@@ -52,13 +54,24 @@ const GENERATIONS: u32 = 8;
 pub(crate) struct Replaced {
     epoch: Epoch,
     /// The latest first.
-    generations: VecDeque<HashSet<Name, BuildHasherDefault<Own>>>,
+    generations: VecDeque<Names>,
     /// When the latest generation began.
     since: Instant,
     /// Most names of a generation.
     most: usize,
     /// Those that are remembered for longer.
     pub(crate) sent_twice: SentTwice,
+    /// Requests that were sent twice, as no batch has stored yet.
+    notices: Vec<Name>,
+}
+
+/// What one batch adds to it, once that is stored.
+#[derive(Debug, Default)]
+pub(crate) struct Storing {
+    replaced: Vec<Name>,
+    /// How many of the waiting notices it stores.
+    notices: usize,
+    pub(crate) update: Update,
 }
 
 impl Replaced {
@@ -66,17 +79,18 @@ impl Replaced {
         let most = limits::REPLACED_MIN / (GENERATIONS as usize - 1);
         Self {
             epoch,
-            generations: VecDeque::from([HashSet::default()]),
+            generations: VecDeque::from([Names::default()]),
             since: Instant::now(),
             most,
             sent_twice: SentTwice::default(),
+            notices: Vec::new(),
         }
     }
 
-    /// Forgets everything if the storage has begun another epoch, but for what it remembers itself.
+    /// Forgets what was replaced if the storage has begun another epoch, but for what it remembers itself.
     pub(crate) fn follow(&mut self, epoch: Epoch, sent_twice: SentTwice) {
         if epoch != self.epoch {
-            *self = Self::new(epoch);
+            *self = Self { notices: std::mem::take(&mut self.notices), ..Self::new(epoch) };
         }
         self.sent_twice = sent_twice;
     }
@@ -85,16 +99,56 @@ impl Replaced {
         self.generations.iter().any(|names| names.contains(&name)) || self.sent_twice.has(name)
     }
 
-    /// Remembers what was replaced by versions that are stored now, and what was stored with them.
-    pub(crate) fn note(&mut self, names: Vec<Name>, sent_twice: Vec<Name>) {
-        self.sent_twice.note(sent_twice);
+    /// Has the next batch store that this request was sent twice.
+    pub(crate) fn give_notice(&mut self, name: Name) -> Result<(), ServeError> {
+        let most = limits::NOTICES_WAITING_MAX;
+        if self.notices.len() >= most {
+            let text = format!("{most} repeated writes wait for the storage, the limit NOTICES_WAITING_MAX");
+            return Err(ServeError::Overloaded(text));
+        }
+        self.notices.push(name);
+        Ok(())
+    }
+
+    /// What a batch is to store that replaces these requests. `sent_twice` are replaced ones that records have no room for.
+    pub(crate) fn storing(&self, mut replaced: Vec<Name>, mut sent_twice: Vec<Name>) -> Storing {
+        sent_twice.extend(replaced.iter().filter(|name| self.sent_twice.has(notice(**name))));
+
+        if !self.notices.is_empty() {
+            replaced.sort_unstable();
+            let is_replaced = |name: Name| self.has(name) || replaced.binary_search(&name).is_ok();
+            sent_twice.extend(self.notices.iter().map(|name| if is_replaced(*name) { *name } else { notice(*name) }));
+        }
+        Storing { replaced, notices: self.notices.len(), update: self.sent_twice.update(sent_twice) }
+    }
+
+    /// That batch is stored now.
+    pub(crate) fn commit(&mut self, stored: Storing) {
+        self.notices.drain(..stored.notices);
+        self.sent_twice.commit(stored.update);
+        self.remember(stored.replaced);
+    }
+
+    /// See [`SentTwice::needed_until`]; the numbers are those of this epoch.
+    pub(crate) fn needed_until(&self) -> Option<(Epoch, u64)> {
+        self.sent_twice.needed_until().map(|until| (self.epoch, until))
+    }
+
+    /// No copy is left of what was stored when [`Replaced::needed_until`] said this.
+    pub(crate) fn release(&mut self, (epoch, until): (Epoch, u64)) {
+        if epoch == self.epoch {
+            self.sent_twice.release(until);
+        }
+    }
+
+    fn remember(&mut self, names: Vec<Name>) {
         if names.is_empty() {
             return;
         }
 
         let is_full = self.generations.front().is_none_or(|latest| latest.len() >= self.most);
         if is_full || self.since.elapsed() >= limits::REPLACED_LASTS / (GENERATIONS - 1) {
-            self.generations.push_front(HashSet::default());
+            self.generations.push_front(Names::default());
             self.generations.truncate(GENERATIONS as usize);
             self.since = Instant::now();
         }
@@ -105,24 +159,6 @@ impl Replaced {
     }
 }
 
-/// The names are hashes already.
-#[derive(Debug, Default)]
-struct Own(u64);
-
-impl Hasher for Own {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
-    }
-
-    fn write_u128(&mut self, name: u128) {
-        self.0 = (name >> 64) as u64;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,17 +166,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn as_many_as_promised_are_remembered_as_long_as_promised_and_no_more() {
         let mut replaced = Replaced { most: 10, ..Replaced::new(Epoch(1)) };
-        (0..1_000).for_each(|name| replaced.note(vec![name], Vec::new()));
+        (0..1_000).for_each(|name| replaced.remember(vec![name]));
         let least = 10 * u128::from(GENERATIONS - 1);
         assert!((1_000 - least..1_000).all(|name| replaced.has(name)) && !replaced.has(1_000 - least - 11));
-        assert!(replaced.generations.iter().map(HashSet::len).sum::<usize>() <= 10 * GENERATIONS as usize);
+        assert!(replaced.generations.iter().map(Names::len).sum::<usize>() <= 10 * GENERATIONS as usize);
         for _ in 1..GENERATIONS {
             tokio::time::advance(limits::REPLACED_LASTS / (GENERATIONS - 1)).await;
             assert!(replaced.has(999));
-            replaced.note(vec![1], Vec::new());
+            replaced.remember(vec![1]);
         }
         tokio::time::advance(limits::REPLACED_LASTS).await;
-        replaced.note(vec![1], Vec::new());
+        replaced.remember(vec![1]);
         assert!(replaced.has(1) && !replaced.has(999));
         replaced.follow(Epoch(2), SentTwice::default());
         assert!(!replaced.has(1), "the storage may have lost what replaced it");

@@ -1,14 +1,16 @@
-//! Requests that were sent twice and replaced, and that no record names any more, since each has room for a few only.
+//! What the storage remembers of requests that were sent twice: that they were, and that they were replaced.
 //!
-//! A copy of one may lie on the disk of a node that is away, for days, and what this process remembers ends with it. So these names go
-//! into the storage, in the same batch that drops them from their record. Only requests that a node let down are sent twice, and of
-//! these only the ones of keys to which that happens again and again come here: there is room for all that a cluster will see while
-//! a node is away. Should it run out, the earliest go, and the log says so.
+//! A copy of such a request may lie on the disk of a node that is away, for days. So its name is kept as a tombstone is: neither its
+//! age nor the number of others removes it, only the proof that no copy is left (`repair::names`). Why that is enough says
+//! [`replaced`](crate::replica::replaced).
+//!
+//! The names of one batch are one entry of the storage, under a rising number. All of them are in memory, too.
 
 // Nothing here is ever walked through, so the order does not matter.
 #![expect(clippy::disallowed_types, reason = "its order is never seen")]
 
 use std::collections::{HashSet, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use crate::hash::ClusterHash;
 use crate::limits;
@@ -18,11 +20,13 @@ use crate::store::{Engine, Mutation, Slot, StoreError};
 use crate::types::NodeId;
 use crate::version::RequestId;
 
-/// Names that one batch stores at most; beyond that they are remembered in memory only.
-pub(crate) const BATCH_MAX: usize = 64;
+/// Entries that one batch stores or removes at most.
+pub(crate) const MUTATIONS_MAX: usize = 128;
 
-/// The name of a request for a key.
+/// The name of a request for a key. Where it is remembered, the request was replaced.
 pub(crate) type Name = u128;
+
+pub(crate) type Names = HashSet<Name, BuildHasherDefault<AlreadyHashed>>;
 
 /// The name under which a request for this key is remembered.
 pub(crate) fn name(hash: &ClusterHash, slot: &Slot, request: RequestId) -> Name {
@@ -30,79 +34,123 @@ pub(crate) fn name(hash: &ClusterHash, slot: &Slot, request: RequestId) -> Name 
     hash.write(&slot.key, client, sequence)
 }
 
-/// The names.
-#[derive(Debug)]
-pub(crate) struct SentTwice {
-    names: HashSet<Name>,
-    /// With the number under which each is stored, the earliest first.
-    order: VecDeque<(u64, Name)>,
-    /// Most of them.
-    most: usize,
+/// What is remembered of a request that was sent twice and is not replaced yet. Names are hashes, so this is nobody's.
+pub(crate) fn notice(name: Name) -> Name {
+    !name
 }
 
-impl Default for SentTwice {
-    fn default() -> Self {
-        Self { names: HashSet::new(), order: VecDeque::new(), most: limits::SENT_TWICE_MAX }
-    }
+/// The stored names and notices.
+#[derive(Debug, Default)]
+pub(crate) struct SentTwice {
+    names: Names,
+    /// By number, the earliest first.
+    entries: VecDeque<(u64, Vec<Name>)>,
+    /// The number of the next entry.
+    next: u64,
+    /// No copy is left of the requests in entries below this number.
+    needed_from: u64,
+}
+
+/// What one batch changes.
+#[derive(Debug, Default)]
+pub(crate) struct Update {
+    added: Vec<Name>,
+    /// How many of the earliest entries go.
+    removed: usize,
 }
 
 impl SentTwice {
-    /// Reads them.
     pub(crate) async fn read(engine: &Engine, hash: &ClusterHash, node: NodeId) -> Result<Self, StoreError> {
-        let prefix = system::sent_twice_prefix(node);
         let mut names = Self::default();
-        let mut walk = Walk::system(engine, &prefix, limits::SCAN_PAGE_MAX);
+        let mut walk = Walk::system(engine, &system::sent_twice_prefix(node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
-            for (key, value) in &page {
-                // A damaged one keeps its place, so that its turn to go comes.
-                let name = system::decode_name(hash, value).unwrap_or_default();
-                system::sent_twice_number(key).into_iter().for_each(|number| names.add(number, name));
-            }
+            page.iter().for_each(|(key, value)| names.load(hash, key, value));
         }
         Ok(names)
+    }
+
+    /// Takes in an entry that was found in the storage, behind all others.
+    pub(crate) fn load(&mut self, hash: &ClusterHash, key: &[u8], value: &[u8]) {
+        if let Some(number) = system::sent_twice_number(key) {
+            // A damaged one keeps its place, so that its turn to go comes. Other owners have its names, too.
+            self.add(number, system::decode_names(hash, value).unwrap_or_default());
+        }
     }
 
     pub(crate) fn has(&self, name: Name) -> bool {
         self.names.contains(&name)
     }
 
-    /// What stores these names, in place of the earliest where there is no room.
-    pub(crate) fn storing(&self, hash: &ClusterHash, node: NodeId, names: &[Name]) -> Vec<Mutation> {
-        let beyond = (self.order.len() + names.len()).saturating_sub(self.most);
-        let drop = |(number, _): &(u64, Name)| Mutation::Delete { slot: system::sent_twice_slot(node, *number) };
-        let put = |(number, name): (u64, &Name)| Mutation::Put {
-            slot: system::sent_twice_slot(node, number),
-            value: system::encode_name(hash, *name),
-        };
-        self.order.iter().take(beyond).map(drop).chain((self.next()..).zip(names).map(put)).collect()
+    pub(crate) fn len(&self) -> usize {
+        self.names.len()
     }
 
-    /// These are stored now, by what [`SentTwice::storing`] said.
-    pub(crate) fn note(&mut self, names: Vec<Name>) {
-        for name in names {
-            self.add(self.next(), name);
-        }
+    /// How many keys of the storage they take.
+    pub(crate) fn entries(&self) -> usize {
+        self.entries.len()
+    }
 
-        while self.order.len() > self.most
-            && let Some((_, name)) = self.order.pop_front()
-        {
+    /// A number above those of all entries, if any of them is still needed.
+    pub(crate) fn needed_until(&self) -> Option<u64> {
+        (self.next > self.needed_from).then_some(self.next)
+    }
+
+    /// Lets the next batches remove the entries below this number.
+    pub(crate) fn release(&mut self, until: u64) {
+        self.needed_from = until.min(self.next);
+    }
+
+    /// What adds those of these names that are new, and removes some that were released.
+    pub(crate) fn update(&self, mut added: Vec<Name>) -> Update {
+        added.sort_unstable();
+        added.dedup();
+        added.retain(|name| !self.has(*name));
+
+        let released = self.entries.partition_point(|(number, _)| *number < self.needed_from);
+        Update { added, removed: released.min(MUTATIONS_MAX - 1) }
+    }
+
+    pub(crate) fn mutations(&self, hash: &ClusterHash, node: NodeId, update: &Update) -> Vec<Mutation> {
+        let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::sent_twice_slot(node, *number) };
+        let add = (!update.added.is_empty()).then(|| Mutation::Put {
+            slot: system::sent_twice_slot(node, self.next),
+            value: system::encode_names(hash, &update.added),
+        });
+        self.entries.iter().take(update.removed).map(remove).chain(add).collect()
+    }
+
+    /// The mutations of this update are stored now.
+    pub(crate) fn commit(&mut self, update: Update) {
+        for name in self.entries.drain(..update.removed).flat_map(|(_, names)| names) {
             self.names.remove(&name);
-            tracing::warn!(
-                limit = self.most,
-                "more requests were sent twice than SENT_TWICE_MAX are remembered: a node that was away for long may bring back \
-                 what one of them wrote"
-            );
+        }
+        if !update.added.is_empty() {
+            self.add(self.next, update.added);
         }
     }
 
-    /// One was found under this number in the storage, behind all others.
-    pub(crate) fn add(&mut self, number: u64, name: Name) {
-        self.names.insert(name);
-        self.order.push_back((number, name));
+    fn add(&mut self, number: u64, names: Vec<Name>) {
+        self.names.extend(&names);
+        self.entries.push_back((number, names));
+        self.next = number.saturating_add(1);
+    }
+}
+
+/// Takes a part of a name for its hash.
+#[derive(Debug, Default)]
+pub(crate) struct AlreadyHashed(u64);
+
+impl Hasher for AlreadyHashed {
+    fn finish(&self) -> u64 {
+        self.0
     }
 
-    fn next(&self) -> u64 {
-        self.order.back().map_or(0, |(number, _)| number + 1)
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
+    }
+
+    fn write_u128(&mut self, name: u128) {
+        self.0 = (name >> 64) as u64;
     }
 }
 
@@ -114,25 +162,38 @@ mod tests {
     use crate::types::ClusterName;
 
     #[test]
-    fn what_is_stored_is_what_is_remembered_and_both_are_bounded() {
+    fn names_stay_whatever_their_number_until_they_are_released() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let (node, mut stored) = (NodeId(1), BTreeMap::new());
-        let mut names = SentTwice { most: 10, ..SentTwice::default() };
-        for name in (0..100).step_by(4) {
-            let some: Vec<Name> = (name..name + 4).collect();
-            for mutation in names.storing(&hash, node, &some) {
+        let name = |number| hash.write(b"key", 1, number);
+        let mut stored = BTreeMap::new();
+        let mut store = |names: &mut SentTwice, added: Vec<Name>| {
+            let update = names.update(added);
+            let mutations = names.mutations(&hash, NodeId(1), &update);
+            assert!(mutations.len() <= MUTATIONS_MAX);
+            for mutation in mutations {
                 match mutation {
-                    Mutation::Put { slot, value } => drop(stored.insert(slot, value)),
+                    Mutation::Put { slot, value } => assert!(stored.insert(slot, value).is_none()),
                     Mutation::Delete { slot } => assert!(stored.remove(&slot).is_some()),
                 }
             }
-            names.note(some);
-        }
-        assert!((90..100).all(|name| names.has(name)) && !names.has(89) && names.names.len() == 10);
+            names.commit(update);
+        };
 
-        let found = stored.iter().map(|(slot, value)| {
-            (system::sent_twice_number(&slot.key).unwrap(), system::decode_name(&hash, value).unwrap())
-        });
-        assert_eq!(found.collect::<VecDeque<(u64, Name)>>(), names.order);
+        let mut names = SentTwice::default();
+        for first in (0..100_000).step_by(500) {
+            store(&mut names, (first..first + 500).map(name).collect());
+        }
+        assert!((0..100_000).all(|number| names.has(name(number))));
+
+        let until = names.needed_until().unwrap();
+        store(&mut names, vec![name(100_000)]);
+        names.release(until);
+        store(&mut names, Vec::new());
+        store(&mut names, Vec::new());
+        assert!(names.len() == 1 && names.has(name(100_000)), "what came after the proof began stays");
+
+        let mut read = SentTwice::default();
+        stored.iter().for_each(|(slot, value)| read.load(&hash, &slot.key, value));
+        assert_eq!(read.entries, names.entries);
     }
 }

@@ -55,12 +55,20 @@ impl Replica {
     pub(crate) async fn size(&self, env: &Env) -> Option<StoreSize> {
         let engine = self.engine.clone();
         let own = system::prefix(self.node);
+        let names = system::sent_twice_prefix(self.node);
+        let replaced = self.replaced.clone();
+
         let count = || async move {
             let size = engine.size().await?;
             let mut walk = Walk::system(&engine, &own, limits::SCAN_PAGE_MAX);
-            let mut kept = 0;
+            // These may be many, and their number is known.
+            let mut kept = replaced.lock().sent_twice.entries() as u64;
             while let Some(page) = walk.next().await? {
-                kept += page.len() as u64;
+                let others = page.partition_point(|(key, _)| *key < names);
+                kept += others as u64;
+                if others < page.len() {
+                    break;
+                }
             }
             Ok(StoreSize { keys: size.keys.saturating_sub(kept), ..size })
         };

@@ -20,7 +20,7 @@ use crate::wire::recovery::Landmark;
 const DOMAIN: &[u8] = b"past";
 /// The same for the floor.
 const FLOOR: &[u8] = b"floor";
-/// What the keys of requests that were sent twice have in common.
+/// What the keys of requests that were sent twice have in common. They are the last in order, so that counting can stop there.
 const SENT_TWICE: &[u8] = b"twice";
 
 /// What a storage says of itself.
@@ -93,14 +93,22 @@ pub(crate) fn sent_twice_number(key: &[u8]) -> Option<u64> {
     key.get(8 + SENT_TWICE.len()..)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The stored form of the name of a request.
-pub(crate) fn encode_name(hash: &ClusterHash, name: u128) -> Bytes {
-    encode(hash, &name)
+/// The stored form of names of requests: one behind the other.
+pub(crate) fn encode_names(hash: &ClusterHash, names: &[u128]) -> Bytes {
+    let body = names.iter().try_fold(Vec::new(), |body, name| postcard::to_extend(name, body));
+    with_checksum(hash, &body.expect("plain numbers always encode into memory"))
 }
 
-/// Reads the name of a request; `None` when it is damaged.
-pub(crate) fn decode_name(hash: &ClusterHash, stored: &[u8]) -> Option<u128> {
-    decode(hash, stored)
+/// Reads names of requests; `None` when they are damaged.
+pub(crate) fn decode_names(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<u128>> {
+    let mut body = checked(hash, stored)?;
+    let mut names = Vec::with_capacity(1);
+    while !body.is_empty() {
+        let (name, rest) = postcard::take_from_bytes(body).ok()?;
+        names.push(name);
+        body = rest;
+    }
+    Some(names)
 }
 
 /// Where the storage is tried out.
@@ -136,17 +144,21 @@ pub(crate) fn decode_floor(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
 }
 
 fn encode<T: Serialize>(hash: &ClusterHash, value: &T) -> Bytes {
-    let body = postcard::to_stdvec(value).expect("plain numbers always encode into memory");
-    let mut bytes = BytesMut::with_capacity(8 + body.len());
-    bytes.put_u64(hash.checksum(DOMAIN, &body));
-    bytes.put_slice(&body);
-    bytes.freeze()
+    with_checksum(hash, &postcard::to_stdvec(value).expect("plain numbers always encode into memory"))
 }
 
 /// `None` when it is damaged.
 fn decode<T: DeserializeOwned>(hash: &ClusterHash, stored: &[u8]) -> Option<T> {
+    postcard::from_bytes(checked(hash, stored)?).ok()
+}
+
+fn with_checksum(hash: &ClusterHash, body: &[u8]) -> Bytes {
+    [&hash.checksum(DOMAIN, body).to_be_bytes(), body].concat().into()
+}
+
+fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
     let (checksum, body) = stored.split_first_chunk::<8>()?;
-    (hash.checksum(DOMAIN, body) == u64::from_be_bytes(*checksum)).then(|| postcard::from_bytes(body).ok())?
+    (hash.checksum(DOMAIN, body) == u64::from_be_bytes(*checksum)).then_some(body)
 }
 
 impl Replica {
@@ -270,6 +282,12 @@ mod tests {
     }
 
     #[test]
+    fn a_name_that_an_earlier_version_stored_by_itself_is_a_list_of_one() {
+        let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
+        assert_eq!(decode_names(&hash, &encode(&hash, &u128::MAX)), Some(vec![u128::MAX]));
+    }
+
+    #[test]
     fn a_floor_is_read_back_unless_it_is_damaged() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
         let stored = encode_floor(&hash, 70_000);
@@ -298,6 +316,7 @@ mod tests {
         ];
         let distinct: std::collections::BTreeSet<_> = places.iter().collect();
         assert_eq!(distinct.len(), places.len());
+        assert!(places.iter().all(|place| place.key < sent_twice_prefix(own)));
         assert!(places.iter().all(|place| !place.key.starts_with(&hint_record::prefix(other))));
     }
 }

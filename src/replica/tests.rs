@@ -111,7 +111,7 @@ impl Bench {
         }
         assert_eq!(replay(before, std::mem::take(&mut plan.changed)), self.digests(), "the trees would go wrong");
         if self.remembers {
-            self.replaced.note(std::mem::take(&mut plan.replaced), std::mem::take(&mut plan.sent_twice));
+            self.replaced.commit(std::mem::take(&mut plan.names));
         }
         let outcomes = std::mem::take(&mut plan.outcomes);
         ops.iter()

@@ -30,7 +30,7 @@ use crate::wire::rpc::ServeError;
 /// Bytes one storage batch may hold beyond its first operation.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Places one storage batch may touch beyond its last operation.
-const SLOTS_MAX: usize = limits::STORE_CALL_MAX - op::SLOTS_MAX - 2 * sent_twice::BATCH_MAX;
+const SLOTS_MAX: usize = limits::STORE_CALL_MAX - op::SLOTS_MAX - sent_twice::MUTATIONS_MAX;
 /// How often other tasks get a turn before a batch is closed that is not full.
 const GATHERING_TURNS: usize = 3;
 /// How often a batch is tried anew because the storage lost its epoch meanwhile.
@@ -240,7 +240,7 @@ impl Writer {
 
     /// Remembers what a batch has replaced, and which key has many siblings now.
     fn note(&self, plan: &mut Plan) {
-        self.replaced.lock().note(std::mem::take(&mut plan.replaced), std::mem::take(&mut plan.sent_twice));
+        self.replaced.lock().commit(std::mem::take(&mut plan.names));
         if let Some((slot, siblings)) = plan.crowded.take() {
             self.meters.crowds.note(record::namespace_of(&slot.key).unwrap_or_default(), siblings);
         }

@@ -11,9 +11,7 @@
 //! each of a write of this key that a node let down. These go into the storage: see `replica::sent_twice`.
 //!
 //! Who notes it is the coordinator that is sent a request again, in the version, and the client, in the context from which it
-//! goes on: the coordinator that answers may be the one that was asked first. Where somebody else replaces what that one
-//! wrote, and for clients that note nothing, replicas remember what was replaced lately, in memory and whatever its number:
-//! see `replica::replaced`.
+//! goes on. That lets a reader leave a twin out at once. Where no record has the name, the replicas do: see `replica::replaced`.
 
 use crate::limits;
 use crate::version::dot::RequestId;

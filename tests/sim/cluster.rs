@@ -13,6 +13,7 @@ use dynamomini::env::Env;
 use dynamomini::layout::{Change, Layout};
 use dynamomini::limits;
 use dynamomini::members::gossip::GossipParts;
+use dynamomini::meter::Value;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
 use dynamomini::node::{Bounds, Node, Oversight, OwnershipParts, Parts, Timeouts};
@@ -475,6 +476,15 @@ impl Cluster {
     /// Requests that a node works on or that wait there.
     pub(crate) async fn in_flight(&self, number: usize) -> u64 {
         self.running[&number].node.observer().status().await.in_flight
+    }
+
+    /// A gauge without labels among the metrics of a node.
+    pub(crate) async fn gauge(&self, number: usize, name: &str) -> f64 {
+        let families = self.running[&number].node.observer().metrics().await;
+        match families.iter().find(|family| family.name == name).map(|family| &family.samples[0].value) {
+            Some(Value::Gauge(value)) => *value,
+            other => panic!("{name} is {other:?}"),
+        }
     }
 
     /// Cuts a node off from all others, or no longer.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, PutOptions, Written};
+use dynamomini::store::Durability;
 use dynamomini::types::Condition;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
@@ -169,6 +170,63 @@ fn a_put_that_was_kept_for_an_owner_changes_nothing() {
 #[test]
 fn a_put_that_was_passed_on_changes_nothing() {
     try_holder(Holder::Forwarded);
+}
+
+/// The first copy is answered late, and the second is stored by a node that reaches no other, and then is away for long. Somebody
+/// who knows nothing of that replaces the value, and the others forget all that they have in memory.
+#[test]
+fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_name_goes_after_it() {
+    const NAMES: &str = "dynamomini_repeated_write_names";
+    // Longer than it takes to drop names where all are there.
+    const LONG: Duration = Duration::from_secs(25 * 60);
+
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let first = cluster.client(1).await;
+        join_all((0..USUAL.warm).map(|number| first.set(format!("warm {number}"), "w"))).await;
+
+        cluster.cut(2, true);
+        cluster.network.set_both(address(101).ip(), address(3).ip(), |link| link.blocked = true);
+        cluster.network.set(address(1).ip(), address(101).ip(), |link| link.latency = Duration::from_secs(1));
+        let keys: Vec<String> = (0..USUAL.keys).map(|number| format!("key {number}")).collect();
+        for written in join_all(keys.iter().map(|key| first.set(key.clone(), "first"))).await {
+            written.unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        first.close().await;
+        cluster.crash(2);
+        cluster.cut(2, false);
+
+        let later = cluster.pinned(2, 1).await;
+        for key in &keys {
+            for turn in 0..USUAL.later_writes {
+                later.set(key.clone(), format!("later {turn}")).await.unwrap();
+            }
+            later.delete(key.clone(), PutOptions::default()).await.unwrap();
+        }
+        for number in [1, 3] {
+            cluster.stop(number).await;
+            cluster.restart_node(number).await;
+        }
+        tokio::time::sleep(LONG).await;
+        // Names that are not needed go with the next write.
+        later.set("other", "value").await.unwrap();
+
+        cluster.restart_node(2).await;
+        converged(&cluster).await;
+        for key in &keys {
+            assert_eq!(values(&later, key).await.unwrap(), [""; 0], "{key} is back");
+        }
+
+        assert!(cluster.gauge(1, NAMES).await > 0.0);
+        let back = Instant::now();
+        while cluster.gauge(1, NAMES).await > 0.0 {
+            assert!(back.elapsed() < 2 * LONG, "names stay though no copy is left");
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            later.set("other", "value").await.unwrap();
+        }
+    });
 }
 
 /// There is one copy, and no repetition that could say how much of its life has passed.

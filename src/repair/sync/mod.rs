@@ -138,6 +138,11 @@ impl SyncState {
         trees.get(&tree).is_some_and(|progress| progress.done == progress.pairs)
     }
 
+    /// See [`Schedule::has_taken_all_since`].
+    pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
+        self.schedule().has_taken_all_since(since)
+    }
+
     /// Notes whether records were not taken over when a tree was brought together with a peer. Returns whether that is
     /// worth a warning: it may go on for ever, once for each try.
     fn note_refused(&self, peer: NodeId, tree: TreeId, refused: bool) -> bool {
@@ -381,6 +386,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
         Ok(moved) => {
             let TreeId { partition, copies } = tree;
             tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "records brought together");
+            repairer.sync.schedule().taken(peer, tree, began);
             verify(exchange, tree).await
         }
         Err(error) => Err(error),

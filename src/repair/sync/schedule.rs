@@ -27,6 +27,8 @@ const PAUSE_DOUBLED_MAX: u32 = 6;
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
+    /// All that the peer held then is here. Trees with a key that is written all the time are never found equal.
+    taken: Option<Instant>,
     /// What both sides held then. `None` when it is to be compared, whatever this side holds.
     root: Option<u128>,
     due: Instant,
@@ -62,7 +64,8 @@ impl Schedule {
         self.calm_until = None;
         self.comparisons.retain(|pair, _| wanted.contains(pair));
         for pair in wanted {
-            let comparison = Comparison { verified: None, root: None, due: now, failures: 0, early: false };
+            let comparison =
+                Comparison { verified: None, taken: None, root: None, due: now, failures: 0, early: false };
             self.comparisons.entry(*pair).or_insert(comparison);
         }
     }
@@ -73,8 +76,20 @@ impl Schedule {
         self.calm_until = None;
         if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
             let due = now + limits::SYNC_INTERVAL + spread;
-            *comparison = Comparison { verified: Some(now), root, due, failures: 0, early: true };
+            *comparison = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
         }
+    }
+
+    /// An exchange that began then has brought all that the peer held.
+    pub(crate) fn taken(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
+        if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
+            comparison.taken = Some(began);
+        }
+    }
+
+    /// Whether all is here that the other owners held then.
+    pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
+        self.comparisons.values().all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
     }
 
     /// Passes over a comparison that is due when this side's tree is what it was when both were equal, and that is not long

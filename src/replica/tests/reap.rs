@@ -35,8 +35,7 @@ impl Bench {
         self.replaced = Replaced::new(self.epoch);
         let names = system::sent_twice_prefix(self.node);
         for (slot, name) in self.stored.iter().filter(|(slot, _)| slot.key.starts_with(&names)) {
-            let number = system::sent_twice_number(&slot.key).unwrap();
-            self.replaced.sent_twice.add(number, system::decode_name(&self.hash, name).unwrap());
+            self.replaced.sent_twice.load(&self.hash, &slot.key, name);
         }
         if let Some(floor) = self.stored.get(&system::floor_slot(self.node)) {
             self.forgotten.raise(system::decode_floor(&self.hash, floor).unwrap());

@@ -35,6 +35,10 @@ enum Plant {
     Missed,
     /// Nothing is found in the storage after a restart of what records have no room for.
     Storage,
+    /// A client whose first copy is answered tells nobody of the second.
+    Notice,
+    /// Names are dropped while copies may be left, as they would be if there were room for some only.
+    Proof,
 }
 
 /// How a client writes.
@@ -68,13 +72,16 @@ struct World {
     plant: Plant,
     /// Whether requests say when they were sent, so that a late one replaces only what was there by then.
     dated: bool,
-    /// Whether nodes restart, which empties their memories. Then it is always the second copy that is answered.
+    /// Whether nodes restart, which empties their memories.
     restarts: bool,
-    /// Whether only as many requests are sent twice as records have room for. Then no read ever shows what was replaced.
+    /// Whether only as many requests are sent twice as records have room for, and it is always the second copy that is answered.
+    /// Then no read ever shows what was replaced.
     few: bool,
     sent_twice: usize,
     /// Copies that lie at some node.
     late: Vec<(usize, Asked)>,
+    /// Records on the disks of nodes that are away.
+    hidden: Vec<Bytes>,
     /// Records on their way.
     under_way: Vec<(usize, Bytes)>,
     written: u64,
@@ -83,6 +90,8 @@ struct World {
     gone: BTreeSet<u64>,
     /// Whether a read showed what had been replaced.
     went_back: bool,
+    /// Whether a read lacked what must be there, or a coordinator that had asked everybody stored what was replaced.
+    went_wrong: bool,
     /// What happened, to be read when it ends badly.
     log: Vec<String>,
 }
@@ -103,11 +112,13 @@ impl World {
             plant,
             sent_twice: 0,
             late: Vec::new(),
+            hidden: Vec::new(),
             under_way: Vec::new(),
             written: 0,
             live: BTreeSet::new(),
             gone: BTreeSet::new(),
             went_back: false,
+            went_wrong: false,
             log: Vec::new(),
         }
     }
@@ -124,6 +135,7 @@ impl World {
         let mut state = self.nodes[at].found(&slot()).unwrap_or_default();
         state.merge(&self.nodes[other].found(&slot()).unwrap_or_default());
         self.went_back |= shown(&state).iter().any(|write| self.gone.contains(write));
+        self.went_wrong |= !shown(&state).is_superset(&self.live);
         state
     }
 
@@ -150,12 +162,15 @@ impl World {
         let has_room = !self.few || self.sent_twice < limits::SUPERSEDED_MAX - 1;
         if has_room && self.rng.random_bool(0.2) {
             self.sent_twice += 1;
-            if self.restarts || self.rng.random_bool(0.5) {
+            if self.few || self.rng.random_bool(0.5) {
                 self.late.push((at, asked));
                 self.execute(other, &again, false);
             } else {
                 self.execute(at, &asked, false);
-                self.late.push((other, again));
+                if self.plant != Plant::Notice {
+                    self.execute(at, &again, false);
+                }
+                if self.rng.random_bool(0.5) { self.hide(&again) } else { self.late.push((other, again)) }
             }
         } else {
             self.execute(at, &asked, false);
@@ -169,10 +184,24 @@ impl World {
         self.live.insert(self.written);
     }
 
+    /// A node that reaches nobody stores a copy, which lies on its disk from then on.
+    fn hide(&mut self, asked: &Asked) {
+        self.nodes.push(Bench { wall_ms: self.nodes[0].wall_ms, ..Bench::new(100 + self.written) });
+        let minted = self.mint(NODES, asked, Some(false), Extent::ALL).unwrap().unwrap();
+        self.nodes.pop();
+        self.hidden.push(minted.record);
+    }
+
     /// A node coordinates a write: two replicas have it then, and it is on its way to the third.
     fn execute(&mut self, at: usize, asked: &Asked, is_late: bool) {
         self.nodes.iter_mut().for_each(|node| node.wall_ms += 1);
         let [first, second] = self.others(at);
+        if asked.again && self.plant != Plant::Notes {
+            // Only those who acknowledge it are sure to hear.
+            let name = sent_twice::name(&self.nodes[at].hash, &slot(), asked.request);
+            [at, first].into_iter().for_each(|node| self.nodes[node].replaced.give_notice(name).unwrap());
+        }
+
         let extent = match asked.sent_ms.filter(|_| is_late) {
             Some(until_ms) => Extent { until_ms, came_late: true },
             None => Extent::ALL,
@@ -183,6 +212,10 @@ impl World {
             minted = self.mint(at, asked, Some(was_replaced), extent);
         }
         let Ok(Some(minted)) = minted else { return };
+        let write = asked.request.sequence;
+        self.went_wrong |=
+            asked.again && self.gone.contains(&write) && shown(&self.nodes[at].state(&slot())).contains(&write);
+
         let missed = self.apply(first, &minted.record);
         let mut record = minted.record.clone();
         if let Some(missed) = missed.filter(|_| asked.how == How::OverAll && minted.may_replace) {
@@ -214,12 +247,12 @@ impl World {
 
     /// Takes in what the others hold. Returns whether one of them knows that this write was replaced.
     fn ask_others(&mut self, at: usize, asked: &Asked) -> bool {
+        let name = sent_twice::name(&self.nodes[at].hash, &slot(), asked.request);
         let mut was_replaced = false;
         for other in self.others(at) {
             if let Some(record) = self.nodes[other].stored.get(&slot()).cloned() {
                 self.apply(at, &record);
             }
-            let name = sent_twice::name(&self.nodes[other].hash, &slot(), asked.request);
             was_replaced |= self.plant != Plant::Question && self.nodes[other].replaced.has(name);
         }
         was_replaced
@@ -274,7 +307,7 @@ impl World {
     }
 
     fn pass(&mut self) {
-        match self.rng.random_range(0..20) {
+        match self.rng.random_range(0..24) {
             0..12 => self.write(),
             12..17 if !self.under_way.is_empty() => {
                 let which = self.rng.random_range(0..self.under_way.len());
@@ -282,7 +315,8 @@ impl World {
                 self.apply(to, &record);
             }
             17..19 => self.take_up(),
-            19 if self.restarts => {
+            19 if self.rng.random_bool(0.3) => self.drop_names(),
+            20.. if self.restarts => {
                 let at = self.rng.random_range(0..NODES);
                 self.nodes[at].restart();
                 if self.plant == Plant::Storage {
@@ -297,8 +331,29 @@ impl World {
     /// requests were sent twice than records have room for, that may happen until replicas have told each other.
     fn ends_well(&mut self) -> bool {
         let went_back = self.went_back && self.restarts && self.few;
+        self.bring_all_back();
+        !went_back && !self.went_wrong && self.nodes.iter().all(|node| shown(&node.state(&slot())) == self.live)
+    }
+
+    /// What `repair::names` does.
+    fn drop_names(&mut self) {
+        let needed: Vec<_> = self.nodes.iter().map(|node| node.replaced.needed_until()).collect();
+        if self.plant != Plant::Proof {
+            self.bring_all_back();
+        }
+        for (node, until) in self.nodes.iter_mut().zip(needed) {
+            until.into_iter().for_each(|until| node.replaced.release(until));
+        }
+    }
+
+    /// Every copy is taken up, and the owners compare what they have.
+    fn bring_all_back(&mut self) {
         while !self.late.is_empty() {
             self.take_up();
+        }
+        for record in std::mem::take(&mut self.hidden) {
+            let at = self.rng.random_range(0..NODES);
+            self.apply(at, &record);
         }
         for _ in 0..2 {
             for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 2), (2, 1), (1, 0)] {
@@ -307,7 +362,6 @@ impl World {
                 }
             }
         }
-        !went_back && self.nodes.iter().all(|node| shown(&node.state(&slot())) == self.live)
     }
 }
 
@@ -335,8 +389,9 @@ fn however_late_a_copy_is_taken_up_nothing_replaced_returns_and_nothing_later_go
 
 #[test]
 fn an_answer_without_one_of_its_parts_is_found_out() {
-    for plant in [Plant::Notes, Plant::Memory, Plant::Question, Plant::Dates, Plant::Missed, Plant::Storage] {
-        let found = (0..PLANTED_SEEDS).any(|seed| !play(seed, plant).0);
-        assert!(found, "{plant:?} is left out, and nothing went wrong");
-    }
+    use Plant::{Dates, Memory, Missed, Notes, Notice, Proof, Question, Storage};
+    let unnoticed = [Notes, Memory, Question, Dates, Missed, Storage, Notice, Proof]
+        .into_iter()
+        .filter(|plant| (0..PLANTED_SEEDS).all(|seed| play(seed, *plant).0));
+    assert_eq!(unnoticed.collect::<Vec<_>>(), [], "these are left out, and nothing went wrong");
 }

@@ -1,0 +1,93 @@
+//! Dropping the names of requests that were sent twice (`replica::replaced`), once it is proven that no copy of them is left.
+//!
+//! A copy is a request on its way, or a version that only some other node has. So, for the names that are here at the beginning:
+//!
+//! 1. the longest deadline passes: no client sends another copy;
+//! 2. every member answers, so none stands still with a copy in its queue, and the longest deadline passes again: whatever it had
+//!    is a version by now, or nothing;
+//! 3. no member keeps a hint from that time: each version is at an owner;
+//! 4. this node takes in all that each other owner has. It leaves the twins out, and from then on its records say so themselves.
+//!
+//! A single member that is away holds this up, as it holds up the dropping of tombstones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::base::Base;
+use crate::env::{millis, pause};
+use crate::limits;
+use crate::members::peers::{CallOptions, unexpected};
+use crate::repair::sync::SyncState;
+use crate::wire::rpc::{Reply, Request};
+
+/// How long a member may take to say how it is.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Hints younger than this may stay: under load there always are some.
+const HINT_AGE: Duration = Duration::from_secs(60);
+
+/// Drops names, over and over.
+pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
+    let replaced = base.replica.replaced();
+    loop {
+        let needed = replaced.lock().needed_until();
+        pause(limits::DEADLINE_MAX).await;
+        let Some(until) = needed else { continue };
+
+        let proof = prove(&base, &sync).await;
+        let names = replaced.lock().sent_twice.len();
+        match proof {
+            Ok(()) => replaced.lock().release(until),
+            Err(why) if names >= limits::SENT_TWICE_WARNED => {
+                tracing::warn!(
+                    names,
+                    why,
+                    "names of repeated writes pile up: start or remove the members that are away"
+                );
+            }
+            Err(why) => tracing::debug!(names, why, "names of repeated writes are not dropped now"),
+        }
+    }
+}
+
+/// Steps 2 to 4.
+async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
+    let view = base.view();
+    all_have_delivered(base).await?;
+    pause(limits::DEADLINE_MAX + HINT_AGE).await;
+    all_have_delivered(base).await?;
+
+    let delivered = Instant::now();
+    loop {
+        pause(limits::SYNC_INTERVAL).await;
+        if view.layout().next.is_some() || base.view().version() != view.version() {
+            return Err("owners are changing".to_owned());
+        }
+        if sync.has_taken_all_since(delivered) {
+            return Ok(());
+        }
+        if let Some(away) = view.others().find(|member| !base.peer(*member).is_connected()) {
+            return Err(format!("{} is away", view.name_of(away)));
+        }
+    }
+}
+
+/// Whether every other member answers, and keeps no hints but young ones. What this node keeps has met its names already.
+async fn all_have_delivered(base: &Base) -> Result<(), String> {
+    let view = base.view();
+    for member in view.others() {
+        let why = match base.peers.request(member, Request::Status, CallOptions::itself(PATIENCE)).await {
+            Ok(Reply::Status(status)) => {
+                if status.hints_counted && status.hints_for.iter().all(|hints| hints.oldest_ms < millis(HINT_AGE)) {
+                    continue;
+                }
+                "still keeps hints".to_owned()
+            }
+            Ok(other) => unexpected(other).why,
+            Err(error) => error.why,
+        };
+        return Err(format!("{}: {why}", view.name_of(member)));
+    }
+    Ok(())
+}
