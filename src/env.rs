@@ -131,7 +131,12 @@ impl Env {
     /// Starts a task of this scope. It should end soon after [`Env::stopped`]; it is dropped where it stands when
     /// the scope's shutdown loses patience. The name is for traces.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        // Combinators, since an `async` block that awaits what it captured would hold the task twice.
+        // Boxed at once: what wraps it has room for it three times, and is compiled anew for each type.
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// The same for a task that is boxed already.
+    pub fn spawn_boxed(&self, name: &'static str, task: BoxTask) {
         let killed = self.kill.clone().run_until_cancelled_owned(task).map(move |ended| {
             if ended.is_none() {
                 tracing::debug!(task = name, "dropped at shutdown");
@@ -143,6 +148,7 @@ impl Env {
     /// Starts a job of this scope, which ends where it stands when the scope is told to stop. What is one, and when it
     /// rests, says the header of `env/jobs.rs`.
     pub fn job(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        let work: BoxTask = Box::pin(work);
         let work = self.jobs.run(name, work);
         self.spawn(name, self.stop.clone().run_until_cancelled_owned(work).map(drop));
     }

@@ -3,7 +3,7 @@
 //! All hashes of a cluster are keyed by its name, so that nobody who does not know it can prepare colliding keys,
 //! and each use has a domain of its own, so that equal bytes in two uses give unrelated hashes.
 
-use std::hash::Hasher;
+use std::hash::{BuildHasherDefault, Hasher};
 
 use siphasher::sip::SipHasher13;
 use siphasher::sip128::{Hasher128, SipHasher13 as SipHasher13x128};
@@ -118,6 +118,31 @@ impl ClusterHash {
             hasher.write(part);
         }
         hasher.finish()
+    }
+}
+
+/// For hash tables whose keys are hashes themselves.
+pub type AlreadyHashed = BuildHasherDefault<Unchanged>;
+
+/// Takes a number, or half of it, for its hash.
+#[derive(Debug, Default)]
+pub struct Unchanged(u64);
+
+impl Hasher for Unchanged {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn write_u128(&mut self, hash: u128) {
+        self.0 = (hash >> 64) as u64;
     }
 }
 

@@ -223,7 +223,7 @@ pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
 /// Bytes that may wait in memory to be synced; with more, the embedded engine does not wait for the interval.
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Largest value that the embedded engine keeps among the records that were used lately.
-pub const STORE_RECENT_VALUE_MAX: usize = 1024 * 1024;
+pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
 /// Longest pause between attempts to write to a failed disk again, in intervals of upkeep.
 pub const STORE_RECOVERY_PAUSE_MAX: u32 = 64;
 /// Longest wait between attempts to reach Redis again.
@@ -503,7 +503,7 @@ const _: () = assert!(VALUE_MAX <= SIBLINGS_BYTES_MAX, "one value must fit among
 const _: () = assert!(RECORD_MAX + KEY_MAX + 1024 <= FRAME_MAX, "a record with its key must fit a frame");
 const _: () = assert!(BATCH_BYTES_MAX + BATCH_KEYS_MAX * 64 <= FRAME_MAX, "a batch must fit a frame");
 const _: () = assert!(STORE_CALL_MAX >= BATCH_KEYS_MAX, "a multi-get must fit one call to the storage");
-const _: () = assert!(STORE_RECENT_VALUE_MAX <= RECORD_MAX, "no record is larger than a record may be");
+const _: () = assert!(STORE_CACHED_VALUE_MAX <= RECORD_MAX, "no record is larger than a record may be");
 const _: () = assert!(BATCH_BYTES_MAX / CLIENT_OPERATION_BYTES < CLIENT_OPERATIONS_MAX, "a batch must be admitted");
 const _: () = assert!(SYNC_BYTES <= PACKED_MAX && PACKED_MAX <= FRAME_MAX, "what moves in bulk is packed");
 const _: () = assert!(LANE_FRAME_MAX < LANE_BUFFER_MAX, "a lane must hold more than one frame");

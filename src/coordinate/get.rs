@@ -1,13 +1,15 @@
 //! Coordinating a get: the record from the nearest replica and digests from as many others as R asks for; when they
 //! differ, records from all of them, merged, and written back to those that were behind.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
-use futures_util::stream::{self, FuturesUnordered, Stream};
+use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
 
 use crate::coordinate::Coordinator;
@@ -24,7 +26,7 @@ use crate::ring::Ring;
 use crate::stats::Stage;
 use crate::store::{Held, Slot};
 use crate::types::{ConflictPolicy, NamespacePolicy, NodeId, TraceId};
-use crate::version::{Siblings, Version};
+use crate::version::{Siblings, Version, names};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Fetched, GetDone, GetRequest, KeyContext, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
@@ -102,8 +104,9 @@ pub(crate) fn found(policy: &NamespacePolicy, place: &Place, state: &Siblings, w
         ConflictPolicy::LastWriteWins => state.latest(wall_ms).map(info).into_iter().collect(),
     };
 
-    let mut context = KeyContext { position: place.position, context: state.context().clone(), wrote: Vec::new() };
-    state.writes_seen().into_iter().for_each(|write| context.note(write));
+    let mut wrote = state.writes_seen();
+    names::trim(&mut wrote);
+    let context = KeyContext { position: place.position, context: state.context().clone(), wrote };
     GetDone { siblings, context }
 }
 
@@ -200,6 +203,19 @@ impl From<Fetched> for Found {
 
 type Asked = BoxFuture<'static, (NodeId, Result<Found, PeerError>)>;
 
+/// `None` when nobody is left. They are so few that to look at each costs less than to keep track of who has woken.
+fn next_answer(asked: &mut Vec<Asked>) -> impl Future<Output = Option<(NodeId, Result<Found, PeerError>)>> {
+    poll_fn(|context| {
+        for at in 0..asked.len() {
+            if let Poll::Ready(answer) = asked[at].as_mut().poll(context) {
+                drop(asked.remove(at));
+                return Poll::Ready(Some(answer));
+            }
+        }
+        if asked.is_empty() { Poll::Ready(None) } else { Poll::Pending }
+    })
+}
+
 /// A read under way at several replicas.
 struct Asking<'a> {
     coordinator: &'a Arc<Coordinator>,
@@ -209,7 +225,7 @@ struct Asking<'a> {
     began: Instant,
     /// The longest round trip to those that were asked first.
     trip: Duration,
-    asked: FuturesUnordered<Asked>,
+    asked: Vec<Asked>,
     /// The records that came, decoded, with their digests.
     records: Vec<(u64, Siblings)>,
 }
@@ -227,8 +243,7 @@ impl<'a> Asking<'a> {
     ) -> Self {
         let began = Instant::now();
         let (quorum, first) = GetQuorum::start(needed, candidates.iter().copied());
-        let mut asking =
-            Self { coordinator, slot, scope, quorum, began, trip, asked: FuturesUnordered::new(), records: Vec::new() };
+        let mut asking = Self { coordinator, slot, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
 
         for (place, node) in first.into_iter().enumerate() {
             asking.ask(node, !full && place > 0, began);
@@ -272,7 +287,7 @@ impl<'a> Asking<'a> {
         loop {
             tokio::select! {
                 biased;
-                answer = self.asked.next() => {
+                answer = next_answer(&mut self.asked) => {
                     let step = match answer {
                         Some((node, answer)) => self.take(node, answer),
                         None => GetStep::GiveUp,
@@ -428,7 +443,8 @@ pub(super) async fn ask(
     // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for.
     let answer = match digest_only && by.trace != TraceId::NONE {
         true => coordinator.questions.digest(node, slot, by).await,
-        false => coordinator.peers.fetch(node, vec![slot], digest_only, by).await.and_then(one),
+        // Boxed, since most reads need no room for it.
+        false => Box::pin(coordinator.peers.fetch(node, vec![slot], digest_only, by)).await.and_then(one),
     };
     if answer.is_ok() {
         coordinator.read_hedge.answered(began.elapsed());
@@ -446,7 +462,7 @@ fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerErr
 async fn own(coordinator: &Coordinator, slot: Slot, digest_only: bool, by: CallOptions) -> Result<Found, ServeError> {
     let epoch = coordinator.replica.wait_until_readable(by.deadline).await?;
     let found = if digest_only {
-        let fetched = fetch(coordinator, vec![slot], digest_only, by.deadline).await.pop();
+        let fetched = Box::pin(fetch(coordinator, vec![slot], digest_only, by.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
         let held = coordinator.replica.fetch_held(vec![slot], Some(by.deadline)).await?.pop().unwrap_or_default();

@@ -84,6 +84,7 @@ async fn deliver<P: Parcel>(outbox: Arc<Outbox<P>>, node: NodeId) {
 fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
     let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
     let mut bytes = 0;
+    let room = parcels.len().min(most);
     for parcel in parcels {
         let size = parcel.size();
         bytes += size;
@@ -96,7 +97,9 @@ fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
             Some(message) => message.push(parcel),
             None => {
                 bytes = size;
-                messages.push(vec![parcel]);
+                let mut message = Vec::with_capacity(room);
+                message.push(parcel);
+                messages.push(message);
             }
         }
     }

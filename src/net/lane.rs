@@ -43,6 +43,8 @@ pub(crate) struct Lane {
 #[derive(Default)]
 struct Buffer {
     bytes: BytesMut,
+    /// How many bytes went out last.
+    last: usize,
     closed: bool,
 }
 
@@ -98,6 +100,11 @@ impl Lane {
         }
 
         let was_empty = buffer.bytes.is_empty();
+        if was_empty {
+            // A buffer that grows piece by piece is copied again and again.
+            let expected = (2 * buffer.last).min(limits::LANE_FRAME_MAX);
+            buffer.bytes.reserve(expected);
+        }
         let result = put(&mut buffer.bytes);
         drop(buffer);
         if was_empty {
@@ -121,6 +128,7 @@ impl Lane {
 
         let was_full = buffer.bytes.len() >= limits::LANE_BUFFER_MAX;
         let batch = buffer.bytes.split().freeze();
+        buffer.last = batch.len();
         drop(buffer);
         if was_full {
             self.space.notify_waiters();

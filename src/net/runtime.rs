@@ -49,7 +49,7 @@ impl Runtime for EnvRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.env.spawn("net/quic", future);
+        self.env.spawn_boxed("net/quic", future);
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

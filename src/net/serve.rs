@@ -121,13 +121,11 @@ impl<H: Handler> Serving<H> {
             let Ok((send, receive)) = stream else { return };
 
             let serving = self.clone();
-            // Boxed, since it is large and moved several times until it is a task.
-            let served = Box::pin(async move {
+            self.env.spawn("net/serve-stream", async move {
                 if let Err(error) = serving.clone().stream(send, receive).await {
                     serving.fail(CloseCode::Protocol, &error.to_string());
                 }
             });
-            self.env.spawn("net/serve-stream", served);
         }
     }
 
@@ -209,7 +207,7 @@ impl<H: Handler> Serving<H> {
         // Whatever wakes the request before that task first polls it is not lost, since that poll looks again.
         match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop())))) {
             Ok(Poll::Ready(())) => {}
-            Ok(Poll::Pending) => self.env.spawn("net/request", task),
+            Ok(Poll::Pending) => self.env.spawn_boxed("net/request", task),
             Err(_) => tracing::error!(peer = %self.peer.label(), "a handler panicked; its request was dropped"),
         }
         Ok(())

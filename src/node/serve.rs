@@ -213,9 +213,9 @@ impl Serve {
             },
             Request::Changes(changes) => Box::pin(self.changes(asker, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
-            Request::Apply(writes) => Ok(merge::apply(core, from, writes).await),
-            Request::Replace(writes) => Ok(merge::merge_and_compare(core, from, writes).await),
-            Request::Together(writes) => Ok(merge::together(core, from, asker.label, writes).await),
+            Request::Apply(writes) => Ok(Box::pin(merge::apply(core, from, writes)).await),
+            Request::Replace(writes) => Ok(Box::pin(merge::merge_and_compare(core, from, writes)).await),
+            Request::Together(writes) => Ok(Box::pin(merge::together(core, from, asker.label, writes)).await),
             Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
             Request::Digests(slots) => self.fetch(slots.into_iter().map(|(_, slot)| slot), true, scope.deadline).await,
             Request::WasReplaced { slot, request } => {
@@ -338,7 +338,9 @@ impl Serve {
 
 /// Bytes that a reply takes, roughly: a frame that grows piece by piece is copied again and again.
 fn room_for(reply: &Reply) -> usize {
-    const HEAD: usize = 64;
+    /// With a causal context.
+    const HEAD: usize = 192;
+    const DIGEST: usize = 12;
     let values = match reply {
         Reply::Get(outcomes) => {
             let siblings = outcomes.iter().flatten().flat_map(|done| &done.siblings);
@@ -349,7 +351,7 @@ fn room_for(reply: &Reply) -> usize {
             siblings.map(|sibling| sibling.value.len() + HEAD).sum()
         }
         Reply::Fetch(outcomes) => {
-            let size = |fetched: &Fetched| if let Fetched::Record(record) = fetched { record.len() } else { 0 };
+            let size = |fetched: &Fetched| if let Fetched::Record(record) = fetched { record.len() } else { DIGEST };
             outcomes.iter().flatten().map(size).sum()
         }
         _ => 0,

@@ -151,7 +151,7 @@ impl Cell {
 
 /// The places a batch of this node has to read.
 pub(crate) fn slots(ops: &[Op], node: NodeId) -> Vec<Slot> {
-    let mut slots = Vec::with_capacity(ops.len());
+    let mut slots = Vec::with_capacity(ops.iter().map(Op::slots).sum());
     for op in ops {
         let slot = match op {
             Op::Mint(..) | Op::Apply(..) | Op::ApplyAll(..) | Op::Hint(..) => {
@@ -205,7 +205,7 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     }
     renew_hints(ops, &mut cells, minter.wall_ms);
 
-    let mut mutations = Vec::new();
+    let mut mutations = Vec::with_capacity(cells.len());
     // Also where it is stored already: a storage that was flushed under the node has lost it.
     if forgets {
         let value = system::encode_floor(minter.hash, minter.forgotten.floor);
@@ -217,7 +217,7 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     let names = if keeps { minter.replaced.storing(replaced, sent_twice) } else { Storing::default() };
     mutations.extend(minter.replaced.sent_twice.mutations(minter.hash, minter.node, &names.update));
 
-    let mut changed = Vec::new();
+    let mut changed = Vec::with_capacity(cells.len());
     for (slot, cell) in &cells {
         let after = match &cell.record {
             _ if cell.drop => None,

@@ -251,7 +251,8 @@ impl Replica {
             self.reads.send(read).await.map_err(|_| stopping())?;
             answer.await.map_err(|_| stopping())?
         };
-        answered.instrument(span).await
+        // Boxed, since reads from memory need no room for it.
+        Box::pin(answered.instrument(span)).await
     }
 
     /// Checks a record that was read. An unreadable one is counted and reported as if the replica could not answer.

@@ -10,9 +10,8 @@
 #![expect(clippy::disallowed_types, reason = "its order is never seen")]
 
 use std::collections::{HashSet, VecDeque};
-use std::hash::{BuildHasherDefault, Hasher};
 
-use crate::hash::ClusterHash;
+use crate::hash::{AlreadyHashed, ClusterHash};
 use crate::limits;
 use crate::replica::system;
 use crate::replica::walk::Walk;
@@ -26,7 +25,7 @@ pub(crate) const MUTATIONS_MAX: usize = 128;
 /// The name of a request for a key. Where it is remembered, the request was replaced.
 pub(crate) type Name = u128;
 
-pub(crate) type Names = HashSet<Name, BuildHasherDefault<AlreadyHashed>>;
+pub(crate) type Names = HashSet<Name, AlreadyHashed>;
 
 /// The name under which a request for this key is remembered.
 pub(crate) fn name(hash: &ClusterHash, slot: &Slot, request: RequestId) -> Name {
@@ -133,24 +132,6 @@ impl SentTwice {
         self.names.extend(&names);
         self.entries.push_back((number, names));
         self.next = number.saturating_add(1);
-    }
-}
-
-/// Takes a part of a name for its hash.
-#[derive(Debug, Default)]
-pub(crate) struct AlreadyHashed(u64);
-
-impl Hasher for AlreadyHashed {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
-    }
-
-    fn write_u128(&mut self, name: u128) {
-        self.0 = (name >> 64) as u64;
     }
 }
 

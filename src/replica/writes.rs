@@ -277,7 +277,8 @@ pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> V
     let mut weight = first.op.weight();
     let mut slots = first.op.slots();
     let mut count = first.op.count();
-    let mut writes = vec![first];
+    let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
+    writes.push(first);
 
     for turn in 0..=GATHERING_TURNS {
         if turn > 0 {

@@ -9,6 +9,7 @@
 //! Calls are not cancel-safe: a dropped write may happen or not. Callers batch; one call is one transaction, one
 //! pipeline, or one script.
 
+mod cache;
 mod config;
 mod embedded;
 mod epoch;

@@ -31,7 +31,7 @@ pub(super) fn add(names: &mut Vec<RequestId>, name: RequestId) {
 }
 
 /// Leaves as many as there may be.
-pub(super) fn trim(names: &mut Vec<RequestId>) {
+pub fn trim(names: &mut Vec<RequestId>) {
     while names.len() > limits::SUPERSEDED_MAX {
         // The latest stays in any case. A writer that goes on from its own write has nothing but this name to tell which it was.
         let earlier = &names[..names.len() - 1];

@@ -211,8 +211,9 @@ impl Siblings {
     /// Number and bytes of the writes here. One that was coordinated twice counts once: its writer made but one, and is not
     /// to be refused another because a node was slow.
     pub fn writes(&self) -> (usize, usize) {
-        let mut seen = BTreeSet::new();
-        let writes = self.versions.iter().filter(|version| seen.insert(version.request));
+        let is_first =
+            |(at, version): &(usize, &Version)| self.versions[..*at].iter().all(|twin| twin.request != version.request);
+        let writes = self.versions.iter().enumerate().filter(is_first).map(|(_, version)| version);
         let bytes = |version: &Version| version.value.as_ref().map_or(0, Bytes::len);
         writes.fold((0, 0), |(count, total), version| (count + 1, total + bytes(version)))
     }

@@ -138,7 +138,7 @@ impl Core {
             };
 
             if let Some(value) = place.read(&*file)? {
-                if keep && value.len() <= limits::STORE_RECENT_VALUE_MAX {
+                if keep && value.len() <= limits::STORE_CACHED_VALUE_MAX {
                     self.shared.write().keep(bucket, key, &place, &value);
                 }
                 return Ok(Some(value).into());

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use crate::store::Held;
 use crate::store::ScanRange;
 use crate::store::StoreSize;
+use crate::store::cache::Cache;
 use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::format;
 use crate::store::embedded::format::DATA;
@@ -23,9 +25,6 @@ use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::format::Listed;
-use crate::store::embedded::recent::At;
-use crate::store::embedded::recent::NOWHERE;
-use crate::store::embedded::recent::Recent;
 use crate::store::prefix_end;
 use crate::types::Bucket;
 use crate::types::Partitions;
@@ -39,8 +38,6 @@ pub(crate) struct Place {
     pub(crate) file: u32,
     pub(crate) offset: u32,
     pub(crate) length: u32,
-    /// Its slot among the recent values, if it still is that one's.
-    recent: u32,
     pub(super) checksum: u64,
 }
 
@@ -50,7 +47,7 @@ const LOST: u32 = u32::MAX;
 /// What is known of a record without asking the disk.
 pub(super) enum Found {
     Nothing,
-    /// With whether it need not be checked, see [`Held`](crate::store::Held).
+    /// With whether it need not be checked, see [`Held`].
     Value(Bytes, bool),
     Lost,
     /// It has to be read.
@@ -85,7 +82,7 @@ pub(crate) struct Index {
     pub(crate) files: BTreeMap<u32, Stored>,
     /// All of them are in the newest file, or were to be.
     pub(super) unsynced: Vec<Unsynced>,
-    recent: Recent,
+    cache: Cache,
     keys: u64,
     live: u64,
 }
@@ -102,19 +99,19 @@ impl Stored {
 }
 
 impl Index {
-    pub(super) fn new(buckets: Partitions, recent_bytes: usize) -> Self {
+    pub(super) fn new(buckets: Partitions, cache_bytes: usize) -> Self {
         Self {
             buckets: vec![BTreeMap::new(); buckets.count() as usize + 1],
             files: BTreeMap::new(),
             unsynced: Vec::new(),
-            recent: Recent::new(recent_bytes),
+            cache: Cache::new(cache_bytes),
             keys: 0,
             live: 0,
         }
     }
 
     /// Learns what a frame says that lies at this place. It may end behind its entries; its values are kept if they are
-    /// there, and as [`Held`](crate::store::Held) says whether they were checked.
+    /// there, and as [`Held`] says whether they were checked.
     pub(super) fn learn(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], is_checked: bool) {
         let Some(listed) = frame.get(..HEAD + head.entries as usize) else { return };
         let mut entries = Entries::new(head);
@@ -134,23 +131,19 @@ impl Index {
         // Frames are no longer than places are wide.
         let offset = u32::try_from(at + entry.offset).unwrap_or(u32::MAX);
         let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
-        let mut place = Place { file, offset, length, recent: NOWHERE, checksum: entry.checksum };
+        let place = Place { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = slot_of(&self.buckets, entry.bucket) else { return };
         let old = self.buckets[bucket].get_mut(entry.key);
         let same = old.as_ref().is_some_and(|old| (old.length, old.checksum) == (length, place.checksum));
 
-        if let Some(old) = old.as_ref().filter(|_| same) {
-            // Moved, or written again: no reason to remember it for longer than before.
-            self.recent.follow(old.recent, old.at(), place.at());
-            place.recent = old.recent;
-        } else {
-            if let Some(old) = &old {
-                self.recent.forget(old.recent, old.at());
-            }
+        // What was only moved, or written again, is not remembered for longer than before.
+        if !same {
             let value =
                 usize::try_from(entry.offset).ok().and_then(|from| frame.get(from..from + entry.length as usize));
-            if let Some(value) = value.filter(|_| entry.kind == Kind::Value) {
-                place.recent = self.recent.keep(place.at(), value, is_checked);
+            match value.filter(|value| entry.kind == Kind::Value && !value.is_empty()) {
+                Some(value) => self.cache.put(entry.bucket, entry.key, value, is_checked),
+                None if old.is_some() => self.cache.forget(entry.bucket, entry.key),
+                None => {}
             }
         }
 
@@ -173,30 +166,22 @@ impl Index {
     }
 
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
+        self.cache.forget(bucket, key);
         let Some(bucket) = slot_of(&self.buckets, bucket) else { return };
         let Some(old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
-        self.recent.forget(old.recent, old.at());
         drop_live(&mut self.files, &mut self.live, &old, key);
     }
 
     /// What is known of a record.
     pub(super) fn find(&self, bucket: Bucket, key: &[u8]) -> Found {
-        let place = slot_of(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get(key));
-        place.map_or(Found::Nothing, |place| self.value(place))
-    }
-
-    fn value(&self, place: &Place) -> Found {
-        if place.length == LOST {
-            return Found::Lost;
+        if let Some(Held { value: Some(value), is_checked }) = self.cache.get(bucket, key) {
+            return Found::Value(value, is_checked);
         }
-        if place.length == 0 {
-            return Found::Value(Bytes::new(), false);
-        }
-
-        match self.recent.get(place.recent, place.at()) {
-            Some((value, is_checked)) => Found::Value(value, is_checked),
-            None => self.stored(place),
+        match self.place(bucket, key) {
+            None => Found::Nothing,
+            Some(place) if place.length == 0 => Found::Value(Bytes::new(), false),
+            Some(place) => self.stored(&place),
         }
     }
 
@@ -231,19 +216,19 @@ impl Index {
 
     /// Keeps the value of a record that was read, if the record still has this place.
     pub(super) fn keep(&mut self, bucket: Bucket, key: &[u8], read: &Place, value: &[u8]) {
-        let Some(bucket) = slot_of(&self.buckets, bucket) else { return };
-        if let Some(place) = self.buckets[bucket].get_mut(key).filter(|place| place.at() == read.at()) {
-            self.recent.forget(place.recent, place.at());
-            place.recent = self.recent.keep(place.at(), value, false);
+        if self.place(bucket, key) == Some(*read) {
+            self.cache.put(bucket, key, value, false);
         }
     }
 
     /// Forgets what memory knows of a value that the disk has lost, so that whoever writes the record anew repairs it.
     /// Returns whether the record still has this place.
     pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8], read: &Place) -> bool {
-        let Some(place) = self.place(bucket, key).filter(|place| place.at() == read.at()) else { return false };
-        self.recent.forget(place.recent, place.at());
-        true
+        let is_there = self.place(bucket, key) == Some(*read);
+        if is_there {
+            self.cache.forget(bucket, key);
+        }
+        is_there
     }
 
     /// Forgets everything, and closes the files.
@@ -251,7 +236,7 @@ impl Index {
         self.buckets.iter_mut().for_each(BTreeMap::clear);
         self.files = BTreeMap::new();
         self.unsynced = Vec::new();
-        self.recent = Recent::new(0);
+        self.cache.clear();
         self.keys = 0;
         self.live = 0;
     }
@@ -334,10 +319,6 @@ impl Place {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(|()| (format::checksum(&value) == self.checksum).then(|| value.into())),
         }
-    }
-
-    fn at(&self) -> At {
-        (self.file, self.offset)
     }
 
     /// Bytes of the value.

@@ -58,7 +58,7 @@ pub(crate) enum Refusal {
 pub(crate) struct Wanted {
     pub(crate) owner: String,
     pub(crate) buckets: Partitions,
-    pub(crate) recent_bytes: usize,
+    pub(crate) cache_bytes: usize,
     pub(crate) file_min: u64,
 }
 
@@ -76,10 +76,10 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         move |error| Refusal::Disk(name, error)
     };
 
-    let Wanted { owner, buckets, recent_bytes, file_min } = wanted;
+    let Wanted { owner, buckets, cache_bytes, file_min } = wanted;
     let Files { known, spares, name, gaps } = look(&*disk, &owner)?;
     let newest = known.values().next_back().map(|known| known.head.clone());
-    let mut index = Index::new(buckets, recent_bytes);
+    let mut index = Index::new(buckets, cache_bytes);
     let mut loading = Loading { index: &mut index, seal: None, gaps };
 
     let mut follows = known.values().map(|known| known.head.follows).skip(1).map(Some).chain([None]);

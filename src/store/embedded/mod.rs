@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `disk` | what the engine asks of a disk; a simulation has one that fails |
 //! | `format` | the bytes |
-//! | `index`, `recent` | where each record lies, and values that were used lately |
+//! | `index` | where each record lies, and values that were used lately |
 //! | `log`, `clean`, `prepare` | appending, making room, and what is done beside |
 //! | `walk`, `keys`, `load`, `open` | starting |
 //! | `takeover` | storages of earlier versions |
@@ -24,7 +24,6 @@ pub(crate) mod load;
 mod log;
 pub(crate) mod open;
 mod prepare;
-mod recent;
 mod takeover;
 mod walk;
 

@@ -82,7 +82,7 @@ impl Opening {
         let wanted = Wanted {
             owner: owner_text(&self.identity),
             buckets: self.identity.buckets,
-            recent_bytes: self.options.cache_bytes,
+            cache_bytes: self.options.cache_bytes,
             file_min: self.file_min,
         };
 

@@ -386,7 +386,7 @@ impl Link {
         let epoch = connector.own.epoch;
         let fence = connector.own.fence;
         let seen = connector.seen.clone();
-        let written = Arc::new(Mutex::new(Written::new(self.hash, self.written_bytes)));
+        let written = Arc::new(Mutex::new(Written::new(self.written_bytes)));
         let watch = if connector.facts.notices_every_change() { Watch::Off } else { Watch::Refused };
         let watch = Arc::new(Mutex::new(watch));
         Ok((Session { connection, epoch, writable, text: text.into(), fence, seen, written, watch }, went_back))

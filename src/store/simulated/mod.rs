@@ -228,7 +228,7 @@ impl Disk {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
         let owner = owner_text(&identity);
         let buckets = identity.buckets;
-        let wanted = Wanted { owner, buckets, recent_bytes: 0, file_min: FILE_MIN };
+        let wanted = Wanted { owner, buckets, cache_bytes: 0, file_min: FILE_MIN };
         let Ok(loaded) = load(Arc::new(Mounted::unfailing(self)), wanted) else { return Vec::new() };
 
         let index = loaded.shared.read();

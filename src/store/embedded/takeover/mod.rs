@@ -218,7 +218,7 @@ impl Takeover<'_> {
         let wanted = Wanted {
             owner: owner_text(self.identity),
             buckets: self.identity.buckets,
-            recent_bytes: 0,
+            cache_bytes: 0,
             file_min: limits::STORE_FILE_MIN,
         };
 
