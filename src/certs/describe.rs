@@ -15,6 +15,7 @@ use x509_parser::prelude::X509Certificate;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::net::identity::Identity;
+use crate::net::pem::separated;
 
 /// One block of a PEM file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -110,7 +111,7 @@ pub fn date(seconds: i64) -> String {
 /// Describes every block of a PEM text. An empty list means that there is none.
 pub fn describe(pem: &str, now_ms: u64) -> Vec<Described> {
     let mut all = Vec::new();
-    for block in Pem::iter_from_buffer(pem.as_bytes()) {
+    for block in Pem::iter_from_buffer(separated(pem).as_bytes()) {
         all.push(match block {
             Ok(block) => describe_block(&block.label, &block.contents, now_ms),
             Err(error) => Described::Unreadable { what: format!("damaged PEM: {error}") },

@@ -62,6 +62,9 @@ pub fn write_private(path: &Path, text: &str, force: bool) -> Result<(), CertsEr
 fn write(path: &Path, text: &str, mode: u32, force: bool) -> Result<(), CertsError> {
     let failed = |error: std::io::Error| match error.kind() {
         ErrorKind::AlreadyExists => CertsError::Exists(path.to_owned()),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            CertsError::file(path, format!("cannot be written: {error}"), "make room there, or name another folder")
+        }
         _ => CertsError::file(path, format!("cannot be written: {error}"), "make the folder writable, or name another"),
     };
 

@@ -123,7 +123,7 @@ impl Subject {
     /// bound to a domain may not sign it.
     pub(crate) fn request_params(&self) -> Result<CertificateParams, CertsError> {
         let mut asked = self.clone();
-        if let (Identity::Node(name), true) = (&self.identity, self.hosts.len() > 1) {
+        if let Identity::Node(name) = &self.identity {
             asked.hosts.retain(|host| *host != Host::Dns(name.as_str().to_owned()));
         }
         asked.params()

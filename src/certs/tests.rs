@@ -329,3 +329,42 @@ fn a_chain_is_good_as_long_as_all_of_it_is() {
     let (faults, _) = check(-2, 800);
     assert!(faults[0].what.contains("an intermediate certificate in") && faults[0].transient, "{faults:?}");
 }
+
+#[test]
+fn files_that_were_joined_without_line_breaks_or_saved_on_windows_lose_no_block() {
+    let (root, cert, key) = chain(30, 30);
+    let all = format!("{cert}{key}");
+    let joined = all.replace("-----\n-----BEGIN", "----------BEGIN");
+    for text in [joined, format!("\u{feff}{}", all.replace('\n', "\r\n"))] {
+        let dir = tempfile::tempdir().unwrap();
+        let [ca, cert, key] = ["ca.crt", "n1.crt", "n1.key"].map(|name| dir.path().join(name));
+        store::write_public(&ca, &format!("{}{root}", authority().cert_pem().trim_end()), true).unwrap();
+        store::write_pair((&cert, &text), (&key, &text), false).unwrap();
+
+        assert_eq!(faults(dir.path()), []);
+        assert_eq!(describe(&text, 0).len(), 3);
+        assert_eq!(crate::net::TlsMaterial::load(&TlsFiles { ca, cert, key }).unwrap().links().len(), 3);
+    }
+}
+
+#[test]
+fn files_that_are_still_empty_are_waited_for() {
+    let dir = tempfile::tempdir().unwrap();
+    save(dir.path(), &authority(), "n1.crt", "", "");
+    let faults = faults(dir.path());
+    assert!(faults.len() == 2 && faults.iter().all(|fault| fault.transient), "{faults:?}");
+}
+
+#[test]
+fn a_request_names_no_host_that_was_not_asked_for() {
+    let alone = Subject::node(NodeName::new("n1").unwrap(), &[""; 0]).unwrap();
+    let requested = authority::request(&alone).unwrap();
+    let Described::Request { names, .. } = one(&requested.csr_pem) else { panic!("not a request") };
+    assert_eq!(names.hosts, [""; 0]);
+
+    let made = authority();
+    let (_, cert) = made.sign_request(&now(), Path::new("n1.csr"), &requested.csr_pem, 30).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    save(dir.path(), &made, "n1.crt", &cert, &requested.key_pem);
+    assert_eq!(faults(dir.path()), []);
+}

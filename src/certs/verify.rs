@@ -23,6 +23,7 @@ use crate::certs::files::Unusable;
 use crate::net::TlsFiles;
 use crate::net::identity::Certificate;
 use crate::net::identity::Identity;
+use crate::net::pem::separated;
 use crate::net::tls::PemFile;
 use crate::net::tls::TlsMaterial;
 use crate::net::tls::ring_provider;
@@ -72,9 +73,9 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
         }
     };
 
-    let ca_text = files::readable(&tls.ca).map_err(Fault::of("tls.ca"));
-    let cert_text = files::readable(&tls.cert).map_err(Fault::of("tls.cert"));
-    let key_text = files::private(&tls.key).map_err(Fault::of("tls.key"));
+    let ca_text = pem("tls.ca", &tls.ca, files::readable);
+    let cert_text = pem("tls.cert", &tls.cert, files::readable);
+    let key_text = pem("tls.key", &tls.key, files::private);
 
     let roots = ca_text.clone().and_then(|text| roots(&tls.ca, &text, now_ms));
     let chain = cert_text.clone().and_then(|text| chain("tls.cert", &tls.cert, &text));
@@ -96,7 +97,9 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
     keep(chain.map(drop));
     keep(key.map(drop));
 
-    if let (true, Ok(ca), Ok(cert), Ok(key)) = (faults.is_empty(), ca_text, cert_text, key_text) {
+    if faults.is_empty()
+        && let (Ok(ca), Ok(cert), Ok(key)) = (ca_text, cert_text, key_text)
+    {
         // What the program itself will do with the files has the last word.
         let name = |path: &Path| path.display().to_string();
         let loaded = TlsMaterial::from_pem(
@@ -113,6 +116,16 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
     // In the order in which they are configured.
     faults.sort_by_key(|fault| ["tls.ca", "tls.cert", "tls.key"].iter().position(|key| *key == fault.key));
     faults
+}
+
+fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, Unusable>) -> Result<String, Fault> {
+    let text = read(path).map_err(Fault::of(key))?;
+    if text.trim().is_empty() {
+        // Whoever provides it makes the file first, and fills it once the authority has answered.
+        let fault = Fault::new(key, format!("{} is empty", path.display()), "copy or issue it again");
+        return Err(Fault { transient: true, ..fault });
+    }
+    Ok(separated(&text))
 }
 
 fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, Fault> {
@@ -180,7 +193,11 @@ fn dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms: u64) 
             let what = format!("an intermediate certificate in {shown} expired on {ended}");
             Fault::new(key, what, "append the authority's present one in its place")
         } else {
-            Fault::new(key, format!("{shown} expired on {ended}"), format!("run: dynamomini certs renew {shown}"))
+            Fault::new(
+                key,
+                format!("{shown} expired on {ended}"),
+                format!("have its authority issue it again, or run: dynamomini certs renew {shown}"),
+            )
         };
         return Err(Fault { transient: true, ..fault });
     }

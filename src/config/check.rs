@@ -80,7 +80,7 @@ fn bind_failed(settled: &mut Settled, key: &str, protocol: &str, address: Socket
     let (what, fix) = match error.kind() {
         ErrorKind::AddrInUse => (
             format!("{protocol} port {address} is in use"),
-            "stop the program that holds it (a node that runs already?), or choose another port",
+            "stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port",
         ),
         // A network that comes up late, an address that moves between hosts.
         ErrorKind::AddrNotAvailable => {

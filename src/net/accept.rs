@@ -132,3 +132,18 @@ impl Refusals {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handshake_that_a_cut_broke_off_is_counted_and_no_refusal() {
+        let refusals = Refusals::new(Arc::default());
+        for kind in [HandshakeFailure::Timeout, HandshakeFailure::Other] {
+            refusals.note("10.0.0.2:7400".parse().unwrap(), kind, "nothing came");
+            assert_eq!(refusals.counters.handshakes_failed(kind), 1);
+        }
+        assert_eq!(refusals.counters.refusals_logged.get(), 0);
+    }
+}

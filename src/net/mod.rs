@@ -33,6 +33,7 @@ mod frame;
 mod keepalive;
 mod lane;
 mod pack;
+pub(crate) mod pem;
 mod pending;
 mod record_key;
 mod transit;

@@ -40,6 +40,7 @@ use crate::net::identity;
 use crate::net::identity::Certificate;
 use crate::net::identity::Identity;
 use crate::net::identity::IdentityError;
+use crate::net::pem::separated;
 use crate::net::record_key;
 use crate::types::NodeName;
 
@@ -60,6 +61,12 @@ pub struct PemFile<'a> {
     pub name: &'a str,
     /// Its content.
     pub bytes: &'a [u8],
+}
+
+impl PemFile<'_> {
+    fn text(&self) -> String {
+        separated(&String::from_utf8_lossy(self.bytes))
+    }
 }
 
 /// Why certificates, key or roots cannot be used. Each text names the file and what to do.
@@ -410,7 +417,7 @@ fn file_error(file: PemFile<'_>, problem: impl Into<String>) -> TlsError {
 
 /// All certificates of a file; at least one.
 fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.bytes).collect();
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.text().as_bytes()).collect();
     let certificates = read.map_err(|error| file_error(file, format!("this is not valid PEM: {error}")))?;
     if certificates.is_empty() {
         return Err(file_error(file, "no certificate found: a PEM block BEGIN CERTIFICATE is expected"));
@@ -419,7 +426,7 @@ fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 fn read_key(file: PemFile<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(file.bytes).map_err(|error| match error {
+    PrivateKeyDer::from_pem_slice(file.text().as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             file_error(file, "no private key found: an unencrypted PEM block BEGIN PRIVATE KEY is expected")
         }

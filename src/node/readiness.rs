@@ -1,6 +1,6 @@
 //! Whether this node can do its part, and what keeps it from that.
 
-use crate::net::identity::Certificate;
+use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::ring::Ring;
 use crate::store::Health;
@@ -26,7 +26,7 @@ pub(crate) fn obstacles(core: &Core) -> Vec<String> {
         reasons.push("no member is told of this node: advertise.gossip stands for no address yet".to_owned());
     }
 
-    reasons.extend(unusable(&core.peers.endpoint().certificate(), core.env.wall_ms()));
+    reasons.extend(core.peers.endpoint().chain().iter().find_map(|link| unusable(link, core.env.wall_ms())));
     if let Some(reason) = core.replica.gate().catching_up() {
         reasons.push(format!("the node answers no reads until it has caught up: {reason}"));
     }
@@ -36,17 +36,22 @@ pub(crate) fn obstacles(core: &Core) -> Vec<String> {
     reasons
 }
 
-/// Why nobody new would connect to a node with this certificate.
-fn unusable(certificate: &Certificate, wall_ms: u64) -> Option<String> {
-    let now = i64::try_from(wall_ms).unwrap_or(i64::MAX);
-    let what = if now > certificate.not_after_ms {
+/// Why nobody new would connect to a node that depends on this certificate.
+fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
+    let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
+    let what = if now_s > link.ends_s {
         "has expired"
-    } else if now < certificate.not_before_ms {
+    } else if now_s < link.begins_s {
         "is not valid yet by this host's clock"
     } else {
         return None;
     };
-    Some(format!("the node's certificate {what}: new connections fail until tls.cert is replaced"))
+
+    Some(if link.own {
+        format!("the node's certificate {what}: new connections fail until tls.cert is replaced")
+    } else {
+        format!("the certificate of authority {} {what}: replace it in tls.ca or tls.cert", link.subject)
+    })
 }
 
 /// The namespaces in which partitions of this node have too few nodes for their quorums.
@@ -102,14 +107,13 @@ fn count(core: &Core, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::identity::Identity;
 
     #[test]
-    fn a_node_is_not_ready_outside_its_certificates_dates() {
-        let identity = Identity::admin("a").unwrap();
-        let certificate = Certificate { identity, fingerprint: [0; 32], not_before_ms: 10, not_after_ms: 20 };
-        assert_eq!(unusable(&certificate, 15), None);
-        assert!(unusable(&certificate, 9).unwrap().contains("not valid yet"));
-        assert!(unusable(&certificate, 21).unwrap().contains("expired"));
+    fn a_node_is_not_ready_outside_the_dates_of_its_certificate_or_an_authoritys() {
+        let own = ChainLink { subject: "CN=shop".to_owned(), own: true, begins_s: 10, ends_s: 20 };
+        assert_eq!(unusable(&own, 15_000), None);
+        assert!(unusable(&own, 9_000).unwrap().contains("not valid yet"));
+        assert!(unusable(&own, 21_000).unwrap().contains("the node's certificate has expired"));
+        assert!(unusable(&ChainLink { own: false, ..own }, 21_000).unwrap().contains("authority CN=shop has expired"));
     }
 }

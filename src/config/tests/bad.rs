@@ -246,7 +246,7 @@ fn ports_in_use_are_found() {
     let (udp, tcp) = (udp.local_addr().map(|at| (udp, at)).unwrap(), tcp.local_addr().map(|at| (tcp, at)).unwrap());
     let text = NODE.replacen("127.0.0.1:0", &udp.1.to_string(), 1);
     let text = text.replace("admin = \"127.0.0.1:0\"", &format!("admin = \"{}\"", tcp.1));
-    let fix = "is in use; stop the program that holds it (a node that runs already?), or choose another port";
+    let fix = "is in use; stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port";
     assert_eq!(
         problems(&file("ports", &text), HostChecks::All),
         [
@@ -280,7 +280,7 @@ fn certificates_are_judged_before_anything_starts() {
         (
             "c4",
             files("ca.crt", "old.crt", "old.key"),
-            "D/c4.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; run: dynamomini certs renew D/old.crt",
+            "D/c4.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its authority issue it again, or run: dynamomini certs renew D/old.crt",
         ),
         (
             "c5",
@@ -420,7 +420,7 @@ fn everything_that_is_wrong_is_said_at_once() {
         "the node configuration has 4 problems:\n  \
         D/all.toml:2: cluster.nam: is not a setting; did you mean cluster.name?\n  \
         cluster.name: is missing; set it in D/all.toml, by --cluster-name, or by DYNAMOMINI_CLUSTER_NAME\n  \
-        D/all.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; run: dynamomini certs renew D/old.crt\n  \
+        D/all.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its authority issue it again, or run: dynamomini certs renew D/old.crt\n  \
         D/all.toml:12: tls.key: D/open.key can be read by others than its owner (mode 0644); run: chmod 600 D/open.key"
     );
 }
