@@ -16,6 +16,7 @@ use crate::cli::Usage;
 use crate::cli::connect::Connect;
 use crate::cli::connect::KeyForm;
 use crate::cli::connect::escape;
+use crate::cli::out_file;
 use crate::cli::output;
 use crate::cli::scan;
 use crate::client::Change;
@@ -164,7 +165,7 @@ impl Printer<'_> {
             return Ok(false);
         }
         if let Some(state) = &self.state {
-            output::replace(state, format!("{resume}\n").as_bytes())?;
+            out_file::replace(state, format!("{resume}\n").as_bytes())?;
         }
         self.reached = Some(resume);
         Ok(true)

@@ -1,7 +1,5 @@
 //! `dynamomini export`: writes keys with their values to a file, for `import`, for Redis, or for whatever reads lines of JSON.
 
-use std::fs;
-use std::fs::File;
 use std::io;
 use std::io::ErrorKind;
 use std::io::Write;
@@ -16,6 +14,7 @@ use crate::cli::backup::Source;
 use crate::cli::connect::Connect;
 use crate::cli::connect::KeyForm;
 use crate::cli::connect::escape;
+use crate::cli::out_file::OutFile;
 use crate::cli::output;
 use crate::cli::scan;
 use crate::client::CausalContext;
@@ -136,9 +135,8 @@ struct Counts {
 
 /// What is being written. A file gets its name once it is whole.
 struct Out {
-    to: Box<dyn Write>,
-    /// Where the file is until then, and its name.
-    draft: Option<(PathBuf, PathBuf)>,
+    /// `None` for standard output.
+    to: Option<OutFile>,
     dump: Option<Writer>,
     ready: Vec<u8>,
     counts: Counts,
@@ -146,18 +144,9 @@ struct Out {
 
 impl Out {
     fn create(file: &Path, is_dump: bool) -> anyhow::Result<Self> {
-        let is_other = fs::metadata(file).is_ok_and(|found| !found.is_file());
-        let (to, draft): (Box<dyn Write>, _) = match file {
-            _ if file == Path::new("-") => (Box::new(io::stdout()), None),
-            // Such as a pipe with a name.
-            _ if is_other => (Box::new(open(file)?), None),
-            _ => {
-                let draft = file.with_added_extension("part");
-                (Box::new(open(&draft)?), Some((draft, file.to_owned())))
-            }
-        };
+        let to = (file != Path::new("-")).then(|| OutFile::create(file)).transpose()?;
         let dump = is_dump.then(Writer::default);
-        Ok(Self { to, draft, dump, ready: Vec::new(), counts: Counts::default() })
+        Ok(Self { to, dump, ready: Vec::new(), counts: Counts::default() })
     }
 
     /// Adds a key that has a value. False when the reader has gone, so that more is of no use.
@@ -176,7 +165,10 @@ impl Out {
     }
 
     fn flush(&mut self) -> anyhow::Result<bool> {
-        let written = self.to.write_all(&self.ready).and_then(|()| self.to.flush());
+        let written = match &mut self.to {
+            Some(to) => to.file().write_all(&self.ready),
+            None => io::stdout().write_all(&self.ready).and_then(|()| io::stdout().flush()),
+        };
         self.ready.clear();
         match written {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
@@ -189,28 +181,15 @@ impl Out {
             self.ready.extend(dump.end());
         }
         self.flush()?;
-        if let Some((draft, file)) = self.draft.take() {
-            fs::rename(&draft, &file).with_context(|| format!("{} cannot be written", file.display()))?;
-        }
+        self.to.map_or(Ok(()), OutFile::finish)?;
         Ok(self.counts)
     }
 }
 
-/// What was not finished is of no use.
-impl Drop for Out {
-    fn drop(&mut self) {
-        if let Some((draft, _)) = &self.draft {
-            let _ = fs::remove_file(draft);
-        }
-    }
-}
-
-fn open(file: &Path) -> anyhow::Result<File> {
-    File::create(file).with_context(|| format!("{} cannot be written", file.display()))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

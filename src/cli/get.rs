@@ -16,6 +16,7 @@ use crate::cli::connect::KeyForm;
 use crate::cli::connect::escape;
 use crate::cli::connect::to_base64;
 use crate::cli::explain;
+use crate::cli::out_file;
 use crate::cli::program;
 use crate::client::Client;
 use crate::client::ClientError;
@@ -127,7 +128,7 @@ fn one(context: &Context, key: &str, found: &Found, choice: &Choice) -> anyhow::
         (None, _) => None,
     };
     match (wanted, &choice.out) {
-        (Some(sibling), Some(file)) => crate::cli::output::replace(file, &sibling.value),
+        (Some(sibling), Some(file)) => out_file::replace(file, &sibling.value),
         (None, Some(_)) => bail!("the key has {} siblings: choose one with --sibling", found.siblings.len()),
         _ if output.is_json() || choice.only_context => Ok(()),
         (Some(sibling), None) => {

@@ -4,6 +4,7 @@
 //! `impl Args { pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> }`, add it to `Command` and to its `match`.
 //! Results go out through [`Output`], errors are returned; nothing here exits the process or prints by itself.
 
+mod out_file;
 mod output;
 
 mod confirm;

@@ -1,9 +1,7 @@
 //! Results on standard output: text for people, or JSON for programs.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::io::Write;
-use std::path::Path;
 
 use anyhow::Context as _;
 use serde::Serialize;
@@ -68,30 +66,6 @@ impl Output {
     }
 }
 
-/// Puts a result into a file in place of what is there, which stays if the disk is full.
-pub(crate) fn replace(file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let write = || {
-        // A link stays a link.
-        let target = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-        let found = fs::metadata(&target).ok();
-        if found.as_ref().is_some_and(|found| !found.is_file()) {
-            return fs::write(&target, bytes);
-        }
-        let draft = target.with_added_extension(format!("draft-{}", std::process::id()));
-        let written = fs::write(&draft, bytes).and_then(|()| {
-            found.map_or(Ok(()), |found| fs::set_permissions(&draft, found.permissions()))?;
-            fs::rename(&draft, &target)
-        });
-        match written {
-            // The file may be this user's where its folder is not.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied && !draft.exists() => fs::write(&target, bytes),
-            Err(error) => fs::remove_file(&draft).and(Err(error)),
-            Ok(()) => Ok(()),
-        }
-    };
-    write().with_context(|| format!("{} cannot be written", file.display()))
-}
-
 /// Says something about one of several results on standard error, where nothing can be done if that is gone.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
@@ -100,25 +74,4 @@ pub(crate) fn note(text: &str) {
 /// Replaces the line of progress on a terminal's standard error; an empty text takes it away.
 pub(crate) fn progress(text: &str) {
     let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_is_replaced_as_a_whole_and_a_device_is_written_to() {
-        let dir = tempfile::tempdir().unwrap();
-        let (file, link) = (dir.path().join("value"), dir.path().join("link"));
-        replace(&file, b"one").unwrap();
-        std::os::unix::fs::symlink(&file, &link).unwrap();
-        replace(&link, b"two").unwrap();
-        assert_eq!(fs::read(&file).unwrap(), b"two");
-        assert!(link.is_symlink());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a draft was left behind");
-        replace(Path::new("/dev/null"), b"three").unwrap();
-        let full = replace(Path::new("/dev/full"), b"four").unwrap_err();
-        assert!(format!("{full:#}").contains("/dev/full cannot be written: No space"), "{full:#}");
-        assert!(replace(&dir.path().join("none/value"), b"").is_err());
-    }
 }

@@ -66,7 +66,7 @@ async fn what_people_read_begins_its_last_part_with_ready_and_says_what_to_type(
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
     let mut command = program(&["dev", "--nodes", "1", "--storage", "memory", "--dir"]);
-    let mut dev = command.arg(dir.path().join("c")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
+    let mut dev = command.arg(dir.path().join("c%41#?")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
     let said = || std::fs::read_to_string(&out).unwrap();
     eventually("dev is ready", async || said().lines().any(|line| line.starts_with("ready"))).await;
     eventually("all is said", async || said().contains("again with their data")).await;

@@ -69,7 +69,8 @@ pub(super) fn of_cluster(client_config: &Path) -> Vec<Process> {
 
 fn find(node: &str, pid: u32) -> Option<Process> {
     let Stat { program, started, .. } = stat(pid)?;
-    let known = PROGRAMS.contains(&program.as_str());
+    // A copy of this program may have any name.
+    let known = PROGRAMS.contains(&program.as_str()) || own().is_some_and(|own| own.program == program);
     known.then(|| Process { node: node.to_owned(), program, pid, started })
 }
 

@@ -29,6 +29,7 @@ use crate::cli::bench::tally::walk;
 use crate::cli::bench::workload::Workload;
 use crate::cli::connect::Access;
 use crate::cli::connect::Connect;
+use crate::cli::out_file;
 use crate::cli::output;
 use crate::client::Client;
 use crate::client::ClientError;
@@ -102,7 +103,7 @@ async fn load(context: &Context, access: &Access, job: &Job) -> anyhow::Result<R
     let report = Report::new(asked, &measured, &watched, (refused, Attempts::of(&clients).since(sent)));
     join_all(clients.into_iter().map(Client::close)).await;
     if let Some(file) = &job.plot {
-        output::replace(file, plot::svg(&title, &measured.points).as_bytes())?;
+        out_file::replace(file, plot::svg(&title, &measured.points).as_bytes())?;
     }
     Ok(report)
 }
