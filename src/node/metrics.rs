@@ -87,8 +87,8 @@ async fn findings(core: &Arc<Core>) -> Family {
     })
 }
 
-/// Requests by kind and outcome, and how long they and their stages took. What never happened is left out, except
-/// that every kind has its successes, and that clients' requests have everything.
+/// Requests by kind and outcome, and how long they and their stages took. What never happened is there as zero, since a rate
+/// does not see the beginning of a series.
 fn requests(core: &Core) -> Vec<Family> {
     let meters = &core.meters;
     let help = "Requests answered, by kind and outcome; of one with several keys, the first failure.";
@@ -100,12 +100,8 @@ fn requests(core: &Core) -> Vec<Family> {
 
     for kind in Kind::ALL {
         for outcome in Outcome::ALL {
-            let count = meters.outcomes(kind, outcome);
-            // A rate does not see the beginning of a series.
-            if count > 0 || outcome == Outcome::Ok || matches!(kind, Kind::Put | Kind::Get | Kind::Scan) {
-                let labels = [("kind", kind.label()), ("outcome", outcome.label())];
-                answered = answered.with(labels, Value::Counter(count as f64));
-            }
+            let labels = [("kind", kind.label()), ("outcome", outcome.label())];
+            answered = answered.with(labels, Value::Counter(meters.outcomes(kind, outcome) as f64));
         }
         took = took.with([("kind", kind.label())], Value::Durations(meters.requests(kind).read()));
     }

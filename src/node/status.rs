@@ -29,7 +29,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         engine: core.replica.engine_name().to_owned(),
         epoch: core.replica.epoch(),
         health: health(core),
-        keys: size.keys.saturating_sub(core.replica.hint_budget().total()),
+        keys: size.keys.saturating_sub(size.system),
         bytes: size.bytes,
         hints: core.replica.hint_budget().total(),
         peers: core.peers.status(&view),

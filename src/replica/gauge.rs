@@ -86,7 +86,7 @@ mod tests {
         let keys = asked.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
             tokio::time::sleep(takes).await;
-            Ok(StoreSize { keys, bytes: 7 })
+            Ok(StoreSize { keys, system: 0, bytes: 7 })
         }
     }
 

@@ -70,7 +70,7 @@ impl Replica {
                     break;
                 }
             }
-            Ok(StoreSize { keys: size.keys.saturating_sub(kept), ..size })
+            Ok(StoreSize { keys: size.keys.saturating_sub(kept), system: size.system.saturating_sub(kept), ..size })
         };
         self.size.read(env, count).await
     }

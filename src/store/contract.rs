@@ -309,6 +309,11 @@ async fn sizes_count_records(engine: &Engine) {
     assert!(after.bytes > 0);
     engine.delete_bucket(Bucket(40)).await.unwrap();
     assert_eq!(engine.size().await.unwrap().keys, before.keys);
+
+    let system = Bucket::SYSTEM.0;
+    engine.write(engine.epoch(), vec![put(system, "counted", "x"), put(system, "counted", "y")]).await.unwrap();
+    assert_eq!((after.system, engine.size().await.unwrap().system), (before.system, before.system + 1));
+    engine.write(engine.epoch(), vec![delete(system, "counted")]).await.unwrap();
 }
 
 async fn renewed_epochs_refuse_the_old(engine: &Engine) {

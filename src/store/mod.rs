@@ -172,6 +172,8 @@ impl Terms {
 pub struct StoreSize {
     /// Records.
     pub keys: u64,
+    /// Those of them in [`Bucket::SYSTEM`].
+    pub system: u64,
     /// Bytes as the engine knows them: memory, keys and values; embedded, its files with what was overwritten there; Redis, the
     /// memory of the whole server.
     pub bytes: u64,

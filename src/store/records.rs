@@ -79,7 +79,8 @@ impl Records {
 
     /// How many there are, and the bytes of their keys and values.
     pub(crate) fn size(&self) -> StoreSize {
-        StoreSize { keys: self.records.len() as u64, bytes: self.bytes }
+        let system = self.records.range((Bucket::SYSTEM, Bytes::new())..).count() as u64;
+        StoreSize { keys: self.records.len() as u64, system, bytes: self.bytes }
     }
 
     fn put(&mut self, key: (Bucket, Bytes), record: Record) {

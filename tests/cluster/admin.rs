@@ -124,7 +124,7 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
     assert!(value("process_resident_memory_bytes", "") > 1e6);
     promtool(&get(&address, "/metrics").await.1);
     let series: usize = families.values().map(|family| family.samples.len()).sum();
-    assert!(series < 2_000, "{series} series from one node of three");
+    assert!(series < 2_300, "{series} series from one node of three");
 
     for node in [1, 2] {
         cluster.kill(node).await;

@@ -213,3 +213,19 @@ fn beyond_the_budget_for_hints_no_write_is_refused_and_none_is_lost() {
         simulate(seed, 0.1, collapses);
     }
 }
+
+#[test]
+fn hints_that_are_renewed_take_nothing_from_the_count_of_keys() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = cluster.pinned(1, 1).await;
+        client.set("key 0", "value").await.unwrap();
+        cluster.stop(3).await;
+        for turn in 0..50 {
+            client.set(format!("key {}", turn % 5), "value").await.unwrap();
+        }
+
+        let status = cluster.status(&client, 1).await;
+        assert!(status.keys == 5 && status.hints >= 5, "{} keys, {} hints", status.keys, status.hints);
+    });
+}

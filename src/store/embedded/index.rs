@@ -289,7 +289,8 @@ impl Index {
 
     /// How many records there are, and the bytes of the files that hold them.
     pub(super) fn size(&self) -> StoreSize {
-        StoreSize { keys: self.keys, bytes: self.used() }
+        let system = self.buckets.last().map_or(0, BTreeMap::len) as u64;
+        StoreSize { keys: self.keys, system, bytes: self.used() }
     }
 
     /// Bytes of records that count.

@@ -151,9 +151,11 @@ impl Redis {
         let mut connection = session.connection.clone();
         let meta = link::ask_meta(&mut connection, &self.link.scripts).await;
         let meta = meta.map_err(|failure| self.link.failed(&session, failure))?;
-        let facts = Facts::ask(&mut connection).await;
-        let facts = facts.map_err(|error| self.link.failed(&session, Failure::of(&error)))?;
-        Ok(StoreSize { keys: meta.keys, bytes: facts.used_memory() })
+
+        let failed = |error| self.link.failed(&session, Failure::of(&error));
+        let system = self.link.scripts.count(Bucket::SYSTEM).query_async(&mut connection).await.map_err(failed)?;
+        let facts = Facts::ask(&mut connection).await.map_err(failed)?;
+        Ok(StoreSize { keys: meta.keys, system, bytes: facts.used_memory() })
     }
 
     pub(super) fn health(&self) -> Health {

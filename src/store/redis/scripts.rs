@@ -194,6 +194,13 @@ impl Scripts {
         pipeline
     }
 
+    /// Counts the records of a bucket.
+    pub(super) fn count(&self, bucket: Bucket) -> Cmd {
+        let mut cmd = redis::cmd("HLEN");
+        cmd.arg(self.hash(bucket));
+        cmd
+    }
+
     /// Puts a record in the place of another.
     pub(super) fn replace(&self, slot: &Slot, value: &[u8]) -> Cmd {
         let mut cmd = Cmd::with_capacity(4, self.prefix.len() + slot.key.len() + value.len() + 16);
