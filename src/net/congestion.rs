@@ -18,6 +18,7 @@ use quinn::congestion::CubicConfig;
 use quinn_proto::RttEstimator;
 
 use crate::limits;
+use crate::net::policer::Policer;
 
 /// A round trip longer than the shortest by this share of it, and by the slack, is one with a queue.
 const QUEUE_SHARE: u32 = 4;
@@ -57,7 +58,7 @@ impl Default for TolerantConfig {
 impl ControllerFactory for TolerantConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(self.0.clone(), now, current_mtu);
-        Box::new(Tolerant { cubic, signs: Signs::new(now) })
+        Box::new(Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now) })
     }
 }
 
@@ -145,16 +146,21 @@ impl Signs {
 struct Tolerant {
     cubic: Cubic,
     signs: Signs,
+    policer: Policer,
 }
 
 impl Controller for Tolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.signs.arrived(now, sent, rtt.get(), bytes);
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        self.policer.arrived(now, rtt.get(), bytes, !app_limited && self.signs.is_far && !self.signs.has_queue);
+        // Under a ceiling Cubic learns nothing of how much more the path would take.
+        let is_held_back = self.cubic.window() >= self.policer.ceiling();
+        self.cubic.on_ack(now, sent, bytes, app_limited || is_held_back, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.signs.count(0, lost_bytes);
+        self.policer.lost(sent, lost_bytes);
         self.signs.is_silent |= is_persistent;
         // An event without lost bytes is a router's own word that its queue grows.
         if is_persistent || lost_bytes == 0 || !self.signs.excuse() {
@@ -167,7 +173,7 @@ impl Controller for Tolerant {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.signs.floor())
+        self.cubic.window().max(self.signs.floor()).min(self.policer.ceiling())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -205,7 +211,7 @@ mod tests {
     fn path(trip: Duration) -> (Tolerant, Instant) {
         let mut now = tokio::time::Instant::now().into_std();
         let cubic = Cubic::new(TolerantConfig::default().0, now, 1_200);
-        let mut path = Tolerant { cubic, signs: Signs::new(now) };
+        let mut path = Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now) };
         for _ in 0..1_000 {
             now += MS;
             arrived(&mut path, now, trip);

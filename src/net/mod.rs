@@ -35,6 +35,7 @@ mod lane;
 mod pack;
 pub(crate) mod pem;
 mod pending;
+mod policer;
 mod record_key;
 mod transit;
 

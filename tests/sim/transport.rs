@@ -260,6 +260,16 @@ fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
 }
 
 #[test]
+fn a_sender_slows_down_to_the_rate_of_a_policer_and_not_for_random_losses() {
+    let far = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
+    let (took, lost) = transfer(Conditions { police: Some(1e6), ..far.clone() }, 5);
+    assert!(lost < 0.06 && took < Duration::from_secs(12), "10 MB at 1 MB/s took {took:?}, and {lost} was lost");
+
+    let (took, _) = transfer(Conditions { loss: 0.03, ..far }, 5);
+    assert!(took < Duration::from_millis(1_500), "10 MB with random losses took {took:?}");
+}
+
+#[test]
 #[ignore = "prints figures"]
 fn figures() {
     for (name, loss, police) in [
