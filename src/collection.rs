@@ -280,7 +280,6 @@ impl Stored {
         }
     }
 
-    /// What it is.
     pub fn kind(&self) -> Kind {
         self.kind
     }

@@ -70,7 +70,6 @@ pub trait World: Send + Sync + 'static {
     }
 }
 
-/// The real world.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealWorld;
 

@@ -189,7 +189,7 @@ pub const STORE_STALLED: Duration = Duration::from_secs(10);
 pub const STORE_UPKEEP: Duration = Duration::from_millis(16 * 64);
 /// How often the node writes down how far its storage has come, to notice later that it was rolled back. Each time it syncs two files,
 /// which is a good part of what an idle node does.
-pub const STORE_MEMO_INTERVAL: Duration = Duration::from_secs(30);
+pub const STORE_POSITION_FILE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a Redis server is asked for its settings and how far it has come.
 pub const REDIS_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the embedded engine syncs when it was told to sync never.
@@ -231,7 +231,7 @@ pub const REDIS_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// First wait between attempts to reach Redis again.
 pub const REDIS_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest file in which a node remembers the state of its storage.
-pub const STORE_MEMO_MAX: u64 = 4 * 1024;
+pub const STORE_POSITION_FILE_MAX: u64 = 4 * 1024;
 
 /// Keys that clients have a node read or write at the same time, as their coordinator.
 pub const CLIENT_WORK_MAX: usize = 2 * 1024;
@@ -287,7 +287,7 @@ pub const RESERVATION_LEASE_MAX: Duration = Duration::from_secs(10);
 /// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// Longest wait for the work that a node had begun.
-pub const REAP_SETTLING_MAX: Duration = Duration::from_secs(60);
+pub const REAP_DRAIN_MAX: Duration = Duration::from_secs(60);
 /// Longest time from the first question about a dead record to the order to drop it.
 pub const REAP_ROUND_MAX: Duration = DEADLINE_MAX;
 /// Dead records of one round.
@@ -305,9 +305,9 @@ pub const STARTS_MAX: u64 = (1 << 26) - 1;
 /// Keys that another owner is asked about in one message, whether they were dropped there.
 pub const DROPPED_KEYS_MAX: usize = 256;
 /// How long a node remembers the context of a record that was dropped.
-pub const GRAVE_LASTS: Duration = Duration::from_secs(3 * DEADLINE_MAX.as_secs());
+pub const DROPPED_KEY_LASTS: Duration = Duration::from_secs(3 * DEADLINE_MAX.as_secs());
 /// Bytes of all contexts that are remembered so. Beyond, nothing more is dropped until some lapse.
-pub const GRAVES_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const DROPPED_KEYS_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long a node remembers which requests were replaced, at least, unless there are more than this many.
 pub const REPLACED_LASTS: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// Requests that were sent twice and of which the storage is still to be told. Beyond, further ones are refused.
@@ -545,6 +545,7 @@ const _: () = assert!(
 );
 const _: () =
     assert!(STARTS_MAX << COUNTS_PER_START_BITS < REAP_COUNT_MAX, "what was counted after a start may be dropped");
-const _: () = assert!(2 * REAP_SETTLING_MAX.as_secs() < REAP_ROUND_MAX.as_secs(), "a round must end");
-const _: () = assert!(GRAVE_LASTS.as_secs() >= 2 * REAP_ROUND_MAX.as_secs(), "graves outlast the round that dug them");
+const _: () = assert!(2 * REAP_DRAIN_MAX.as_secs() < REAP_ROUND_MAX.as_secs(), "a round must end");
+const _: () =
+    assert!(DROPPED_KEY_LASTS.as_secs() >= 2 * REAP_ROUND_MAX.as_secs(), "graves outlast the round that dug them");
 const _: () = assert!(REAP_MESSAGE_KEYS_MAX * (STORE_KEY_MAX + CONTEXT_ACTORS_MAX * 32 + 64) <= FRAME_MAX);

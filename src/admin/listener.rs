@@ -37,7 +37,6 @@ pub enum AdminError {
     /// The system does not allow it.
     #[error("listen.admin {address}: {source}")]
     Socket {
-        /// The address.
         address: SocketAddr,
         /// What the system says.
         source: io::Error,

@@ -161,7 +161,6 @@ fn length(bytes: &[u8]) -> u32 {
 /// What stands before a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// What it is.
     pub kind: Kind,
     /// Bytes that follow.
     pub packed: usize,

@@ -15,7 +15,6 @@ const VERSION: u32 = 1;
 /// Why a manifest cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    /// It is damaged.
     #[error("it is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
     /// A later version of the program wrote it.
@@ -58,7 +57,6 @@ pub enum Scope {
 /// One file of a backup, which is on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
-    /// Its name.
     pub name: String,
     /// Its length.
     pub bytes: u64,
@@ -73,7 +71,6 @@ pub struct Done {
 /// Where a backup goes on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The namespace.
     pub namespace: Namespace,
     /// The part of the hash space.
     pub bucket: u32,

@@ -9,7 +9,6 @@ use crate::types::{Bucket, Partitions};
 /// The place of a key among all: by namespace, then bucket, then key, as clusters are read.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The name of the namespace.
     pub namespace: String,
     /// The part of the hash space.
     pub bucket: Bucket,

@@ -66,7 +66,6 @@ pub struct Requested {
 /// The algorithm of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Algorithm {
-    /// Ed25519.
     #[default]
     Ed25519,
     /// ECDSA on the curve P-256, for authorities that do not sign Ed25519 keys.

@@ -21,7 +21,6 @@ use crate::net::pem::separated;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Described {
-    /// A certificate.
     Certificate {
         /// Its names and role.
         #[serde(flatten)]

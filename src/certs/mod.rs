@@ -36,7 +36,6 @@ pub enum CertsError {
     /// A file cannot be used.
     #[error("{}: {what}; {fix}", .path.display())]
     File {
-        /// Which.
         path: PathBuf,
         /// What is wrong with it.
         what: String,

@@ -135,7 +135,8 @@ impl Lines {
 
     /// One line; inside, `None` when it is too long, and then its rest is skipped.
     fn read_line(&mut self) -> anyhow::Result<Option<Option<Vec<u8>>>> {
-        let (mut line, mut fits) = (Vec::new(), true);
+        let mut line = Vec::new();
+        let mut fits = true;
         loop {
             let most = u64::try_from(limits::BATCH_LINE_MAX).unwrap_or(u64::MAX);
             let read = self.reader.by_ref().take(most).read_until(b'\n', &mut line);
@@ -271,7 +272,8 @@ impl Way {
                 let mut outcomes: Vec<Outcomes> =
                     lines.iter().map(|line| firsts.by_ref().take(line.values.len().min(1)).collect()).collect();
 
-                let (mut places, mut puts) = (Vec::new(), Vec::new());
+                let mut places = Vec::new();
+                let mut puts = Vec::new();
                 for (at, line) in lines.iter().enumerate().filter(|(at, line)| last.get(&line.key) == Some(at)) {
                     for value in line.values.iter().skip(1).filter(|_| outcomes[at].iter().all(Result::is_ok)) {
                         places.push(at);
@@ -295,7 +297,8 @@ pub(crate) async fn run(
     detail: Detail,
 ) -> anyhow::Result<()> {
     let shows_progress = std::io::stderr().is_terminal() && !std::io::stdout().is_terminal();
-    let (mut done, mut failed) = (0_u64, 0_u64);
+    let mut done = 0_u64;
+    let mut failed = 0_u64;
     loop {
         let chunk = next_chunk(&mut lines)?;
         if chunk.is_empty() {
@@ -336,7 +339,8 @@ pub(crate) async fn write_chunk(client: &Client, way: &Way, chunk: &[Entry]) -> 
 
 /// As many lines as one multi-put should take.
 pub(crate) fn next_chunk(lines: &mut dyn Entries) -> anyhow::Result<Vec<Entry>> {
-    let (mut chunk, mut bytes) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     while chunk.len() < limits::BATCH_KEYS_MAX && bytes < limits::BATCH_BYTES_MAX {
         let Some(entry) = lines.next()? else { break };
         if let Ok(writes) = &entry.writes {

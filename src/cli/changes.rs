@@ -115,7 +115,9 @@ impl Printer<'_> {
             return Ok(());
         }
 
-        let (mut text, mut warned, mut pause) = (String::new(), false, SETTLED);
+        let mut text = String::new();
+        let mut warned = false;
+        let mut pause = SETTLED;
         while self.left > 0 {
             let change = tokio::select! {
                 biased;

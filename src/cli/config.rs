@@ -110,7 +110,8 @@ fn shown(context: &Context, settled: Settled) -> anyhow::Result<()> {
 
 fn keys(context: &Context, markdown: bool) -> anyhow::Result<()> {
     if markdown {
-        let (node, client) = (show::keys_markdown(&NODE), show::keys_markdown(&CLIENT));
+        let node = show::keys_markdown(&NODE);
+        let client = show::keys_markdown(&CLIENT);
         return context.output.line(&format!("### Node\n\n{node}\n### Client\n\n{client}"));
     }
     context.output.print(&json!({"node": show::keys_json(&NODE), "client": show::keys_json(&CLIENT)}), |_| {

@@ -97,7 +97,6 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Connects.
     pub(crate) async fn connect(&self) -> anyhow::Result<Client> {
         self.connect_with(Some(Hedging::default())).await
     }

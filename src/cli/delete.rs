@@ -54,10 +54,12 @@ impl Args {
             return Err(Usage("--context goes with one key".to_owned()).into());
         }
         let keys = names.iter().map(|name| form.read(name)).collect::<Result<Vec<Bytes>, _>>()?;
-        let (detail, sloppy) = (Detail::for_programs_too(context), quorum.sloppy());
+        let detail = Detail::for_programs_too(context);
+        let sloppy = quorum.sloppy();
         connect.run(context, async |client, config| {
             if let ([name], [key]) = (&names[..], &keys[..]) {
-                let (seen, condition) = (seen.unwrap_or_default(), if_current.then_some(Condition::IfCurrent));
+                let seen = seen.unwrap_or_default();
+                let condition = if_current.then_some(Condition::IfCurrent);
                 let options = PutOptions { context: seen, condition, w: config.w, sloppy, ..PutOptions::default() };
                 let written = client.delete(key.clone(), options).await?;
                 return write::print(context, detail, "deleted", name, &written, write::replicas(client, config));
@@ -65,7 +67,8 @@ impl Args {
 
             let options = SetOptions::default().w(config.w).sloppy(sloppy);
             let deleted = client.multi_set_with(keys.into_iter().map(BatchSet::remove), options).await;
-            let (mut text, mut all) = (String::new(), true);
+            let mut text = String::new();
+            let mut all = true;
             for ((name, outcome), number) in names.iter().zip(deleted).zip(1..) {
                 let outcome = outcome.map(Some).map_err(|error| error.to_string());
                 all &= outcome.is_ok();

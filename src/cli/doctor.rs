@@ -57,7 +57,8 @@ async fn ask_all(context: &Context, client: &Client, patience: Duration) -> Resu
     }
     let view = client.view();
     let asked = view.info().members.iter().map(async |member| {
-        let (began, sent_ms) = (Instant::now(), context.env.wall_ms());
+        let began = Instant::now();
+        let sent_ms = context.env.wall_ms();
         let said = match timeout(patience, ask(client, &member.name)).await {
             // Nothing is wrong with that node, and the others say the same.
             Ok(Err(error @ ClientError::Rejected(ServeError::Forbidden(_)))) => return Err(error),

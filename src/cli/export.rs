@@ -117,7 +117,8 @@ impl Args {
 /// where only one does.
 fn live(state: &Siblings, now_ms: u64) -> Found {
     let sibling = |version: &Version| {
-        let (value, expires_at) = (version.value.clone().unwrap_or_default(), version.expires_at);
+        let value = version.value.clone().unwrap_or_default();
+        let expires_at = version.expires_at;
         Sibling { value, expires_at, dot: version.dot, stamp: version.stamp }
     };
     let mut siblings: Vec<Sibling> = state.live(now_ms).map(sibling).collect();

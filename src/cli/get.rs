@@ -206,7 +206,8 @@ async fn several(
     options: GetOptions,
 ) -> anyhow::Result<()> {
     let outcomes = client.multi_get(keys, options).await;
-    let (mut missing, mut failed) = (0_usize, 0_usize);
+    let mut missing = 0_usize;
+    let mut failed = 0_usize;
     for (name, outcome) in names.iter().zip(outcomes) {
         match &outcome {
             Ok(found) => missing += usize::from(!found.exists()),

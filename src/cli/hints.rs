@@ -53,7 +53,8 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { waiting: Waiting { wait, within }, connect } = self;
         let (reports, left) = connect.run(context, async |client, config| {
-            let (began, shows) = (Instant::now(), std::io::stderr().is_terminal());
+            let began = Instant::now();
+            let shows = std::io::stderr().is_terminal();
             loop {
                 let reports = watch::ask_all(client, config.timeout).await;
                 let left = left(&reports, began.elapsed());

@@ -120,7 +120,8 @@ async fn write(
     from: &mut dyn Entries,
 ) -> anyhow::Result<Tally> {
     let shows_progress = std::io::stderr().is_terminal();
-    let (mut tally, patience) = (Tally::default(), Patience::default());
+    let mut tally = Tally::default();
+    let patience = Patience::default();
     loop {
         let chunk = batch::next_chunk(from).with_context(|| format!("after {} keys", tally.written))?;
         if chunk.is_empty() {
@@ -128,7 +129,8 @@ async fn write(
         }
 
         let timeout = patience.for_next(config.timeout);
-        let (way, began) = (Way::Set(SetOptions::default().w(config.w).timeout(timeout)), Instant::now());
+        let way = Way::Set(SetOptions::default().w(config.w).timeout(timeout));
+        let began = Instant::now();
         let outcomes = batch::write_chunk(client, &way, &chunk).await;
         patience.took(began.elapsed(), timeout);
         if shows_progress {
@@ -174,7 +176,10 @@ struct Keys {
 
 impl Keys {
     fn new(reader: Box<dyn BufRead>, name: String, database: u64, now_ms: u64) -> Self {
-        let (dump, buffer, sum, others) = (Dump::default(), Bytes::new(), Crc::default(), BTreeMap::new());
+        let dump = Dump::default();
+        let buffer = Bytes::new();
+        let sum = Crc::default();
+        let others = BTreeMap::new();
         Self { reader, name, database, now_ms, dump, buffer, sum, number: 0, ended: false, others }
     }
 

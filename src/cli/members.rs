@@ -100,7 +100,8 @@ fn text(report: &MembersReport) -> String {
     }
     let mut text = table(&rows);
     if report.health_factor > 1 {
-        let (node, factor) = (&report.node, report.health_factor);
+        let node = &report.node;
+        let factor = report.health_factor;
         text.push_str(&format!(
             "\n{node} doubts itself: its own probes go badly, and it waits {factor} times as long.\n"
         ));

@@ -70,7 +70,8 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { what, context: seen, only, connect } = self;
         let detail = Detail::for_programs_too(context);
-        let (ttl, sloppy) = (what.ttl, what.quorum.sloppy());
+        let ttl = what.ttl;
+        let sloppy = what.quorum.sloppy();
         if let Some(file) = &what.batch {
             let lines = batch::Lines::open(file, ttl, context.env.wall_ms())?;
             return connect.run(context, async |client, config| {
@@ -81,7 +82,8 @@ impl Args {
 
         let write::One { name, key, value } = what.one()?;
         connect.run(context, async |client, config| {
-            let (seen, condition) = (seen.unwrap_or_default(), only.condition());
+            let seen = seen.unwrap_or_default();
+            let condition = only.condition();
             let options = PutOptions { context: seen, ttl, condition, w: config.w, sloppy, timeout: None };
             let written = client.put(key, value, options).await?;
             write::print(context, detail, "written", &name, &written, write::replicas(client, config))

@@ -67,7 +67,6 @@ struct Job {
 }
 
 impl Job {
-    /// Begins it.
     async fn begin(client: &Client, name: NodeName, partition: Option<PartitionId>) -> Self {
         let last = client.repair(&name, RepairRequest { partition, since_ms: None }).await;
         Self { name, last }
@@ -186,7 +185,8 @@ fn text(jobs: &[Job]) -> String {
         if done < all {
             troubles.push_str(&format!("{}: {done} of {all} comparisons made since it was asked\n", job.name));
         }
-        let (known, all) = (progress.sync.known, progress.sync.partitions);
+        let known = progress.sync.known;
+        let all = progress.sync.partitions;
         if known < all {
             troubles.push_str(&format!("{}: has read {known} of its {all} partitions so far\n", job.name));
         }

@@ -102,8 +102,10 @@ impl Owners {
         // As many as there are owners suffice even when all of them are down.
         let stand_ins = ring.stand_ins(partition).into_iter().take(owners.len()).collect();
         let others = view.other_owners(copies, partition).to_vec();
-        let (owners, stand_ins) = (places(client, &view, owners).await, places(client, &view, stand_ins).await);
-        let (others, reads_next) = (places(client, &view, others).await, view.layout().stage() == Some(Stage::Reading));
+        let owners = places(client, &view, owners).await;
+        let stand_ins = places(client, &view, stand_ins).await;
+        let others = places(client, &view, others).await;
+        let reads_next = view.layout().stage() == Some(Stage::Reading);
         Ok(Self {
             namespace: namespace.clone(),
             policy,
@@ -254,7 +256,8 @@ fn balance_text(view: &ClusterView) -> String {
         let sloppy = if *sloppy { "yes" } else { "no" };
         row([name.as_str(), &n.to_string(), &r.to_string(), &w.to_string(), &conflict.to_string(), sloppy, &ttl])
     }));
-    let (cluster, partitions) = (&view.info().cluster, view.partitions().count());
+    let cluster = &view.info().cluster;
+    let partitions = view.partitions().count();
     let head =
         format!("cluster {cluster}: {} members, {partitions} partitions\n\n{}", view.members().len(), table(&rows));
     rings(view).into_iter().fold(head, |text, ring| format!("{text}\n{}", ring_text(view, ring)))
@@ -267,14 +270,17 @@ fn ring_text(view: &ClusterView, ring: &Ring) -> String {
     rows.extend(loads.iter().map(|(name, zone, load)| {
         let numbers = [load.weight, load.owned, load.first].map(|number| number.to_string());
         let [weight, owned, first] = &numbers;
-        let (ideal, ratio) = (format!("{:.1}", load.ideal), format!("{:.3}", load.ratio));
+        let ideal = format!("{:.1}", load.ideal);
+        let ratio = format!("{:.3}", load.ratio);
         row([name.as_str(), zone.as_str(), weight, owned, first, &ideal, &ratio])
     }));
     let zones = zones(&loads);
     if zones.len() > 1 {
         rows.extend(zones.into_iter().map(|(zone, (owned, first, ideal))| {
-            let (owned_text, first) = (owned.to_string(), first.to_string());
-            let (ideal_text, ratio) = (format!("{ideal:.1}"), format!("{:.3}", ratio(owned, ideal)));
+            let owned_text = owned.to_string();
+            let first = first.to_string();
+            let ideal_text = format!("{ideal:.1}");
+            let ratio = format!("{:.3}", ratio(owned, ideal));
             row(["all of zone", zone.as_str(), "", &owned_text, &first, &ideal_text, &ratio])
         }));
     }

@@ -52,12 +52,14 @@ impl Args {
     /// Lists.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let prefix = self.form.read(&self.prefix)?;
-        let (values, limit) = (self.values, self.limit.unwrap_or(u64::MAX));
+        let values = self.values;
+        let limit = self.limit.unwrap_or(u64::MAX);
         self.connect.run(context, async |client, config| {
             let page = u32::try_from(limit).unwrap_or(0);
             let options = ScanOptions { r: config.r, keys_only: !values, page, timeout: None };
             let mut scan = client.scan(prefix, options);
-            let (mut text, mut count) = (String::new(), 0);
+            let mut text = String::new();
+            let mut count = 0;
             while count < limit
                 && let Some((key, found)) = scan.next().await?
             {

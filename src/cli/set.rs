@@ -48,7 +48,8 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { what, if_absent, explain, connect } = self;
         let detail = Detail::asked(context);
-        let (ttl, sloppy) = (what.ttl, what.quorum.sloppy());
+        let ttl = what.ttl;
+        let sloppy = what.quorum.sloppy();
         if let Some(file) = &what.batch {
             let lines = batch::Lines::open(file, ttl, context.env.wall_ms())?;
             return connect.run(context, async |client, config| {

@@ -133,7 +133,9 @@ fn under_way(reports: &[Report]) -> String {
     let Some(change) = known.max_by_key(|layout| layout.version).and_then(|layout| layout.change.as_ref()) else {
         return String::new();
     };
-    let (since, stage, what) = (change.since, change.stage.as_str(), change.what.join("; "));
+    let since = change.since;
+    let stage = change.stage.as_str();
+    let what = change.what.join("; ");
     format!("owners change (layout-{since}, {stage}): {what}; see `dynamomini tasks list`\n")
 }
 

@@ -52,9 +52,7 @@ pub(crate) struct What {
 pub(crate) struct One {
     /// The key as it was typed.
     pub(crate) name: String,
-    /// The key.
     pub(crate) key: Bytes,
-    /// The value.
     pub(crate) value: Bytes,
 }
 

@@ -12,13 +12,14 @@ use crate::client::call::{Operation, unexpected};
 use crate::client::choose::Pick;
 use crate::client::hedge::Size;
 use crate::client::metrics::Kind;
+use crate::client::order::{Order, Targets};
 use crate::client::race::Sent;
 use crate::client::{
     BatchSet, CausalContext, Client, ClientError, Found, GetOptions, PutOptions, SetOptions, Unreachable, Written,
     resolve,
 };
 use crate::limits;
-use crate::types::{Condition, Consistency, Namespace};
+use crate::types::{Condition, ConflictPolicy, Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
@@ -287,8 +288,8 @@ impl Client {
             let asks = groups.into_iter().map(|group| async move {
                 let gets =
                     Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-                let each = BatchOperation::new(gets, group.iter().map(|at| Blob(keys[*at].clone())));
-                let found = self.settle(each, &keys[group[0]], Pick::Same, deadline).await;
+                let operation = BatchOperation::new(gets, group.iter().map(|at| Blob(keys[*at].clone())));
+                let found = self.run_batch(operation, &keys[group[0]], Pick::Same, deadline).await;
                 (group, found)
             });
 
@@ -397,8 +398,8 @@ impl Client {
         let groups = self.by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
         let asks = groups.into_iter().map(|group| async move {
             let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
-            let each = BatchOperation::new(batch, group.iter().map(|at| self.item(puts[*at].clone())));
-            let written = self.settle(each, &puts[group[0]].key, Pick::Same, deadline).await;
+            let operation = BatchOperation::new(batch, group.iter().map(|at| self.item(puts[*at].clone())));
+            let written = self.run_batch(operation, &puts[group[0]].key, Pick::Same, deadline).await;
             group.into_iter().zip(written)
         });
 
@@ -409,18 +410,40 @@ impl Client {
         outcomes
     }
 
+    pub(super) async fn write_one(&self, puts: Puts, put: BatchPut, deadline: Instant) -> Result<Written, ClientError> {
+        // A coordinator that took the write before knows what is replaced, and which write is the last one is better told by
+        // one clock than by several: such writes of one key should meet at one node.
+        let policy = self.view().policy(&self.namespace).map(|policy| policy.conflict);
+        let meets = policy == Some(ConflictPolicy::LastWriteWins) || puts.replaces;
+        let pick = if meets { Pick::Same } else { Pick::First };
+
+        let key = put.key.clone();
+        let operation = BatchOperation::new(puts, [self.item(put)]);
+        self.run_batch(operation, &key, pick, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
+    }
+
+    /// Whom to ask for a key.
+    pub(super) fn order<'a>(&'a self, key: &[u8], pick: Pick) -> Order<'a> {
+        if let Some(name) = &self.inner.pinned {
+            return Order::new(self.routes(), Targets::One(name), pick);
+        }
+        let order = Order::new(self.routes(), Targets::Anyone, pick);
+        let Some((_, partition)) = order.view().map(|view| view.place(&self.namespace, key)) else { return order };
+        order.among(Targets::Owners(&self.namespace, partition))
+    }
+
     /// Sends a batch to whoever is best for `key`; one outcome each, in order.
-    pub(crate) async fn settle<B: Batch>(
+    pub(crate) async fn run_batch<B: Batch>(
         &self,
-        mut each: BatchOperation<B>,
+        mut operation: BatchOperation<B>,
         key: &[u8],
         pick: Pick,
         deadline: Instant,
     ) -> Vec<Result<B::Done, ClientError>> {
         let order = self.order(key, pick);
         let call = self.call(deadline);
-        let result = call.run(order, &mut each).await;
-        each.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.of(call.trace))).collect()
+        let result = call.run(order, &mut operation).await;
+        operation.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.of(call.trace))).collect()
     }
 
     /// Groups keys (place in the list, key, bytes) by the node to ask, within the bounds of one request.
@@ -472,8 +495,8 @@ mod tests {
         Ok(PutDone { context: KeyContext::default(), dot, acks: 2 })
     }
 
-    fn sent(each: &BatchOperation<Puts>) -> (Vec<u64>, bool) {
-        let (Request::Put(put), _) = each.request() else { panic!("not a put") };
+    fn sent(operation: &BatchOperation<Puts>) -> (Vec<u64>, bool) {
+        let (Request::Put(put), _) = operation.request() else { panic!("not a put") };
         (put.items.iter().map(|item| item.request.sequence).collect(), put.retry)
     }
 
@@ -484,13 +507,13 @@ mod tests {
 
     #[test]
     fn what_is_settled_is_not_sent_again_and_keeps_its_outcome() {
-        let mut each = puts(3);
+        let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
-        let again = each.take(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
+        let again = operation.take(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
         assert!(matches!(again, Some(ServeError::Quorum(_))));
-        assert_eq!(sent(&each), (vec![2], false));
+        assert_eq!(sent(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
-        let outcomes = each.finish(Err(ClientError::Unreachable(general)));
+        let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert_eq!(outcomes[0].as_ref().unwrap().dot.counter, 1);
         assert!(matches!(&outcomes[1], Err(ClientError::Quorum(error)) if !error.may_appear));
         assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit));
@@ -498,12 +521,12 @@ mod tests {
 
     #[test]
     fn what_may_have_been_executed_is_marked_as_a_retry_and_never_called_undone() {
-        let mut each = puts(2);
-        each.unanswered();
-        assert_eq!(sent(&each), (vec![1, 2], true));
-        let again = each.take(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
+        let mut operation = puts(2);
+        operation.unanswered();
+        assert_eq!(sent(&operation), (vec![1, 2], true));
+        let again = operation.take(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
         assert_eq!(again, None);
-        let outcomes = each.finish(Ok(()));
+        let outcomes = operation.finish(Ok(()));
         assert!(outcomes[0].is_ok());
         let error = outcomes[1].as_ref().unwrap_err();
         assert!(error.may_have_applied(), "{error}");
@@ -512,23 +535,23 @@ mod tests {
 
     #[test]
     fn a_context_says_of_a_write_that_it_was_sent_twice_though_the_node_that_answered_did_not_know() {
-        let mut each = puts(2);
-        each.take(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
-        each.repeated();
-        each.take(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
-        let outcomes = each.finish(Ok(()));
+        let mut operation = puts(2);
+        operation.take(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
+        operation.repeated();
+        operation.take(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
+        let outcomes = operation.finish(Ok(()));
         let wrote = |at: usize| &outcomes[at].as_ref().unwrap().context.0.wrote;
         assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[name(2).sent_twice()][..]));
     }
 
     #[test]
     fn a_quorum_that_may_appear_is_remembered_through_later_failures() {
-        let mut each = puts(1);
-        each.take(&None, Reply::Put(vec![quorum(true)])).unwrap();
-        assert_eq!(sent(&each), (vec![1], true));
-        each.take(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
+        let mut operation = puts(1);
+        operation.take(&None, Reply::Put(vec![quorum(true)])).unwrap();
+        assert_eq!(sent(&operation), (vec![1], true));
+        operation.take(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
         let general = Unreachable { timed_out: true, maybe: true, tried: Vec::new(), trace: None };
-        let outcomes = each.finish(Err(ClientError::Unreachable(general)));
+        let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert!(matches!(&outcomes[0], Err(error) if error.may_have_applied()));
     }
 

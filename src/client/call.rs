@@ -186,7 +186,7 @@ impl<'a> OperationDriver<'a> {
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
-        let outcome = self.settle(operation).await;
+        let outcome = self.drive(operation).await;
         if let Some(notice) = self.notice.take() {
             let (target, request) = *notice;
             Box::pin(self.give_notice(target, request)).await;
@@ -218,7 +218,7 @@ impl<'a> OperationDriver<'a> {
         tracing::debug!(request = %self.call.trace, "the owners may not know that a write was sent twice");
     }
 
-    async fn settle(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
+    async fn drive(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
         self.ask(operation, Reason::First)?;
         let mut timer = std::pin::pin!(sleep_until(self.wake));
 

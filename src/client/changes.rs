@@ -34,7 +34,7 @@ use crate::types::{ClusterName, Invalid, NodeId};
 use crate::version::Dot;
 use crate::view::ClusterView;
 use crate::wire::blob::{self, Blob};
-use crate::wire::changes::{ChangesDone, ChangesRequest, Mark, Moment, Onward, Reading};
+use crate::wire::changes::{ChangesDone, ChangesRequest, Moment, NodeCursor, Onward, Reading};
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// How much later than it was told to a node may answer.
@@ -150,7 +150,7 @@ struct Asker {
 #[derive(Debug)]
 enum Step {
     Change(Bytes, Box<Found>),
-    Mark(Mark),
+    NodeCursor(NodeCursor),
 }
 
 /// A node that is asked.
@@ -222,7 +222,7 @@ impl Asker {
         let mut refusing = Vec::new();
         for (node, answer) in join_all(asked).await {
             match answer {
-                Ok(ChangesDone { onward: Onward::Told(mark), .. }) => marks.push(Mark { node, ..mark }),
+                Ok(ChangesDone { onward: Onward::Told(mark), .. }) => marks.push(NodeCursor { node, ..mark }),
                 Ok(_) => return Err(unexpected()),
                 // All that have to be upgraded are named together.
                 Err(Failed::Refused(ClientError::Refused(nodes))) => refusing.extend(nodes),
@@ -345,7 +345,7 @@ impl Watch {
             match self.ready.pop_front()? {
                 Step::Change(key, found) => change = Some((key, found)),
                 // What is known after this change belongs to it.
-                Step::Mark(mark) => {
+                Step::NodeCursor(mark) => {
                     if let Some(known) = &mut self.returned {
                         Arc::make_mut(known).moment.note(mark);
                     }
@@ -412,18 +412,18 @@ impl Watch {
                 let mark = match done.onward {
                     Onward::Told(mark) => {
                         followed.reading = None;
-                        Mark { node, ..mark }
+                        NodeCursor { node, ..mark }
                     }
                     Onward::Read(reading) => {
                         let reach = self.heard.of(node).and_then(|mark| mark.reach);
                         let place = reading.then.place;
                         followed.reading = Some(reading);
-                        Mark { node, reach, place, unread: true }
+                        NodeCursor { node, reach, place, unread: true }
                     }
                 };
 
                 self.heard.note(mark);
-                self.ready.push_back(Step::Mark(mark));
+                self.ready.push_back(Step::NodeCursor(mark));
                 self.ask(node, Duration::ZERO);
                 Ok(())
             }
@@ -568,10 +568,10 @@ mod tests {
 
     #[test]
     fn a_place_to_resume_from_has_a_text_form_that_is_short() {
-        let mark = |node: u64| Mark {
+        let mark = |node: u64| NodeCursor {
             node: NodeId(node << 50),
             reach: Some(Reach { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
-            place: JournalOffset { life: u64::MAX, number: 1_000 },
+            place: JournalOffset { journal_id: u64::MAX, number: 1_000 },
             unread: false,
         };
         let moment = Moment::new(Stamp::at(1 << 41), [mark(1), mark(2), mark(3)]);

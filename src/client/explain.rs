@@ -76,8 +76,8 @@ impl Client {
     pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<Told<Found>, ClientError> {
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-        let each = BatchOperation::new(Telling(gets), [Blob(key.clone())]);
-        let told = self.settle(each, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
+        let operation = BatchOperation::new(Telling(gets), [Blob(key.clone())]);
+        let told = self.run_batch(operation, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
         told.unwrap_or_else(|| Err(unexpected()))
     }
 
@@ -100,8 +100,8 @@ impl Client {
         let context = CausalContext::default();
         let put = BatchPut { key: key.clone(), value: Some(value), context, ttl, condition: None };
 
-        let each = BatchOperation::new(Telling(puts), [self.item(put)]);
-        let told = self.settle(each, &key, Pick::Same, self.deadline(timeout)).await.pop();
+        let operation = BatchOperation::new(Telling(puts), [self.item(put)]);
+        let told = self.run_batch(operation, &key, Pick::Same, self.deadline(timeout)).await.pop();
         told.unwrap_or_else(|| Err(unexpected()))
     }
 }

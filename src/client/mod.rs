@@ -127,7 +127,7 @@ use crate::env::Env;
 use crate::limits;
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
-use crate::types::{ClusterName, ConflictPolicy, Consistency, Namespace, NodeName, TraceId};
+use crate::types::{ClusterName, Consistency, Namespace, NodeName, TraceId};
 use crate::version::RequestId;
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
@@ -347,18 +347,6 @@ impl Client {
         send(context, false).await
     }
 
-    async fn write_one(&self, puts: Puts, put: BatchPut, deadline: Instant) -> Result<Written, ClientError> {
-        // A coordinator that took the write before knows what is replaced, and which write is the last one is better told by
-        // one clock than by several: such writes of one key should meet at one node.
-        let policy = self.view().policy(&self.namespace).map(|policy| policy.conflict);
-        let meets = policy == Some(ConflictPolicy::LastWriteWins) || puts.replaces;
-        let pick = if meets { Pick::Same } else { Pick::First };
-
-        let key = put.key.clone();
-        let each = BatchOperation::new(puts, [self.item(put)]);
-        self.settle(each, &key, pick, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
-    }
-
     /// Reads a key at the namespace's R.
     ///
     /// # Errors
@@ -375,8 +363,8 @@ impl Client {
         let key = key.into();
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-        let each = BatchOperation::new(gets, [Blob(key.clone())]);
-        let found = self.settle(each, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
+        let operation = BatchOperation::new(gets, [Blob(key.clone())]);
+        let found = self.run_batch(operation, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
         found.unwrap_or_else(|| Err(unexpected())).map(|found| resolve::apply(self.resolver.as_deref(), &key, found))
     }
 
@@ -491,19 +479,9 @@ impl Client {
         TraceId(self.inner.session.wrapping_add(asked.wrapping_mul(STEP)))
     }
 
-    /// Whom to ask for a key.
-    fn order<'a>(&'a self, key: &[u8], pick: Pick) -> Order<'a> {
-        if let Some(name) = &self.inner.pinned {
-            return Order::new(self.routes(), Targets::One(name), pick);
-        }
-        let order = Order::new(self.routes(), Targets::Anyone, pick);
-        let Some((_, partition)) = order.view().map(|view| view.place(&self.namespace, key)) else { return order };
-        order.among(Targets::Owners(&self.namespace, partition))
-    }
-
     /// Whom to ask for what every node can answer.
     fn anyone(&self) -> Order<'_> {
-        let whom = self.inner.pinned.as_ref().map_or(Targets::Anyone, Targets::One);
-        Order::new(self.routes(), whom, Pick::Cheapest)
+        let targets = self.inner.pinned.as_ref().map_or(Targets::Anyone, Targets::One);
+        Order::new(self.routes(), targets, Pick::Cheapest)
     }
 }

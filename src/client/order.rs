@@ -25,7 +25,7 @@ pub(crate) enum Targets<'a> {
 /// An order in which to ask. A new round begins with the cluster as it is known then.
 pub(crate) struct Order<'a> {
     routes: &'a Routes,
-    whom: Targets<'a>,
+    targets: Targets<'a>,
     pick: Pick,
     table: Option<Arc<Table>>,
     /// The owners that were given out, by their place in the preference list.
@@ -35,8 +35,8 @@ pub(crate) struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
-    pub(crate) fn new(routes: &'a Routes, whom: Targets<'a>, pick: Pick) -> Self {
-        Self { routes, whom, pick, table: routes.table(), given: 0, rest: None }
+    pub(crate) fn new(routes: &'a Routes, targets: Targets<'a>, pick: Pick) -> Self {
+        Self { routes, targets, pick, table: routes.table(), given: 0, rest: None }
     }
 
     /// The cluster as it was known when this round began.
@@ -45,18 +45,18 @@ impl<'a> Order<'a> {
     }
 
     /// The same for somebody else.
-    pub(crate) fn among(self, whom: Targets<'a>) -> Self {
-        Self { whom, ..self }
+    pub(crate) fn among(self, targets: Targets<'a>) -> Self {
+        Self { targets, ..self }
     }
 
     /// Begins another round.
     pub(crate) fn again(&mut self) {
-        *self = Self::new(self.routes, self.whom, self.pick);
+        *self = Self::new(self.routes, self.targets, self.pick);
     }
 
     /// Whether there is but one node to ask.
     pub(crate) fn is_single(&self) -> bool {
-        match (&self.whom, &self.table) {
+        match (&self.targets, &self.table) {
             (Targets::One(_), _) => true,
             (Targets::Owners(..), Some(table)) => table.targets.len() == 1,
             _ => false,
@@ -75,7 +75,7 @@ impl<'a> Order<'a> {
     }
 
     fn owner(&mut self) -> Option<Arc<Target>> {
-        let (Targets::Owners(namespace, partition), Some(table)) = (self.whom, &self.table) else { return None };
+        let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else { return None };
         let owners = table.owners(namespace, partition);
         let now_ms = self.routes.now_us() / 1_000;
 
@@ -102,7 +102,7 @@ impl<'a> Order<'a> {
     /// Who else may be asked, best last.
     fn others(&self) -> Vec<Arc<Target>> {
         let Some(table) = &self.table else { return self.routes.seeds().into_iter().rev().collect() };
-        let owners = match self.whom {
+        let owners = match self.targets {
             Targets::One(name) => return table.named(name).cloned().into_iter().collect(),
             Targets::Owners(namespace, partition) => table.owners(namespace, partition),
             Targets::Anyone => &[],
@@ -118,12 +118,12 @@ impl<'a> Order<'a> {
             .collect();
 
         order.sort_unstable();
-        if matches!(self.whom, Targets::Owners(..)) {
+        if matches!(self.targets, Targets::Owners(..)) {
             order.truncate(limits::CLIENT_STRANGERS_MAX);
         }
 
         let mut others: Vec<Arc<Target>> = order.iter().map(|found| table.targets[found.4].clone()).collect();
-        if matches!(self.whom, Targets::Anyone) {
+        if matches!(self.targets, Targets::Anyone) {
             others.extend(self.routes.seeds());
         }
         others.reverse();

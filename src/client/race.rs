@@ -23,7 +23,6 @@ pub(crate) type Sent = Option<Vec<usize>>;
 /// Why an attempt was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// It is the first.
     First,
     /// Another node is slow.
     Hedge,

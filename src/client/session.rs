@@ -40,7 +40,7 @@ struct Seen {
 #[derive(Debug, Default)]
 struct Known {
     /// What each further read must have seen.
-    floor: Context,
+    min_context: Context,
     /// What the next write carries.
     carry: CausalContext,
     used: u64,
@@ -66,16 +66,16 @@ impl Session {
     /// As [`Session::get`].
     pub async fn get_with(&self, key: impl Into<Bytes>, options: GetOptions) -> Result<Found, ClientError> {
         let key = key.into();
-        let floor = self.lock().floor(&key);
+        let min_context = self.lock().min_context(&key);
         let deadline = self.client.deadline(options.timeout);
         let r = options.r;
         let left = Some(deadline.saturating_duration_since(Instant::now()));
         let found = self.client.get_with(key.clone(), GetOptions { timeout: left, ..options }).await?;
 
-        let found = if found.context.0.context.includes(&floor) {
+        let found = if found.context.0.context.includes(&min_context) {
             found
         } else {
-            let more = reread::reread(&self.client, &key, (found, &floor), r, deadline).await;
+            let more = reread::reread(&self.client, &key, (found, &min_context), r, deadline).await;
             more.ok_or(ClientError::Behind)?
         };
 
@@ -166,15 +166,15 @@ impl Session {
 }
 
 impl Seen {
-    fn floor(&self, key: &[u8]) -> Context {
-        self.keys.get(key).map(|known| known.floor.clone()).unwrap_or_default()
+    fn min_context(&self, key: &[u8]) -> Context {
+        self.keys.get(key).map(|known| known.min_context.clone()).unwrap_or_default()
     }
 
     fn read(&mut self, key: &Bytes, found: &Found) {
         let known = self.known(key);
         // A read that began before a write of the same session ended must not make it forget that write.
-        let newer = found.context.0.context.includes(&known.floor);
-        known.floor.merge(&found.context.0.context);
+        let newer = found.context.0.context.includes(&known.min_context);
+        known.min_context.merge(&found.context.0.context);
         if newer {
             known.carry = found.context.clone();
         }
@@ -182,8 +182,8 @@ impl Seen {
 
     fn wrote(&mut self, key: &Bytes, written: &Written) {
         let known = self.known(key);
-        known.floor.merge(&written.context.0.context);
-        known.floor.add(written.dot);
+        known.min_context.merge(&written.context.0.context);
+        known.min_context.add(written.dot);
         known.carry = written.context.clone();
     }
 
@@ -226,12 +226,12 @@ mod tests {
     fn the_floor_holds_all_that_was_read_and_written_and_what_is_behind_does_not_cover_it() {
         let mut seen = Seen::default();
         let key = Bytes::from_static(b"k");
-        assert!(Context::new().includes(&seen.floor(&key)));
+        assert!(Context::new().includes(&seen.min_context(&key)));
         seen.wrote(&key, &Written { context: context(&[dot(1, 1)]), dot: dot(2, 1), acks: 1 });
-        assert!(!context(&[dot(1, 1)]).0.context.includes(&seen.floor(&key)));
-        assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&seen.floor(&key)));
+        assert!(!context(&[dot(1, 1)]).0.context.includes(&seen.min_context(&key)));
+        assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&seen.min_context(&key)));
         seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
-        assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&seen.floor(&key)));
+        assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&seen.min_context(&key)));
         // An old answer that comes late changes nothing.
         let carried = seen.keys[&key].carry.clone();
         seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });

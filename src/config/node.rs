@@ -35,7 +35,6 @@ pub struct NodeConfig {
     pub cluster: ClusterName,
     /// Parts of the hash space when the cluster is founded.
     pub partitions: Partitions,
-    /// Its name.
     pub name: NodeName,
     /// Its failure zone: replicas are spread over zones.
     pub zone: Zone,
@@ -196,7 +195,6 @@ pub struct LogConfig {
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberConfig {
-    /// Its name.
     pub name: NodeName,
     /// Where it is reached by QUIC.
     pub quic: HostPort,

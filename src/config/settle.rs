@@ -55,7 +55,6 @@ impl Inputs {
 /// A value and where it came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sourced {
-    /// The value.
     pub value: Value,
     /// Where it came from.
     pub source: Source,

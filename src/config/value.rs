@@ -239,7 +239,6 @@ impl HostPort {
         &self.host
     }
 
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::get::{self, Level};
 use crate::coordinate::scope::RequestScope;
@@ -33,7 +34,7 @@ use crate::store::Slot;
 use crate::types::Bucket;
 use crate::version::Siblings;
 use crate::wire::blob::Blob;
-use crate::wire::changes::{ChangesDone, ChangesRequest, JournalOffset, Mark, Moment, Onward, Reach, Reading};
+use crate::wire::changes::{ChangesDone, ChangesRequest, JournalOffset, Moment, NodeCursor, Onward, Reach, Reading};
 use crate::wire::rpc::{GetDone, ScanCursor, ServeError};
 
 /// Wait after a change for those that come with it: under load, answers are then few and long.
@@ -140,9 +141,9 @@ async fn tell_until(
 }
 
 /// How far this node has come.
-fn now(coordinator: &Coordinator) -> Mark {
-    let (place, reach) = coordinator.replica.changes_now();
-    Mark { node: coordinator.id, reach: Some(reach), place, unread: false }
+fn now(base: &Base) -> NodeCursor {
+    let (place, reach) = base.replica.changes_now();
+    NodeCursor { node: base.id, reach: Some(reach), place, unread: false }
 }
 
 /// Whether somebody who knows this much knows this state. Versions that do not know of each other were perhaps told one by one.
@@ -178,7 +179,7 @@ fn size(items: &Items) -> usize {
 
 impl Teller<'_> {
     /// What is news among changes that this node remembers, and how far that goes.
-    async fn remembered(&self, since: Since) -> Result<(Items, Mark), ServeError> {
+    async fn remembered(&self, since: Since) -> Result<(Items, NodeCursor), ServeError> {
         let mut items = Items::new();
         let mut seen = BTreeSet::new();
 
@@ -198,17 +199,17 @@ impl Teller<'_> {
         Ok((items, self.mark(since.reach, since.next)))
     }
 
-    fn mark(&self, reach: Reach, place: JournalOffset) -> Mark {
-        Mark { node: self.coordinator.id, reach: Some(reach), place, unread: false }
+    fn mark(&self, reach: Reach, place: JournalOffset) -> NodeCursor {
+        NodeCursor { node: self.coordinator.id, reach: Some(reach), place, unread: false }
     }
 
     /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and told, is then
     /// told also if the asker is interrupted, and the record read again.
-    fn begin_reading(&self, mark: Option<&Mark>) -> ChangesDone {
+    fn begin_reading(&self, mark: Option<&NodeCursor>) -> ChangesDone {
         let then = now(self.coordinator);
         let begun = mark.filter(|mark| mark.unread).map(|mark| mark.place);
         let begun = begun.filter(|place| self.coordinator.replica.changes_since(*place, b"").is_some());
-        let then = Mark { place: begun.unwrap_or(then.place), ..then };
+        let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
         ChangesDone { items: Items::new(), onward: Onward::Read(Reading { then, cursor }), lacks_deletes: false }
     }

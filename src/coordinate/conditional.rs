@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use rand::Rng;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{are_enough, learn, quorum_error, silent};
@@ -60,16 +61,16 @@ pub(crate) async fn reserve(
 ) -> Result<Reserved, ServeError> {
     let mut rng = coordinator.env.rng("conditional");
     let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
-    let by = scope.until(scope.deadline);
+    let options = scope.until(scope.deadline);
     let mut has_learnt = false;
 
     loop {
         let lease_ms = ask.lease_ms.min(millis(LEASE));
         let anew = ReserveRequest { token: rng.next_u64(), lease_ms, ..ask.clone() };
-        let outcome = Round::start(coordinator, owners, anew, by).run(needed).await;
+        let outcome = Round::start(coordinator, owners, anew, options).run(needed).await;
 
         match outcome {
-            Err(Failure::Contended(_)) if Instant::now() + backoff.longest() < by.deadline => {}
+            Err(Failure::Contended(_)) if Instant::now() + backoff.longest() < options.deadline => {}
             Err(Failure::Outvoted(_)) if !has_learnt => {
                 has_learnt = true;
                 let slot = coordinator.places.slot_of(ask.slot.clone())?;
@@ -111,7 +112,7 @@ struct Round<'a> {
     coordinator: &'a Arc<Coordinator>,
     owners: Owners<'a>,
     ask: ReserveRequest,
-    by: CallOptions,
+    options: CallOptions,
     asked: FuturesUnordered<Asked>,
     waiting: Vec<NodeId>,
     granted: Vec<NodeId>,
@@ -121,15 +122,15 @@ struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    fn start(coordinator: &'a Arc<Coordinator>, owners: Owners<'a>, ask: ReserveRequest, by: CallOptions) -> Self {
+    fn start(coordinator: &'a Arc<Coordinator>, owners: Owners<'a>, ask: ReserveRequest, options: CallOptions) -> Self {
         let asked: FuturesUnordered<Asked> = FuturesUnordered::new();
         let waiting = owners.all();
         for &node in &waiting {
             let coordinator = coordinator.clone();
             let ask = ask.clone();
-            asked.push(Box::pin(async move { (node, ask_one(&coordinator, node, ask, by).await) }));
+            asked.push(Box::pin(async move { (node, ask_one(&coordinator, node, ask, options).await) }));
         }
-        Self { coordinator, owners, ask, by, asked, waiting, granted: Vec::new(), refuses: false, seen: None }
+        Self { coordinator, owners, ask, options, asked, waiting, granted: Vec::new(), refuses: false, seen: None }
     }
 
     /// Waits for enough grants, this node's among them, and a moment longer for the others; what was granted in vain is
@@ -139,7 +140,7 @@ impl<'a> Round<'a> {
     /// who hold one owner each would otherwise both wait for the third until neither has any time left.
     async fn run(mut self, needed: [u8; 2]) -> Result<Reserved, Failure> {
         let began = Instant::now();
-        let deadline = self.by.deadline;
+        let deadline = self.options.deadline;
         let trip = self.waiting.iter().filter_map(|node| self.coordinator.peer(*node).rtt()).max().unwrap_or_default();
 
         let mut misses = Vec::new();
@@ -221,16 +222,16 @@ impl<'a> Round<'a> {
 
     /// Takes back what was granted, and what will be, in the background; what is not released lapses.
     fn release(self) {
-        let Self { coordinator, ask, by, mut asked, granted, .. } = self;
+        let Self { coordinator, ask, options, mut asked, granted, .. } = self;
         let coordinator = coordinator.clone();
         let background = coordinator.clone();
 
         let release = async move {
             // One that is silent must not keep the others reserved.
-            join_all(granted.into_iter().map(|node| release_one(&coordinator, node, &ask, by.trace))).await;
+            join_all(granted.into_iter().map(|node| release_one(&coordinator, node, &ask, options.trace))).await;
             while let Some((node, answer)) = asked.next().await {
                 if answer.is_ok() {
-                    release_one(&coordinator, node, &ask, by.trace).await;
+                    release_one(&coordinator, node, &ask, options.trace).await;
                 }
             }
         };
@@ -248,8 +249,8 @@ async fn release_one(coordinator: &Arc<Coordinator>, node: NodeId, ask: &Reserve
     }
 
     let request = Request::Release { slot: ask.slot.clone(), token: ask.token };
-    let by = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
-    if let Err(error) = coordinator.peers.request(node, request, by).await {
+    let options = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
+    if let Err(error) = coordinator.peers.request(node, request, options).await {
         tracing::debug!(request = %trace, %node, error = error.why, "a reservation was not released; it lapses");
     }
 }
@@ -258,12 +259,12 @@ async fn ask_one(
     coordinator: &Arc<Coordinator>,
     node: NodeId,
     ask: ReserveRequest,
-    by: CallOptions,
+    options: CallOptions,
 ) -> Result<Context, Refusal> {
     let answer = if node == coordinator.id {
-        grant(coordinator, &ask, by.deadline).await
+        grant(coordinator, &ask, options.deadline).await
     } else {
-        match coordinator.peers.request(node, Request::Reserve(ask), by).await.map_err(Refusal::Not)? {
+        match coordinator.peers.request(node, Request::Reserve(ask), options).await.map_err(Refusal::Not)? {
             Reply::Reserved(granted) => Ok(granted),
             Reply::Error(error) => Err(error),
             _ => Err(ServeError::Unavailable("sent a reply of the wrong kind".to_owned())),
@@ -302,12 +303,12 @@ pub(crate) async fn grant(
 
 /// Refuses a condition that names what was read, where nothing is here and records were dropped before: the record may have
 /// been deleted since it was read, and its tombstone be forgotten.
-async fn check_forgotten(coordinator: &Coordinator, ask: &ReserveRequest) -> Result<(), ServeError> {
+async fn check_forgotten(base: &Base, ask: &ReserveRequest) -> Result<(), ServeError> {
     let names_nothing = ask.seen.is_empty() && ask.after.is_empty();
     if ask.condition != Condition::IfCurrent || names_nothing {
         return Ok(());
     }
-    match coordinator.replica.fetch(vec![system::floor_slot(coordinator.id)]).await?.pop().flatten() {
+    match base.replica.fetch(vec![system::floor_slot(base.id)]).await?.pop().flatten() {
         None => Ok(()),
         Some(_) => Err(ServeError::Unavailable(
             "nothing is stored here of a key that was read: it may have been deleted since; read it again".to_owned(),
@@ -315,18 +316,18 @@ async fn check_forgotten(coordinator: &Coordinator, ask: &ReserveRequest) -> Res
     }
 }
 
-async fn check(coordinator: &Coordinator, slot: &Slot, ask: &ReserveRequest) -> Result<Context, ServeError> {
-    let record = coordinator.replica.fetch(vec![slot.clone()]).await?.pop().flatten();
+async fn check(base: &Base, slot: &Slot, ask: &ReserveRequest) -> Result<Context, ServeError> {
+    let record = base.replica.fetch(vec![slot.clone()]).await?.pop().flatten();
     let state = match record {
         None => {
-            check_forgotten(coordinator, ask).await?;
+            check_forgotten(base, ask).await?;
             Siblings::new()
         }
-        Some(record) => coordinator.replica.decode(&slot.key, &record)?,
+        Some(record) => base.replica.decode(&slot.key, &record)?,
     };
 
     let met = match ask.condition {
-        Condition::IfAbsent => state.live(coordinator.env.wall_ms()).next().is_none(),
+        Condition::IfAbsent => state.live(base.env.wall_ms()).next().is_none(),
         Condition::IfCurrent => {
             let gone = state.versions().is_empty() && !matches!(ask.seen.compare(state.context()), After | Equal);
             !gone && state.unseen(&ask.seen, &ask.after).next().is_none()

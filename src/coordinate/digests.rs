@@ -15,7 +15,7 @@ type Answer = Result<Fetched, PeerError>;
 /// What a read asks a peer.
 pub(crate) struct Question {
     slot: SlotRef,
-    by: CallOptions,
+    options: CallOptions,
     /// What it is a part of, for traces.
     span: Span,
     reply: oneshot::Sender<Answer>,
@@ -23,9 +23,9 @@ pub(crate) struct Question {
 
 impl Outbox<Question> {
     /// The digest of what a peer holds of a key.
-    pub(super) async fn digest(self: &Arc<Self>, node: NodeId, slot: SlotRef, by: CallOptions) -> Answer {
+    pub(super) async fn digest(self: &Arc<Self>, node: NodeId, slot: SlotRef, options: CallOptions) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.post(node, Question { slot, by, span: Span::current(), reply });
+        self.post(node, Question { slot, options, span: Span::current(), reply });
         let stopped = || PeerError { why: "this node is shutting down".to_owned(), maybe: false };
         answer.await.map_err(|_| stopped())?
     }
@@ -36,18 +36,18 @@ impl Parcel for Question {
         self.slot.key.len()
     }
 
-    fn by(&self) -> CallOptions {
-        self.by
+    fn options(&self) -> CallOptions {
+        self.options
     }
 
     async fn send(mut message: Vec<Self>, peers: &Peers, node: NodeId) {
         if message.len() > 1 {
             return send_together(peers, node, message).await;
         }
-        let Some(Self { slot, by, span, reply }) = message.pop() else { return };
+        let Some(Self { slot, options, span, reply }) = message.pop() else { return };
 
         let answer = async {
-            let answer = peers.fetch(node, vec![slot], true, by).await?.pop().ok_or_else(empty)?;
+            let answer = peers.fetch(node, vec![slot], true, options).await?.pop().ok_or_else(empty)?;
             answer.map_err(PeerError::from)
         };
         // Whoever has enough answers meanwhile waits for no more.
@@ -58,9 +58,9 @@ impl Parcel for Question {
 async fn send_together(peers: &Peers, node: NodeId, message: Vec<Question>) {
     let mut slots = Vec::with_capacity(message.len());
     let mut askers = Vec::with_capacity(message.len());
-    for Question { slot, by, span, reply } in message {
-        slots.push((by.trace, slot));
-        askers.push((by, span, move |answer| drop(reply.send(answer))));
+    for Question { slot, options, span, reply } in message {
+        slots.push((options.trace, slot));
+        askers.push((options, span, move |answer| drop(reply.send(answer))));
     }
 
     let digests = |reply| match reply {

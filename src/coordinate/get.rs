@@ -12,6 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{needed, policy, quorum_error, ring, silent};
@@ -252,8 +253,8 @@ impl<'a> Asking<'a> {
     }
 
     fn ask(&mut self, node: NodeId, digest_only: bool, now: Instant) {
-        let by = self.scope.until(now + self.coordinator.patience.replica);
-        self.asked.push(Box::pin(ask(self.coordinator.clone(), node, self.slot.clone(), digest_only, by)));
+        let options = self.scope.until(now + self.coordinator.patience.replica);
+        self.asked.push(Box::pin(ask(self.coordinator.clone(), node, self.slot.clone(), digest_only, options)));
     }
 
     /// Merges what the replicas hold, and repairs those of the owners that were behind.
@@ -402,9 +403,9 @@ impl<'a> Asking<'a> {
         let Self { coordinator, slot, scope, .. } = self;
         coordinator.meters.read_repairs.count(behind.len());
 
-        let by = scope.until(Instant::now() + coordinator.patience.replica);
+        let options = scope.until(Instant::now() + coordinator.patience.replica);
         let one = async |node: &NodeId| {
-            let outcome = repair_one(coordinator, *node, slot, &merged, by).await;
+            let outcome = repair_one(coordinator, *node, slot, &merged, options).await;
             let why = format!("could not be repaired: {}", outcome.err()?.why);
             Some(Miss { node: *node, why, maybe: false })
         };
@@ -432,19 +433,19 @@ pub(super) async fn ask(
     node: NodeId,
     slot: Slot,
     digest_only: bool,
-    by: CallOptions,
+    options: CallOptions,
 ) -> (NodeId, Result<Found, PeerError>) {
     if node == coordinator.id {
-        return (node, own(&coordinator, slot, digest_only, by).await.map_err(PeerError::from));
+        return (node, own(&coordinator, slot, digest_only, options).await.map_err(PeerError::from));
     }
 
     let began = Instant::now();
     let slot = slot_ref(&slot);
     // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for.
-    let answer = match digest_only && by.trace != TraceId::NONE {
-        true => coordinator.questions.digest(node, slot, by).await,
+    let answer = match digest_only && options.trace != TraceId::NONE {
+        true => coordinator.questions.digest(node, slot, options).await,
         // Boxed, since most reads need no room for it.
-        false => Box::pin(coordinator.peers.fetch(node, vec![slot], digest_only, by)).await.and_then(one),
+        false => Box::pin(coordinator.peers.fetch(node, vec![slot], digest_only, options)).await.and_then(one),
     };
     if answer.is_ok() {
         coordinator.read_hedge.answered(began.elapsed());
@@ -459,27 +460,27 @@ fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerErr
 
 /// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked where it is
 /// decoded.
-async fn own(coordinator: &Coordinator, slot: Slot, digest_only: bool, by: CallOptions) -> Result<Found, ServeError> {
-    let epoch = coordinator.replica.wait_until_readable(by.deadline).await?;
+async fn own(base: &Base, slot: Slot, digest_only: bool, options: CallOptions) -> Result<Found, ServeError> {
+    let epoch = base.replica.wait_until_readable(options.deadline).await?;
     let found = if digest_only {
-        let fetched = Box::pin(fetch(coordinator, vec![slot], digest_only, by.deadline)).await.pop();
+        let fetched = Box::pin(fetch(base, vec![slot], digest_only, options.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
-        let held = coordinator.replica.fetch_held(vec![slot], Some(by.deadline)).await?.pop().unwrap_or_default();
+        let held = base.replica.fetch_held(vec![slot], Some(options.deadline)).await?.pop().unwrap_or_default();
         let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
         Found { fetched, is_checked: held.is_checked }
     };
-    coordinator.replica.still_reads(epoch).map(|()| found)
+    base.replica.still_reads(epoch).map(|()| found)
 }
 
 /// What this node's replica holds of these keys, checked, for somebody who waits until then; one outcome each.
 pub(crate) async fn fetch(
-    coordinator: &Coordinator,
+    base: &Base,
     slots: Vec<Slot>,
     digest_only: bool,
     until: Instant,
 ) -> Vec<Result<Fetched, ServeError>> {
-    let records = match coordinator.replica.fetch_held(slots.clone(), Some(until)).await {
+    let records = match base.replica.fetch_held(slots.clone(), Some(until)).await {
         Ok(records) => records,
         Err(error) => return slots.iter().map(|_| Err(error.clone())).collect(),
     };
@@ -487,7 +488,7 @@ pub(crate) async fn fetch(
     let answer = |(slot, held): (&Slot, Held)| {
         let Some(record) = held.value else { return Ok(Fetched::Missing) };
         if !held.is_checked {
-            coordinator.replica.verify(&slot.key, &record)?;
+            base.replica.verify(&slot.key, &record)?;
         }
         match record::digest(&record) {
             Some(digest) if digest_only => Ok(Fetched::Digest(digest)),
@@ -499,28 +500,28 @@ pub(crate) async fn fetch(
 
 /// Writes a merged record to replicas that were behind.
 async fn repair(coordinator: Arc<Coordinator>, trace: TraceId, slot: Slot, merged: Bytes, behind: Vec<NodeId>) {
-    let by = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
+    let options = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
     for node in behind {
-        if let Err(error) = repair_one(&coordinator, node, &slot, &merged, by).await {
+        if let Err(error) = repair_one(&coordinator, node, &slot, &merged, options).await {
             tracing::debug!(request = %trace, %node, error = error.why, "read repair failed; the next read tries again");
         }
     }
 }
 
 async fn repair_one(
-    coordinator: &Arc<Coordinator>,
+    base: &Base,
     node: NodeId,
     slot: &Slot,
     merged: &Bytes,
-    by: CallOptions,
+    options: CallOptions,
 ) -> Result<(), PeerError> {
-    if node == coordinator.id {
+    if node == base.id {
         let apply = Apply { slot: slot.clone(), record: merged.clone(), hints: Vec::new(), unsynced: false };
-        return coordinator.replica.apply(apply).await.map(drop).map_err(PeerError::from);
+        return base.replica.apply(apply).await.map(drop).map_err(PeerError::from);
     }
 
     let record = Blob(merged.clone());
     let write = ReplicaWrite { slot: slot_ref(slot), record, hints: Vec::new(), reservation: None };
-    let outcomes = coordinator.peers.apply(node, vec![write], by).await?;
+    let outcomes = base.peers.apply(node, vec![write], options).await?;
     outcomes.into_iter().find_map(Result::err).map_or(Ok(()), |error| Err(PeerError::from(error)))
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{Coordinator, are_enough, get};
 use crate::members::peers::CallOptions;
+use crate::members::peers::Peers;
 use crate::replica::Apply;
 use crate::replica::places::{Owners, slot_ref};
 use crate::stats::Stage;
@@ -45,7 +46,7 @@ pub(super) async fn learn(
     let is_asked = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let asked = owners.all().into_iter().filter(is_asked).map(async |node| {
         let record = get::ask(coordinator.clone(), node, slot.clone(), false, until);
-        join(record, was_replaced(coordinator, node, slot, request, until)).await
+        join(record, was_replaced(&coordinator.peers, node, slot, request, until)).await
     });
     let mut answers: FuturesUnordered<_> = asked.collect();
 
@@ -86,15 +87,15 @@ pub(super) async fn learn(
 
 /// Whether a write was replaced, as this owner knows. One that speaks the first protocol only remembers nothing of that.
 async fn was_replaced(
-    coordinator: &Coordinator,
+    peers: &Peers,
     node: NodeId,
     slot: &Slot,
     request: Option<RequestId>,
-    by: CallOptions,
+    options: CallOptions,
 ) -> Option<bool> {
-    let Some(request) = request.filter(|_| !coordinator.peer(node).is_old()) else { return Some(false) };
+    let Some(request) = request.filter(|_| !peers.state(node).is_old()) else { return Some(false) };
     let asked = Request::WasReplaced { slot: slot_ref(slot), request };
-    match coordinator.peers.request(node, asked, by).await {
+    match peers.request(node, asked, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
         _ => None,
     }

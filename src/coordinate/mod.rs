@@ -25,6 +25,7 @@ pub(crate) use get::{fetch, get};
 pub(crate) use put::put;
 pub(crate) use scan::{page, scan};
 
+use crate::base::Base;
 use crate::quorum::Miss;
 use crate::replica::places::Owners;
 use crate::ring::Ring;
@@ -107,15 +108,15 @@ fn silent(node: NodeId, maybe: bool) -> Miss {
 
 /// The error of a quorum that was not met.
 fn quorum_error(
-    coordinator: &Coordinator,
+    base: &Base,
     verb: Verb,
     needed: u8,
     got: impl IntoIterator<Item = NodeId>,
     misses: &[Miss],
     may_appear: bool,
 ) -> ServeError {
-    coordinator.meters.quorum_failures.one();
-    let view = coordinator.view();
+    base.meters.quorum_failures.one();
+    let view = base.view();
     let missing = misses.iter().map(|miss| (view.name_of(miss.node), miss.why.clone())).collect();
     let got = got.into_iter().map(|node| view.name_of(node)).collect();
     ServeError::Quorum(Box::new(QuorumError { verb, needed, got, missing, may_appear, trace: None }))

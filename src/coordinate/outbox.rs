@@ -29,7 +29,7 @@ pub(super) trait Parcel: Send + Sized + 'static {
     fn size(&self) -> usize;
 
     /// For whom, until when, and by which layout.
-    fn by(&self) -> CallOptions;
+    fn options(&self) -> CallOptions;
 
     /// Sends one message, and tells everybody who waits what came of it.
     fn send(message: Vec<Self>, peers: &Peers, node: NodeId) -> impl Future<Output = ()> + Send;
@@ -89,7 +89,7 @@ fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
         let size = parcel.size();
         bytes += size;
         let fits = |message: &&mut Vec<P>| {
-            let is_alike = message.first().is_some_and(|first| first.by().layout == parcel.by().layout);
+            let is_alike = message.first().is_some_and(|first| first.options().layout == parcel.options().layout);
             is_alike && message.len() < most && bytes <= BYTES_MAX
         };
 
@@ -117,14 +117,16 @@ pub(super) async fn ask_for_all<T>(
     parts: impl FnOnce(Reply) -> Result<Vec<Result<T, ServeError>>, PeerError>,
 ) {
     // Until the latest of their deadlines: they were posted at the same time.
-    let Some(by) = askers.iter().map(|(by, ..)| *by).max_by_key(|by| by.deadline) else { return };
-    let begin = |(by, request, tell): (CallOptions, Span, _)| {
+    let Some(options) = askers.iter().map(|(options, ..)| *options).max_by_key(|options| options.deadline) else {
+        return;
+    };
+    let begin = |(options, request, tell): (CallOptions, Span, _)| {
         let span = tracing::debug_span!(parent: &request, "peer_call", %node, verb);
-        (span, by.trace, peers.explains().asked(by.trace, node, verb), tell)
+        (span, options.trace, peers.explains().asked(options.trace, node, verb), tell)
     };
     let askers: Vec<_> = askers.into_iter().map(begin).collect();
 
-    let answer = peers.request(node, question, CallOptions { trace: TraceId::NONE, ..by }).await.and_then(parts);
+    let answer = peers.request(node, question, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(parts);
     let mut outcomes = answer.map(Vec::into_iter);
     for (_span, trace, note, tell) in askers {
         let answer = match &mut outcomes {
@@ -149,7 +151,7 @@ mod tests {
             self.0
         }
 
-        fn by(&self) -> CallOptions {
+        fn options(&self) -> CallOptions {
             CallOptions { trace: TraceId(1), deadline: Instant::now(), layout: Some(self.1) }
         }
 

@@ -13,6 +13,7 @@ use crate::coordinate::conditional::{self, Reserved};
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::spread::{Spread, StandIns, Terms};
 use crate::coordinate::{learn, needed, needed_to_write, of_both, policy, quorum_error, replace, silent};
+use crate::env::Env;
 use crate::env::millis;
 use crate::limits;
 use crate::members::peers::PeerError;
@@ -73,7 +74,7 @@ pub(crate) async fn put(
     let is_repeated = retry;
     // Its client may have sent it again, to another node.
     let retry = retry || coordinator.gossip.stood_still.holds();
-    let extent = extent(coordinator, scope, longest_way(items.len(), total));
+    let extent = extent(&coordinator.env, scope, longest_way(items.len(), total));
     let head = PutRequest { namespace, items: Vec::new(), w, sloppy: Some(sloppy), retry };
 
     let asking = Semaphore::new(ASKING_AT_ONCE);
@@ -108,9 +109,9 @@ fn replaces_all(mode: WriteMode, item: &PutItem) -> bool {
 }
 
 /// What an overwrite replaces that may take this long until it is named here.
-fn extent(coordinator: &Coordinator, scope: RequestScope<'_>, patience: Duration) -> Extent {
+fn extent(env: &Env, scope: RequestScope<'_>, patience: Duration) -> Extent {
     let Some(sent) = scope.sent else { return Extent::ALL };
-    let until_ms = (coordinator.env.wall_ms() + millis(patience)).saturating_sub(millis(sent.elapsed()));
+    let until_ms = (env.wall_ms() + millis(patience)).saturating_sub(millis(sent.elapsed()));
     Extent { until_ms, came_late: scope.arrived.saturating_duration_since(sent) > patience }
 }
 
@@ -480,8 +481,8 @@ impl Coordination<'_> {
         for owner in well.into_iter().chain(rest) {
             let began = Instant::now();
             // Silence must leave the client time for others.
-            let by = self.scope.until(began + self.scope.deadline.saturating_duration_since(began) / 2);
-            let answer = coordinator.peers.request(owner, ask(owner, request.clone()), by).await;
+            let options = self.scope.until(began + self.scope.deadline.saturating_duration_since(began) / 2);
+            let answer = coordinator.peers.request(owner, ask(owner, request.clone()), options).await;
             coordinator.passed(self.scope.stages, Stage::PutForward, began);
 
             let PeerError { why, maybe } = match answer {

@@ -12,6 +12,7 @@ use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{needed, policy, ring};
 use crate::limits;
 use crate::record;
+use crate::replica::places::Places;
 use crate::types::{Consistency, Namespace};
 use crate::version::Siblings;
 use crate::view::ClusterView;
@@ -32,11 +33,11 @@ pub(super) fn answering(
 }
 
 /// What is told of a record.
-fn told(coordinator: &Coordinator, stored: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
+fn told(places: &Places, stored: &Bytes, state: &Siblings, digest_only: bool) -> Fetched {
     if state.is_empty() {
         return Fetched::Missing;
     }
-    let encoded = record::encode(coordinator.places.hash(), stored, state);
+    let encoded = record::encode(places.hash(), stored, state);
     match record::digest(&encoded) {
         Some(digest) if digest_only => Fetched::Digest(digest),
         _ => Fetched::Record(Blob(encoded)),
@@ -57,7 +58,7 @@ pub(crate) async fn page(
     let scan = Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit: limits::SCAN_PAGE_MAX, scope };
 
     let show = |stored: &Bytes, _: &Bytes, state: &Siblings| {
-        let told = told(coordinator, stored, state, digest_only);
+        let told = told(&coordinator.places, stored, state, digest_only);
         let size = if let Fetched::Record(record) = &told { record.len() } else { 0 };
         Some((told, size))
     };
@@ -91,7 +92,7 @@ pub(crate) async fn read(
         rpc::check_key(key)?;
         let slot = coordinator.places.of(&namespace, key).slot;
         let state = Box::pin(get::read(coordinator, ring, policy, &slot, level, scope)).await?;
-        Ok::<_, ServeError>(told(coordinator, &slot.key, &state, false))
+        Ok::<_, ServeError>(told(&coordinator.places, &slot.key, &state, false))
     };
 
     let mut found = Vec::with_capacity(keys.len());

@@ -19,6 +19,7 @@
 
 use std::sync::Arc;
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::get;
 use crate::coordinate::scope::RequestScope;
@@ -32,25 +33,25 @@ use crate::wire::rpc::{GetRequest, PutItem, ServeError};
 
 /// Stores a minted version anew, as one that has seen what it missed, too.
 pub(super) async fn supersede(
-    coordinator: &Coordinator,
+    base: &Base,
     place: &Place,
     minted: &Minted,
     unseen: &Context,
 ) -> Result<Minted, ServeError> {
-    let state = coordinator.replica.decode(&place.slot.key, &minted.record)?.superseding(unseen);
+    let state = base.replica.decode(&place.slot.key, &minted.record)?.superseding(unseen);
     if state.context().len() > limits::CONTEXT_ACTORS_MAX {
         return Err(ServeError::Limit("the key's causal context is beyond its limits".to_owned()));
     }
 
-    let record = record::encode(coordinator.places.hash(), &place.slot.key, &state);
+    let record = record::encode(base.places.hash(), &place.slot.key, &state);
     let apply = Apply { slot: place.slot.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
-    coordinator.replica.apply(apply).await?;
+    base.replica.apply(apply).await?;
     Ok(Minted { record, ..minted.clone() })
 }
 
 /// Whether some owner speaks the first protocol only, and so cannot say what it holds.
-pub(super) fn is_among_old_nodes(coordinator: &Coordinator, owners: &[NodeId]) -> bool {
-    owners.iter().any(|owner| coordinator.peer(*owner).is_old())
+pub(super) fn is_among_old_nodes(base: &Base, owners: &[NodeId]) -> bool {
+    owners.iter().any(|owner| base.peer(*owner).is_old())
 }
 
 /// Reads the key first, so that owners which speak the first protocol only can take part: the write then names what it

@@ -10,12 +10,11 @@
 //! Owners that are away get the records when trees are compared.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::coordinate::Coordinator;
+use crate::base::Base;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{are_enough, needed_to_write, of_both, policy, quorum_error};
 use crate::limits;
@@ -42,7 +41,7 @@ struct Returning {
 
 /// Merges records into their owners.
 pub(crate) async fn merge(
-    coordinator: &Arc<Coordinator>,
+    base: &Base,
     request: MergeRequest,
     scope: RequestScope<'_>,
 ) -> Result<BackupReply, ServeError> {
@@ -52,7 +51,7 @@ pub(crate) async fn merge(
         return Err(ServeError::Limit(text));
     }
 
-    let view = coordinator.view();
+    let view = base.view();
     let policy = policy(&view, &namespace)?;
     let needed = needed_to_write(&view, &namespace, policy, w)?;
     let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
@@ -60,8 +59,8 @@ pub(crate) async fn merge(
     let mut records = Vec::with_capacity(items.len());
     for (key, record) in items {
         rpc::check_key(&key)?;
-        let Place { position, slot } = coordinator.places.of(&namespace, &key);
-        record::check(coordinator.places.hash(), &slot.key, &record.0)
+        let Place { position, slot } = base.places.of(&namespace, &key);
+        record::check(base.places.hash(), &slot.key, &record.0)
             .map_err(|error| ServeError::Invalid(format!("a record that is to be restored: {error}")))?;
         let tree = TreeId { partition: view.partitions().of(position), copies };
         records.push(Returning { slot, tree, record: record.0 });
@@ -69,7 +68,7 @@ pub(crate) async fn merge(
 
     let given = records.len();
     if returns {
-        records = without_dropped(coordinator, records, scope).await?;
+        records = without_dropped(base, records, scope).await?;
     }
     let left_out = u32::try_from(given - records.len()).unwrap_or(u32::MAX);
 
@@ -78,8 +77,8 @@ pub(crate) async fn merge(
         let owners = Owners::of(&view, record.tree).all();
         owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(at));
     }
-    let by = scope.in_background().until(scope.deadline);
-    let sent = targets.iter().map(|(node, places)| send(coordinator, *node, places.iter().map(|at| &records[*at]), by));
+    let options = scope.in_background().until(scope.deadline);
+    let sent = targets.iter().map(|(node, places)| send(base, *node, places.iter().map(|at| &records[*at]), options));
     let outcomes = join_all(sent).await;
 
     let mut misses: Vec<Miss> = Vec::new();
@@ -101,7 +100,7 @@ pub(crate) async fn merge(
     for (record, taken) in records.iter().zip(taken) {
         let owners = Owners::of(&view, record.tree);
         if !are_enough(owners, of_both(needed, owners), |owner| taken.contains(owner)) {
-            return Err(quorum_error(coordinator, Verb::Write, needed[0], taken, &misses, true));
+            return Err(quorum_error(base, Verb::Write, needed[0], taken, &misses, true));
         }
     }
     Ok(BackupReply::Merged { left_out })
@@ -109,16 +108,16 @@ pub(crate) async fn merge(
 
 /// Merges records into one owner; one outcome each, in order.
 async fn send(
-    coordinator: &Arc<Coordinator>,
+    base: &Base,
     node: NodeId,
     records: impl Iterator<Item = &Returning>,
-    by: CallOptions,
+    options: CallOptions,
 ) -> Vec<Result<(), ServeError>> {
-    if node == coordinator.id {
+    if node == base.id {
         let apply = |record: &Returning| {
             let slot = record.slot.clone();
             let record = record.record.clone();
-            coordinator.replica.apply(Apply { slot, record, hints: Vec::new(), unsynced: false })
+            base.replica.apply(Apply { slot, record, hints: Vec::new(), unsynced: false })
         };
         return join_all(records.map(apply)).await;
     }
@@ -131,10 +130,10 @@ async fn send(
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
     let asked = writes.len();
 
-    if !coordinator.peer(node).takes_writes() {
+    if !base.peer(node).takes_writes() {
         return vec![Err(ServeError::Unavailable("takes no writes now".to_owned())); asked];
     }
-    match coordinator.peers.apply(node, writes, by).await {
+    match base.peers.apply(node, writes, options).await {
         Ok(outcomes) if outcomes.len() == asked => outcomes,
         Ok(_) => vec![Err(ServeError::Unavailable("answered for other records".to_owned())); asked],
         Err(error) => vec![Err(ServeError::Unavailable(error.why)); asked],
@@ -143,7 +142,7 @@ async fn send(
 
 /// Removes from records what this cluster has deleted since, and forgotten: one owner that says so is proof.
 async fn without_dropped(
-    coordinator: &Arc<Coordinator>,
+    base: &Base,
     records: Vec<Returning>,
     scope: RequestScope<'_>,
 ) -> Result<Vec<Returning>, ServeError> {
@@ -152,7 +151,7 @@ async fn without_dropped(
     let mut left = Vec::new();
 
     for (tree, records) in trees {
-        let frontier = dropped(coordinator, tree, Vec::new(), scope).await?.frontier;
+        let frontier = dropped(base, tree, Vec::new(), scope).await?.frontier;
         if frontier == Stamp::default() {
             left.extend(records);
             continue;
@@ -160,7 +159,7 @@ async fn without_dropped(
 
         let mut states = Vec::with_capacity(records.len());
         for record in &records {
-            let state = record::decode(coordinator.places.hash(), &record.slot.key, &record.record);
+            let state = record::decode(base.places.hash(), &record.slot.key, &record.record);
             states.push(state.map_err(|error| ServeError::Invalid(error.to_string()))?);
         }
 
@@ -170,7 +169,7 @@ async fn without_dropped(
 
         let mut gone: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
         for some in keys.chunks(limits::DROPPED_KEYS_MAX) {
-            let answer = dropped(coordinator, tree, some.to_vec(), scope).await?;
+            let answer = dropped(base, tree, some.to_vec(), scope).await?;
             gone.extend(some.iter().map(|(key, _)| key.clone()).zip(answer.dropped));
         }
 
@@ -180,7 +179,7 @@ async fn without_dropped(
                 if state.versions().is_empty() {
                     continue;
                 }
-                record.record = record::encode(coordinator.places.hash(), &record.slot.key, &state);
+                record.record = record::encode(base.places.hash(), &record.slot.key, &state);
             }
             left.push(record);
         }
@@ -190,19 +189,19 @@ async fn without_dropped(
 
 /// What the owners of a tree have dropped of these versions. A majority must say.
 async fn dropped(
-    coordinator: &Arc<Coordinator>,
+    base: &Base,
     tree: TreeId,
     keys: Vec<KeyVersions>,
     scope: RequestScope<'_>,
 ) -> Result<DroppedAnswer, ServeError> {
-    let view = coordinator.view();
+    let view = base.view();
     let owners = Owners::of(&view, tree).read;
     let asked = owners.iter().map(async |owner| {
         let request = DroppedRequest { partition: tree.partition, copies: tree.copies, keys: keys.clone() };
-        if *owner == coordinator.id {
-            return coordinator.replica.dropped(&view, request).await.map_err(PeerError::from);
+        if *owner == base.id {
+            return base.replica.dropped(&view, request).await.map_err(PeerError::from);
         }
-        coordinator.peers.dropped(*owner, request, scope.until(scope.deadline)).await
+        base.peers.dropped(*owner, request, scope.until(scope.deadline)).await
     });
     let answers = join_all(asked).await;
 
@@ -226,5 +225,5 @@ async fn dropped(
 
     let needed = u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX);
     let got = owners.iter().copied().filter(|owner| misses.iter().all(|miss| miss.node != *owner));
-    Err(quorum_error(coordinator, Verb::Read, needed, got, &misses, false))
+    Err(quorum_error(base, Verb::Read, needed, got, &misses, false))
 }

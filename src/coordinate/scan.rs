@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{get, needed, policy, quorum_error, ring};
@@ -210,29 +211,28 @@ impl Scan<'_> {
 
 /// A page of this node's own replica; an error when any of its records cannot be read.
 pub(crate) async fn page(
-    coordinator: &Coordinator,
+    base: &Base,
     request: &PageRequest,
     deadline: Instant,
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
-    let epoch = coordinator.replica.wait_until_readable(deadline).await?;
+    let epoch = base.replica.wait_until_readable(deadline).await?;
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let after = request.after.as_ref().map(|after| &after[..]);
 
     let began = Instant::now();
-    let page =
-        coordinator.replica.scan(request.partition, &request.prefix, after, (limit, limits::SCAN_PAGE_BYTES)).await;
-    coordinator.meters.stored(Call::Scan, began.elapsed(), &page);
+    let page = base.replica.scan(request.partition, &request.prefix, after, (limit, limits::SCAN_PAGE_BYTES)).await;
+    base.meters.stored(Call::Scan, began.elapsed(), &page);
 
     let page = page.map_err(|error| crate::replica::storage_error(&error))?;
     if page.damaged > 0 {
-        coordinator.replica.note_unreadable(request.partition, &RecordError::Damaged);
+        base.replica.note_unreadable(request.partition, &RecordError::Damaged);
         return Err(ServeError::Unavailable("the storage's files have a damaged place there".to_owned()));
     }
 
     for (key, record) in &page.items {
-        coordinator.replica.verify(key, record)?;
+        base.replica.verify(key, record)?;
     }
-    coordinator.replica.still_reads(epoch)?;
+    base.replica.still_reads(epoch)?;
     Ok((page.items, page.more))
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, Span};
 
+use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::together::{Answer, Outgoing, Sender};
@@ -37,14 +38,13 @@ pub(super) struct StandIns {
 }
 
 impl StandIns {
-    pub(super) fn reachable(&self, coordinator: &Coordinator) -> Vec<NodeId> {
-        let Some(copies) = self.copies else { return self.coordinates.then_some(coordinator.id).into_iter().collect() };
+    pub(super) fn reachable(&self, base: &Base) -> Vec<NodeId> {
+        let Some(copies) = self.copies else { return self.coordinates.then_some(base.id).into_iter().collect() };
         let all = self.view.ring(copies).map(|ring| ring.stand_ins(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
-        let free =
-            |node: &NodeId| *node != coordinator.id && !owners.contains(node) && coordinator.peer(*node).takes_writes();
+        let free = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).takes_writes();
         let others = all.into_iter().filter(free);
-        self.coordinates.then_some(coordinator.id).into_iter().chain(others).collect()
+        self.coordinates.then_some(base.id).into_iter().chain(others).collect()
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Terms {
 /// See the module.
 pub(super) struct Spread {
     coordinator: Arc<Coordinator>,
-    by: CallOptions,
+    options: CallOptions,
     pub(super) minted: Minted,
     place: Place,
     terms: Terms,
@@ -100,7 +100,7 @@ impl Spread {
         let state = State { quorum, step: PutStep::Wait, waiting: 0, missed: Context::new(), waker: None, left: None };
         let spread = Arc::new(Self {
             coordinator: coordinator.clone(),
-            by: scope.until(scope.deadline),
+            options: scope.until(scope.deadline),
             minted,
             place: place.clone(),
             terms,
@@ -112,7 +112,7 @@ impl Spread {
 
         let mut state = spread.state();
         sends.into_iter().for_each(|send| spread.send(&mut state, send));
-        state.settle();
+        state.give_up_if_all_answered();
         drop(state);
         spread
     }
@@ -143,10 +143,10 @@ impl Spread {
             reservation: self.terms.reservation,
         };
 
-        let by = CallOptions { deadline: Instant::now() + coordinator.patience.replica, ..self.by };
+        let options = CallOptions { deadline: Instant::now() + coordinator.patience.replica, ..self.options };
         let span = self.span.clone();
         let sender = self.clone();
-        let record = Outgoing { write, replaces: self.terms.replaces, by, span, sender };
+        let record = Outgoing { write, replaces: self.terms.replaces, options, span, sender };
         coordinator.records.post(send.to, record);
     }
 
@@ -191,7 +191,7 @@ impl Spread {
             Some(permit) => self.keep_later(permit),
             None => {
                 self.all_answered().await;
-                self.keep().await;
+                self.keep_hints().await;
             }
         }
     }
@@ -213,13 +213,13 @@ impl Spread {
         let span = tracing::debug_span!(parent: &self.span, "rest", work = "put-rest");
         let env = self.coordinator.env.clone();
         let keep = async move {
-            self.keep().await;
+            self.keep_hints().await;
             drop(permit);
         };
         env.spawn("put-rest", keep.instrument(span));
     }
 
-    async fn keep(&self) {
+    async fn keep_hints(&self) {
         let coordinator = &*self.coordinator;
         let targets =
             self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != coordinator.id).collect();
@@ -238,7 +238,7 @@ impl Sender for Spread {
                 missed.iter().filter(|_| self.terms.replaces).for_each(|missed| state.missed.merge(missed));
                 // A stand-in keeps it for a while only.
                 if !state.quorum.stands_in(node) {
-                    coordinator.replica.witness().took(node, &self.place.slot, self.minted.dot);
+                    coordinator.replica.last_seen_writes().took(node, &self.place.slot, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
                 state.note(step);
@@ -252,7 +252,7 @@ impl Sender for Spread {
                 state.note(step);
             }
         }
-        state.settle();
+        state.give_up_if_all_answered();
 
         let waker = if state.step == PutStep::Wait { None } else { state.waker.take() };
         let left = if state.waiting == 0 { state.left.take() } else { None };
@@ -277,7 +277,7 @@ impl State {
     }
 
     /// Where nobody is left to answer, there will be no other decision.
-    fn settle(&mut self) {
+    fn give_up_if_all_answered(&mut self) {
         if self.waiting == 0 {
             self.note(PutStep::GiveUp);
         }

@@ -24,7 +24,7 @@ pub(crate) struct Outgoing {
     pub(crate) write: ReplicaWrite,
     /// Whether the peer is to say what it holds beside it.
     pub(crate) replaces: bool,
-    pub(crate) by: CallOptions,
+    pub(crate) options: CallOptions,
     /// What it is a part of, for traces.
     pub(crate) span: Span,
     pub(crate) sender: Arc<dyn Sender>,
@@ -35,21 +35,21 @@ impl Parcel for Outgoing {
         self.write.record.len() + self.write.slot.key.len()
     }
 
-    fn by(&self) -> CallOptions {
-        self.by
+    fn options(&self) -> CallOptions {
+        self.options
     }
 
     async fn send(mut message: Vec<Self>, peers: &Peers, node: NodeId) {
         if message.len() > 1 {
             return send_together(peers, node, message).await;
         }
-        let Some(Self { write, replaces, by, span, sender }) = message.pop() else { return };
+        let Some(Self { write, replaces, options, span, sender }) = message.pop() else { return };
 
         let answer = async {
             if replaces {
-                return peers.merge_and_compare(node, write, by).await;
+                return peers.merge_and_compare(node, write, options).await;
             }
-            let outcome = peers.apply(node, vec![write], by).await?.pop().ok_or_else(empty)?;
+            let outcome = peers.apply(node, vec![write], options).await?.pop().ok_or_else(empty)?;
             outcome.map(|()| None).map_err(PeerError::from)
         };
         sender.answered(node, answer.instrument(span).await);
@@ -59,9 +59,9 @@ impl Parcel for Outgoing {
 async fn send_together(peers: &Peers, node: NodeId, message: Vec<Outgoing>) {
     let mut writes = Vec::with_capacity(message.len());
     let mut askers = Vec::with_capacity(message.len());
-    for Outgoing { write, by, span, sender, .. } in message {
-        writes.push((by.trace, write));
-        askers.push((by, span, move |answer| sender.answered(node, answer)));
+    for Outgoing { write, options, span, sender, .. } in message {
+        writes.push((options.trace, write));
+        askers.push((options, span, move |answer| sender.answered(node, answer)));
     }
 
     let outcomes = |reply| match reply {

@@ -31,12 +31,12 @@ async fn tell_all(coordinator: Arc<Coordinator>, slot: Slot) {
         return;
     }
 
-    let by = CallOptions::itself(coordinator.patience.replica);
+    let options = CallOptions::itself(coordinator.patience.replica);
     for owner in owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).takes_writes())
     {
         let record = Blob(record.clone());
         let write = ReplicaWrite { slot: slot_ref(&slot), record, hints: Vec::new(), reservation: None };
-        if let Err(error) = coordinator.peers.apply(owner, vec![write], by).await {
+        if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
             tracing::debug!(node = %owner, error = error.why, "an owner was not told of a late write");
         }
     }

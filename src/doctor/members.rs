@@ -52,8 +52,10 @@ pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
 }
 
 fn lost(answer: &Answer, answers: &[Answer]) -> Option<Finding> {
-    let (node, sights) = (&answer.node, Sights::new(&answer.node, answers));
-    let (gone, unreached) = (sights.gone(), sights.unreached());
+    let node = &answer.node;
+    let sights = Sights::new(&answer.node, answers);
+    let gone = sights.gone();
+    let unreached = sights.unreached();
     // Half of the others may be those that are cut off.
     if answer.said.is_err() && 2 * gone.len() > sights.others {
         return Some(down(node, &gone, &unreached));
@@ -119,7 +121,8 @@ fn silent(node: &NodeName, unreached: &[(&NodeName, &Unreached)]) -> Finding {
 /// Members that come and go. Those that are `lost` now are told of already.
 pub(super) fn flapping(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
     let flaps = |answer: &Answer| {
-        let (node, sights) = (&answer.node, Sights::new(&answer.node, answers));
+        let node = &answer.node;
+        let sights = Sights::new(&answer.node, answers);
         let (by, sight) = sights.of.iter().max_by_key(|(_, sight)| sight.losses)?;
         let uptime = answer.said.as_ref().map_or(0, |checkup| checkup.uptime_s);
         (sight.losses >= LOSSES && !lost.contains(node)).then(|| Finding {

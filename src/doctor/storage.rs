@@ -64,7 +64,8 @@ fn of_node(checkup: &Checkup) -> Vec<Finding> {
 
 /// What a grade of health means, if it is to be told.
 fn judge(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
-    let (kind, urgent) = (Kind::StorageFails, Severity::Critical);
+    let kind = Kind::StorageFails;
+    let urgent = Severity::Critical;
     match health {
         "down" => Some((kind, urgent, "does not work", "see its log; other nodes stand in until it is mended")),
         "read-only" => Some((

@@ -37,7 +37,9 @@ fn of_roles(before: &Roles, after: &Roles, dead: &BTreeSet<NodeName>) -> Vec<Cha
     };
     let replaced: BTreeSet<&NodeName> = after.keys().filter_map(replaces).collect();
     for (name, role) in after {
-        let (name, quic, zone) = (name.clone(), role.quic.clone(), role.zone.clone());
+        let name = name.clone();
+        let quic = role.quic.clone();
+        let zone = role.zone.clone();
         match (before.get(&name), replaces(&name)) {
             (_, Some(old)) => changes.push(Change::Replace { old: old.clone(), new: name, quic }),
             (None, None) => changes.push(Change::Join { name, quic, zone, weight: role.weight }),

@@ -42,7 +42,7 @@ pub(crate) struct MemberHealth {
     /// How its storage is.
     pub(crate) storage: StorageHealth,
     /// Which life of its process this is about.
-    pub(crate) instance: u64,
+    pub(crate) process_id: u64,
 }
 
 impl MemberHealth {
@@ -54,7 +54,8 @@ impl MemberHealth {
     /// Whether a member that was up is lost: dead, or another process in place of one that did not say that it ends.
     pub(super) fn is_lost_by(self, now: Self) -> bool {
         self.is_heard()
-            && (now.standing == Standing::Failed || (now.instance != self.instance && now.standing != Standing::Left))
+            && (now.standing == Standing::Failed
+                || (now.process_id != self.process_id && now.standing != Standing::Left))
     }
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct Traffic {
 struct Known {
     peers: BTreeMap<NodeId, Arc<Peer>>,
     /// Members that gossip knows, with where they are: those that own data and those that do not.
-    met: BTreeMap<NodeId, (NodeName, String)>,
+    addresses: BTreeMap<NodeId, (NodeName, String)>,
     /// What gossip says of them; nothing of those it has not heard of.
     health: BTreeMap<NodeId, MemberHealth>,
     /// How often members were lost of late.
@@ -132,7 +132,7 @@ impl Peers {
     /// those that gossip knows beside them.
     pub(crate) fn follow(&self, view: &ClusterView) {
         let mut known = self.known_mut();
-        let mut wanted = known.met.clone();
+        let mut wanted = known.addresses.clone();
         for (id, member) in view.members() {
             wanted.insert(*id, (member.name.clone(), member.quic.clone()));
         }
@@ -154,27 +154,27 @@ impl Peers {
 
     /// Gossip knows a member; [`Peers::follow`] then connects to it.
     pub(crate) fn add_known(&self, node: NodeId, name: &NodeName, quic: &str) {
-        let met = &mut self.known_mut().met;
-        if met.len() < limits::MEMBERS_MAX || met.contains_key(&node) {
-            met.insert(node, (name.clone(), quic.to_owned()));
+        let addresses = &mut self.known_mut().addresses;
+        if addresses.len() < limits::MEMBERS_MAX || addresses.contains_key(&node) {
+            addresses.insert(node, (name.clone(), quic.to_owned()));
         }
     }
 
     /// Gossip knows a member no more.
     pub(crate) fn forget(&self, node: NodeId) {
         let mut known = self.known_mut();
-        known.met.remove(&node);
+        known.addresses.remove(&node);
         known.health.remove(&node);
     }
 
     /// Whether gossip knows a member.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
-        self.known().met.contains_key(&node)
+        self.known().addresses.contains_key(&node)
     }
 
     /// The name of a member that gossip knows.
     pub(crate) fn name_of(&self, node: NodeId) -> Option<NodeName> {
-        self.known().met.get(&node).map(|(name, _)| name.clone())
+        self.known().addresses.get(&node).map(|(name, _)| name.clone())
     }
 
     /// Gossip says how a member is.
@@ -186,7 +186,7 @@ impl Peers {
         }
 
         // Its connection may be as dead as it is, or was: what stands by chance only would fail the next request.
-        if before.is_none_or(|old| (old.standing, old.instance) != (health.standing, health.instance))
+        if before.is_none_or(|old| (old.standing, old.process_id) != (health.standing, health.process_id))
             && let Some(peer) = known.peers.get(&node)
         {
             peer.link.set_gone(!health.is_heard());
@@ -278,7 +278,7 @@ impl Peers {
 
             let quic = peer.link.addresses().into_iter().next().unwrap_or_default();
             let rtt_us = peer.link.rtt().and_then(|rtt| u64::try_from(rtt.as_micros()).ok());
-            let name = known.met.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
+            let name = known.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
             PeerStatus { name, quic, state, rtt_us }
         };
         known.peers.iter().map(describe).collect()
@@ -289,9 +289,9 @@ impl Peers {
         &self,
         node: NodeId,
         writes: Vec<ReplicaWrite>,
-        by: CallOptions,
+        options: CallOptions,
     ) -> Result<Vec<Result<(), ServeError>>, PeerError> {
-        match self.request(node, Request::Apply(writes), by).await? {
+        match self.request(node, Request::Apply(writes), options).await? {
             Reply::Apply(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         }
@@ -303,12 +303,12 @@ impl Peers {
         &self,
         node: NodeId,
         write: ReplicaWrite,
-        by: CallOptions,
+        options: CallOptions,
     ) -> Result<Option<Context>, PeerError> {
         let outcome = if self.state(node).is_old() {
-            self.apply(node, vec![write], by).await?.pop().map(|outcome| outcome.map(|()| None))
+            self.apply(node, vec![write], options).await?.pop().map(|outcome| outcome.map(|()| None))
         } else {
-            match self.request(node, Request::Replace(vec![write]), by).await? {
+            match self.request(node, Request::Replace(vec![write]), options).await? {
                 Reply::Replaced(mut outcomes) => outcomes.pop(),
                 other => return Err(unexpected(other)),
             }
@@ -322,9 +322,9 @@ impl Peers {
         node: NodeId,
         slots: Vec<SlotRef>,
         digest_only: bool,
-        by: CallOptions,
+        options: CallOptions,
     ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
-        match self.request(node, Request::Fetch { slots, digest_only }, by).await? {
+        match self.request(node, Request::Fetch { slots, digest_only }, options).await? {
             Reply::Fetch(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         }
@@ -335,9 +335,9 @@ impl Peers {
         &self,
         node: NodeId,
         page: PageRequest,
-        by: CallOptions,
+        options: CallOptions,
     ) -> Result<(Vec<(Bytes, Bytes)>, bool), PeerError> {
-        match self.request(node, Request::FetchPage(page), by).await? {
+        match self.request(node, Request::FetchPage(page), options).await? {
             Reply::FetchPage { items, more } => {
                 Ok((items.into_iter().map(|(key, record)| (key.0, record.0)).collect(), more))
             }
@@ -350,10 +350,10 @@ impl Peers {
         &self,
         node: NodeId,
         asked: DroppedRequest,
-        by: CallOptions,
+        options: CallOptions,
     ) -> Result<DroppedAnswer, PeerError> {
         let keys = asked.keys.len();
-        match self.request(node, Request::Dropped(asked), by).await? {
+        match self.request(node, Request::Dropped(asked), options).await? {
             Reply::Dropped(answer) if answer.dropped.len() == keys => Ok(answer),
             Reply::Dropped(_) => Err(PeerError { why: "answered for other keys".to_owned(), maybe: false }),
             other => Err(unexpected(other)),
@@ -361,28 +361,33 @@ impl Peers {
     }
 
     /// Sends any request to a peer.
-    pub(crate) async fn request(&self, node: NodeId, request: Request, by: CallOptions) -> Result<Reply, PeerError> {
-        let place = self.explains.asked(by.trace, node, request.verb());
-        let answer = self.send(node, request, by).await;
-        self.explains.answered(by.trace, place, || match &answer {
+    pub(crate) async fn request(
+        &self,
+        node: NodeId,
+        request: Request,
+        options: CallOptions,
+    ) -> Result<Reply, PeerError> {
+        let place = self.explains.asked(options.trace, node, request.verb());
+        let answer = self.send(node, request, options).await;
+        self.explains.answered(options.trace, place, || match &answer {
             Ok(reply) => reply.error().map(ToString::to_string),
             Err(error) => Some(error.why.clone()),
         });
         answer
     }
 
-    async fn send(&self, node: NodeId, request: Request, by: CallOptions) -> Result<Reply, PeerError> {
+    async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
         let gone = || PeerError { why: "is not a member".to_owned(), maybe: false };
         let peer = self.get(node).ok_or_else(gone)?;
 
         let span = tracing::debug_span!("peer_call", %node, verb = request.verb());
-        let traced = Traced { trace: by.trace, layout: by.layout, request };
+        let traced = Traced { trace: options.trace, layout: options.layout, request };
         let protocol = traced.request.protocol();
-        let asked = peer.link.request_speaking(protocol, by.deadline, |frame| encode(&traced, frame));
+        let asked = peer.link.request_speaking(protocol, options.deadline, |frame| encode(&traced, frame));
         let answer = asked.instrument(span).await;
 
         if let Err(error @ NetError::Unanswered { .. }) = &answer {
-            tracing::debug!(request = %by.trace, %node, %error, "a peer did not answer");
+            tracing::debug!(request = %options.trace, %node, %error, "a peer did not answer");
             peer.avoid();
         }
         let answer = answer?;

@@ -29,7 +29,6 @@ pub struct Item {
 /// A page that is to be read now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Window {
-    /// The partition.
     pub partition: PartitionId,
     /// Behind which key the page begins.
     pub after: Option<Bytes>,
@@ -84,7 +83,7 @@ impl Forest {
             return Page::Stale;
         }
 
-        if let (Some(last), true) = (&last, more) {
+        if more && let Some(last) = &last {
             written.retain(|key, _| key <= last);
         }
         let unwritten = items.into_iter().filter(|item| !written.contains_key(&item.key));

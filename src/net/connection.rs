@@ -35,8 +35,8 @@ use crate::net::frame::FrameReader;
 use crate::net::frame::Placed;
 use crate::net::frame::RequestHead;
 use crate::net::frame::Status;
-use crate::net::keepalive::Bell;
 use crate::net::keepalive::Silence;
+use crate::net::keepalive::Wakeup;
 use crate::net::keepalive::Watched;
 use crate::net::lane::Lane;
 use crate::net::pack;
@@ -87,8 +87,8 @@ pub(crate) struct Shared {
     /// Requests in bulk that wait for their reply.
     bulk_pending: AtomicUsize,
     silence: Silence,
-    /// Rung when somebody begins to care whether the peer is there.
-    bell: Arc<Bell>,
+    /// Notified when somebody begins to care whether the peer is there.
+    wakeup: Arc<Wakeup>,
     answered: AtomicBool,
     counters: Arc<NetCounters>,
     /// Counts it among the connections with its peer.
@@ -106,7 +106,7 @@ pub(crate) struct ConnectionParts {
     /// How long a peer that ends its lanes may take to close the connection.
     pub(crate) patience: Duration,
     /// Of the keepalive that it is watched by.
-    pub(crate) bell: Arc<Bell>,
+    pub(crate) wakeup: Arc<Wakeup>,
     pub(crate) env: Env,
 }
 
@@ -121,7 +121,7 @@ impl Connection {
             bulk: Semaphore::new(limits::FRAME_MAX),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),
-            bell: parts.bell,
+            wakeup: parts.wakeup,
             answered: AtomicBool::new(false),
             counters: parts.counters,
             patience: parts.patience,
@@ -166,7 +166,7 @@ impl Connection {
         let lane = self.lane(deadline).await?;
 
         let mut ticket = shared.pending.register()?;
-        shared.bell.ring();
+        shared.wakeup.notify();
         let id = ticket.id;
 
         let push = lane
@@ -246,7 +246,7 @@ impl Connection {
         }
 
         let _waiting = Waiting::of(&shared.bulk_pending);
-        shared.bell.ring();
+        shared.wakeup.notify();
 
         // Until its last byte is written, the peer cannot have executed the request.
         let sent = timeout_at(deadline, async {
@@ -371,7 +371,7 @@ impl Connection {
     /// connection is lost, and at once if the peer was restarted.
     pub fn doubt(&self) {
         self.0.shared.silence.doubt(&*self.0.shared, Instant::now());
-        self.0.shared.bell.ring();
+        self.0.shared.wakeup.notify();
     }
 
     /// What watches over it needs.
@@ -391,7 +391,7 @@ struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
     fn of(count: &'a AtomicUsize) -> Self {
-        // Ordered with the bell that is rung next.
+        // Ordered with the wakeup that is notified next.
         count.fetch_add(1, Ordering::SeqCst);
         Self(count)
     }

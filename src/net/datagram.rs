@@ -25,10 +25,10 @@ use crate::limits;
 use crate::net::endpoint::BindError;
 
 /// What is sent to find out whether anybody listens; nobody needs to understand it.
-pub const KNOCK: &[u8] = &[0];
+pub const PORT_PROBE: &[u8] = &[0];
 
 /// Time between two probes.
-const KNOCK_EVERY: Duration = Duration::from_millis(100);
+const PORT_PROBE_EVERY: Duration = Duration::from_millis(100);
 
 /// A socket for datagrams. Datagrams may get lost without an error.
 pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
@@ -129,8 +129,8 @@ async fn refuses(address: SocketAddr) -> bool {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
         loop {
-            socket.send(KNOCK).await?;
-            if let Ok(received) = timeout(KNOCK_EVERY, socket.recv(&mut [0; 1])).await {
+            socket.send(PORT_PROBE).await?;
+            if let Ok(received) = timeout(PORT_PROBE_EVERY, socket.recv(&mut [0; 1])).await {
                 return received;
             }
         }
@@ -167,7 +167,7 @@ mod tests {
         let open = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = open.local_addr().unwrap();
         assert!(!open.is_closed(address, Duration::from_millis(50)).await, "it is open");
-        assert_eq!(receive(&open).await.0, KNOCK);
+        assert_eq!(receive(&open).await.0, PORT_PROBE);
         drop(open);
         let other = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         assert!(other.is_closed(address, Duration::from_secs(10)).await);

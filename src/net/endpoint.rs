@@ -163,7 +163,7 @@ impl Endpoint {
         let keep_alive = rebuild.settings.keep_alive;
         let patience = rebuild.settings.idle_timeout;
         let keep = watched.clone().keep(keepalive::pause(keep_alive, patience), patience, scope.clone());
-        scope.spawn("net/vigil", keep);
+        scope.spawn("net/keepalive", keep);
 
         Ok(Self(Arc::new(Shared {
             quic: endpoint,
@@ -222,7 +222,7 @@ impl Endpoint {
             lanes,
             counters: self.0.counters.clone(),
             patience: limits::DRAIN_MAX,
-            bell: self.0.keepalive.bell().clone(),
+            wakeup: self.0.keepalive.wakeup().clone(),
             env: self.0.env.clone(),
         });
         self.0.keepalive.add(connection.shared());

@@ -4,7 +4,7 @@
 //! [`limits::QUIET_KEEP_ALIVE`] only. So whoever waits for an answer, or doubts that a peer is there, needs to be told
 //! sooner. While there is somebody, one task for each endpoint looks at its connections every so often; on those that are
 //! watched it sends a datagram, which QUIC acknowledges and nobody reads, and ends the connection when nothing at all comes back
-//! for long enough. While there is nobody it rests, until the [`Bell`] is rung.
+//! for long enough. While there is nobody it rests, until the [`Wakeup`] is notified.
 //!
 //! It does not judge answers that are slow: a peer that acknowledges is there.
 
@@ -95,15 +95,15 @@ impl Silence {
 
 /// What whoever begins to wait for an answer, or to doubt, rings afterwards.
 #[derive(Debug, Default)]
-pub(crate) struct Bell {
+pub(crate) struct Wakeup {
     /// Whether the next to ring is the first since all connections were looked at.
     set: AtomicBool,
     rung: Notify,
 }
 
-impl Bell {
+impl Wakeup {
     /// Ends the rest of the keepalive; costs next to nothing while it is awake.
-    pub(crate) fn ring(&self) {
+    pub(crate) fn notify(&self) {
         if self.set.load(Ordering::SeqCst) && self.set.swap(false, Ordering::SeqCst) {
             self.rung.notify_one();
         }
@@ -113,18 +113,18 @@ impl Bell {
 /// The connections of one endpoint.
 pub(crate) struct Keepalive<C> {
     connections: Mutex<Vec<Weak<C>>>,
-    bell: Arc<Bell>,
+    wakeup: Arc<Wakeup>,
 }
 
 impl<C> Default for Keepalive<C> {
     fn default() -> Self {
-        Self { connections: Mutex::default(), bell: Arc::default() }
+        Self { connections: Mutex::default(), wakeup: Arc::default() }
     }
 }
 
 impl<C> Drop for Keepalive<C> {
     fn drop(&mut self) {
-        self.bell.ring();
+        self.wakeup.notify();
     }
 }
 
@@ -134,8 +134,8 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
     }
 
     /// For the connections that are to be watched.
-    pub(crate) fn bell(&self) -> &Arc<Bell> {
-        &self.bell
+    pub(crate) fn wakeup(&self) -> &Arc<Wakeup> {
+        &self.wakeup
     }
 
     /// Watches a connection until it is dropped.
@@ -148,7 +148,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
     /// Looks after all of them, every `pause` while somebody cares, until the endpoint is gone or `env` is stopped.
     pub(crate) async fn keep(self: Arc<Self>, pause: Duration, patience: Duration, env: Env) {
         let keepalive = Arc::downgrade(&self);
-        let bell = self.bell.clone();
+        let wakeup = self.wakeup.clone();
         drop(self);
         let mut sign_at = env.next_tick(limits::QUIET_KEEP_ALIVE);
 
@@ -160,7 +160,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
             }
 
             // Before looking, so that whoever comes too late to be seen rings.
-            bell.set.store(true, Ordering::SeqCst);
+            wakeup.set.store(true, Ordering::SeqCst);
             let watched = here.look(signs, patience);
             drop(here);
 
@@ -168,7 +168,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
                 if !watched {
                     tokio::select! {
                         biased;
-                        () = bell.rung.notified() => {}
+                        () = wakeup.rung.notified() => {}
                         () = sleep_until(sign_at) => {}
                     }
                 }
@@ -262,16 +262,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_vigil_rests_until_the_bell_is_rung_or_signs_of_life_are_due() {
+    async fn the_keepalive_rests_until_the_bell_is_rung_or_signs_of_life_are_due() {
         let (env, fake, keepalive) = (Env::real(), Arc::new(Fake::default()), Arc::new(Keepalive::default()));
         keepalive.add(&fake);
-        env.spawn("vigil", keepalive.clone().keep(Duration::from_secs(1), Duration::from_secs(3), env.clone()));
+        env.spawn("keepalive", keepalive.clone().keep(Duration::from_secs(1), Duration::from_secs(3), env.clone()));
         let called = || fake.called.load(Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(20)).await;
         fake.awaits.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(called(), 0, "it looks though nobody rang");
-        keepalive.bell().ring();
+        keepalive.wakeup().notify();
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert!(called() > 1 && fake.ended.load(Ordering::Relaxed), "called {} times", called());
         fake.awaits.store(false, Ordering::Relaxed);

@@ -90,7 +90,7 @@ enum Phase {
 pub struct Link(Arc<Handle>);
 
 struct Handle {
-    core: Arc<Core>,
+    core: Arc<LinkCore>,
     started: AtomicBool,
     scope: Env,
 }
@@ -101,7 +101,7 @@ impl Drop for Handle {
     }
 }
 
-struct Core {
+struct LinkCore {
     endpoint: Endpoint,
     expect: Expect,
     settings: LinkSettings,
@@ -123,7 +123,7 @@ impl Link {
     /// A link to whoever is expected at the addresses (`IP:PORT` or `HOST:PORT`, tried in order, at most
     /// [`limits::ADDRESSES_MAX`]). Nothing is connected yet.
     pub fn new(endpoint: &Endpoint, expect: Expect, addresses: Vec<String>, settings: LinkSettings, env: &Env) -> Self {
-        let core = Core {
+        let core = LinkCore {
             endpoint: endpoint.clone(),
             expect,
             settings,
@@ -375,7 +375,7 @@ impl Phase {
     }
 }
 
-impl Core {
+impl LinkCore {
     fn label(&self) -> String {
         match &self.expect {
             Expect::Node(name) => format!("node {name}"),

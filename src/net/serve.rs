@@ -193,7 +193,7 @@ impl<H: Handler> Serving<H> {
 
     /// Starts one request of a lane, once the budget allows.
     async fn start(self: &Arc<Self>, lane: &Arc<Lane>, frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
-        let (request, permit) = self.admit(frame, arrived).await?;
+        let (request, permit) = self.read_request(frame, arrived).await?;
         let guard = ReplyGuard { lane: lane.clone(), id: request.id, answered: false };
         let serving = self.clone();
         let mut task: BoxTask = Box::pin(async move {
@@ -214,7 +214,7 @@ impl<H: Handler> Serving<H> {
     }
 
     /// Waits until the connection's budget has room for the request.
-    async fn admit(
+    async fn read_request(
         &self,
         mut frame: Bytes,
         arrived: Instant,

@@ -10,7 +10,7 @@ use crate::coordinate::Coordinator;
 use crate::node::admission::Admission;
 use crate::node::examine::{Hour, Rounds};
 use crate::node::oversight::{Oversight, SlowLog};
-use crate::node::startup_gate::Gate;
+use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
 use crate::repair::Repairer;
@@ -27,7 +27,7 @@ pub(crate) struct Core {
     pub(crate) mover: Arc<Mover>,
     pub(crate) timeouts: Timeouts,
     /// Keeps clients waiting at the start.
-    pub(crate) gate: Gate,
+    pub(crate) gate: StartupGate,
     /// The door for what clients ask this node to coordinate.
     pub(crate) clients: Admission,
     /// The door for what other nodes ask.

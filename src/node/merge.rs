@@ -96,8 +96,10 @@ impl Merging<'_> {
         core.replica.hint_budget().stored(&self.targets);
         let Merged { unseen, corrected } = merged?;
 
-        if let (true, Identity::Node(name)) = (self.targets.is_empty(), from) {
-            core.replica.witness().wrote(ClusterHash::node_id(name), &self.slot);
+        if self.targets.is_empty()
+            && let Identity::Node(name) = from
+        {
+            core.replica.last_seen_writes().wrote(ClusterHash::node_id(name), &self.slot);
         }
         if corrected {
             twins::tell(&core.coordinator, self.slot);

@@ -5,10 +5,14 @@
 
 use std::sync::Arc;
 
+use crate::base::Base;
 use crate::doctor::Kind as Wrong;
 use crate::doctor::renewed_by;
+use crate::env::Env;
 use crate::layout::Stage as LayoutStage;
 use crate::limits;
+use crate::members::gossip::Gossip;
+use crate::members::peers::Peers;
 use crate::meter::{Counter, Family, Value};
 use crate::net::NetCounters;
 use crate::net::counters::HandshakeFailure;
@@ -17,6 +21,7 @@ use crate::node::core::Core;
 use crate::node::examine;
 use crate::node::readiness;
 use crate::node::status;
+use crate::stats::Meters;
 use crate::stats::{Call, Outcome, Stage};
 use crate::swim::StorageHealth;
 use crate::wire::about::Kind;
@@ -27,7 +32,7 @@ use crate::wire::status::ProcessUsage;
 pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     let mut families = about(core);
     families.push(findings(core).await);
-    families.extend(requests(core));
+    families.extend(requests(&core.meters));
     families.extend(
         core.meters
             .counters()
@@ -35,11 +40,11 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     );
     families.extend(storage(core).await);
     families.extend(queues(core));
-    families.extend(jobs(core));
+    families.extend(jobs(&core.env));
     families.extend(layout(core));
     families.extend(peers(core));
-    families.extend(gossip(core).await);
-    families.extend(network(core));
+    families.extend(gossip(&core.gossip).await);
+    families.extend(network(&core.peers));
     families.extend(core.oversight.host.usage().iter().flat_map(process));
     families
 }
@@ -89,8 +94,7 @@ async fn findings(core: &Arc<Core>) -> Family {
 
 /// Requests by kind and outcome, and how long they and their stages took. What never happened is there as zero, since a rate
 /// does not see the beginning of a series.
-fn requests(core: &Core) -> Vec<Family> {
-    let meters = &core.meters;
+fn requests(meters: &Meters) -> Vec<Family> {
     let help = "Requests answered, by kind and outcome; of one with several keys, the first failure.";
     let mut answered = Family::new("dynamomini_requests_total", help);
     let help = "Time from a request's arrival to its answer.";
@@ -113,17 +117,17 @@ fn requests(core: &Core) -> Vec<Family> {
 }
 
 /// The storage: how long its calls took, how it is, and how much it holds, when it says so in time.
-async fn storage(core: &Core) -> Vec<Family> {
+async fn storage(base: &Base) -> Vec<Family> {
     let help = "Time of storage calls; one serves many requests.";
     let mut took = Family::new("dynamomini_storage_duration_seconds", help);
     let mut errors = Family::new("dynamomini_storage_errors_total", "Calls of the storage that failed.");
     for call in Call::ALL {
         let labels = [("call", call.label())];
-        took = took.with(labels, Value::Durations(core.meters.storage(call).read()));
-        errors = errors.with(labels, Value::Counter(core.meters.storage_errors(call) as f64));
+        took = took.with(labels, Value::Durations(base.meters.storage(call).read()));
+        errors = errors.with(labels, Value::Counter(base.meters.storage_errors(call) as f64));
     }
 
-    let grade = core.replica.grade();
+    let grade = base.replica.grade();
     let help = "1 for the state that the storage is in, 0 for the others.";
     let health = StorageHealth::ALL.iter().fold(Family::new("dynamomini_storage_health", help), |family, state| {
         family.with([("state", state.as_str())], Value::Gauge(f64::from(u8::from(*state == grade))))
@@ -133,7 +137,7 @@ async fn storage(core: &Core) -> Vec<Family> {
     let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
     let mut families = vec![took, errors, health, rebuilds];
 
-    if let Some(size) = core.replica.size(&core.env).await {
+    if let Some(size) = base.replica.size(&base.env).await {
         let help = "Records in the storage, with tombstones and hints; of many, an estimate.";
         families.push(Family::gauge("dynamomini_storage_keys", help, size.keys));
         families.push(Family::gauge(
@@ -169,10 +173,10 @@ fn layout(core: &Core) -> Vec<Family> {
 }
 
 /// What goes on in the background.
-fn jobs(core: &Core) -> [Family; 2] {
+fn jobs(env: &Env) -> [Family; 2] {
     let mut works = Family::new("dynamomini_job_working", "1 while a background job works, 0 while it rests.");
     let mut worked = Family::new("dynamomini_job_working_seconds_total", "Time that background jobs have worked.");
-    for job in core.env.jobs() {
+    for job in env.jobs() {
         let labels = [("job", job.name)];
         works = works.with(labels, Value::Gauge(f64::from(u8::from(job.works))));
         worked = worked.with(labels, Value::Counter(job.worked.as_secs_f64()));
@@ -243,11 +247,11 @@ fn queues(core: &Core) -> Vec<Family> {
 }
 
 /// The other members as this node reaches them.
-fn peers(core: &Core) -> Vec<Family> {
-    let view = core.view();
+fn peers(base: &Base) -> Vec<Family> {
+    let view = base.view();
     let mut up = Family::new("dynamomini_peer_up", "1 when this node has a connection to the peer.");
     let mut rtt = Family::new("dynamomini_peer_rtt_seconds", "Round-trip time to a peer, while connected.");
-    for peer in core.peers.status(&view) {
+    for peer in base.peers.status(&view) {
         let labels = [("peer", peer.name.as_str())];
         up = up.with(labels, Value::Gauge(f64::from(u8::from(peer.state == "up"))));
         if let Some(micros) = peer.rtt_us {
@@ -257,8 +261,8 @@ fn peers(core: &Core) -> Vec<Family> {
 
     let help = "Requests to a peer that wait for their answer.";
     let mut pending = Family::new("dynamomini_peer_requests_pending", help);
-    for (node, waiting) in core.peers.pending() {
-        let name = core.views.name_of(node);
+    for (node, waiting) in base.peers.pending() {
+        let name = base.views.name_of(node);
         pending = pending.with([("peer", name.as_str())], Value::Gauge(total(waiting) as f64));
     }
 
@@ -266,9 +270,9 @@ fn peers(core: &Core) -> Vec<Family> {
 }
 
 /// Membership as this node sees it. Nothing where gossip does not answer.
-async fn gossip(core: &Core) -> Vec<Family> {
+async fn gossip(gossip: &Gossip) -> Vec<Family> {
     const SENT_BYTES: &str = "datagrams_sent_bytes";
-    let Ok(report) = core.gossip.report().await else { return Vec::new() };
+    let Ok(report) = gossip.report().await else { return Vec::new() };
 
     let states = [MemberState::Alive, MemberState::Suspect, MemberState::Failed, MemberState::Left];
     let members = Family::new("dynamomini_gossip_members", "Members by state, as this node sees them.");
@@ -294,8 +298,8 @@ async fn gossip(core: &Core) -> Vec<Family> {
 }
 
 /// The endpoint and all connections on it.
-fn network(core: &Core) -> Vec<Family> {
-    let endpoint = core.peers.endpoint();
+fn network(peers: &Peers) -> Vec<Family> {
+    let endpoint = peers.endpoint();
     let net = endpoint.counters();
     let help = "Handshakes that failed, by reason.";
     let failed = HandshakeFailure::ALL

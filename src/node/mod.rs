@@ -56,7 +56,7 @@ use crate::node::core::Core;
 use crate::node::examine::{Hour, Rounds};
 use crate::node::oversight::SlowLog;
 use crate::node::serve::Serve;
-use crate::node::startup_gate::Gate;
+use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Budget;
 use crate::node::watch::Watchers;
 use crate::repair::{self, Repairer, recovery};
@@ -267,7 +267,7 @@ impl Node {
             mover: Arc::new(Mover { repairer: repairer.clone(), ownership }),
             repairer,
             base,
-            gate: Gate::default(),
+            gate: StartupGate::default(),
             clients: Admission::new(bounds),
             nodes: Admission::new(Bounds::NODES),
             oversight,

@@ -37,7 +37,6 @@ pub struct Overview {
 /// What a member owns.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Share {
-    /// Which.
     pub node: NodeName,
     /// Partitions that it owns a copy of.
     pub partitions: u32,

@@ -86,7 +86,7 @@ struct Second {
 
 impl SlowLog {
     /// Whether one more line may be written; then also how many were left out before it.
-    pub(crate) fn admit(&self) -> Option<u64> {
+    pub(crate) fn may_log(&self) -> Option<u64> {
         let mut second = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if second.began.is_none_or(|began| began.elapsed() >= Duration::from_secs(1)) {
             (second.began, second.lines) = (Some(Instant::now()), 0);
@@ -109,10 +109,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn so_many_slow_requests_are_logged_in_a_second_and_the_others_counted() {
         let log = SlowLog::default();
-        let admitted = (0..25).filter(|_| log.admit().is_some()).count();
+        let admitted = (0..25).filter(|_| log.may_log().is_some()).count();
         assert_eq!(admitted, usize::try_from(limits::SLOW_LOGGED_PER_SECOND).unwrap());
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(log.admit(), Some(15));
-        assert_eq!(log.admit(), Some(0));
+        assert_eq!(log.may_log(), Some(15));
+        assert_eq!(log.may_log(), Some(0));
     }
 }

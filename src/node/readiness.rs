@@ -1,7 +1,7 @@
 //! Whether this node can do its part, and what keeps it from that.
 
+use crate::base::Base;
 use crate::net::ChainLink;
-use crate::node::core::Core;
 use crate::ring::Ring;
 use crate::store::Health;
 use crate::types::{Consistency, NamespacePolicy};
@@ -10,28 +10,28 @@ use crate::types::{Consistency, NamespacePolicy};
 const REASONS_MAX: usize = 8;
 
 /// Why this node is not ready; empty when it is.
-pub(crate) fn obstacles(core: &Core) -> Vec<String> {
+pub(crate) fn obstacles(base: &Base) -> Vec<String> {
     let mut reasons = Vec::new();
-    if core.env.is_stopping() {
+    if base.env.is_stopping() {
         reasons.push("the node is shutting down".to_owned());
     }
 
-    match core.replica.health() {
+    match base.replica.health() {
         Health::Down { reason } => reasons.push(format!("storage is down: {reason}")),
         Health::ReadOnly { reason } => reasons.push(format!("storage takes no writes: {reason}")),
         Health::Ok | Health::Slow { .. } | Health::LosingData { .. } => {}
     }
 
-    if !core.gossip.begun.is_cancelled() {
+    if !base.gossip.begun.is_cancelled() {
         reasons.push("no member is told of this node: advertise.gossip stands for no address yet".to_owned());
     }
 
-    reasons.extend(core.peers.endpoint().chain().iter().find_map(|link| unusable(link, core.env.wall_ms())));
-    if let Some(reason) = core.replica.gate().catching_up() {
+    reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| unusable(link, base.env.wall_ms())));
+    if let Some(reason) = base.replica.gate().catching_up() {
         reasons.push(format!("the node answers no reads until it has caught up: {reason}"));
     }
 
-    reasons.extend(quorums(core));
+    reasons.extend(quorums(base));
     reasons.truncate(REASONS_MAX);
     reasons
 }
@@ -55,12 +55,12 @@ fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
 }
 
 /// The namespaces in which partitions of this node have too few nodes for their quorums.
-fn quorums(core: &Core) -> Vec<String> {
-    let view = core.view();
+fn quorums(base: &Base) -> Vec<String> {
+    let view = base.view();
     let lost: Vec<String> = view
         .members()
         .iter()
-        .filter(|(id, _)| !core.peer(**id).is_connected())
+        .filter(|(id, _)| !base.peer(**id).is_connected())
         .map(|(_, member)| member.name.to_string())
         .collect();
     if lost.is_empty() {
@@ -69,7 +69,7 @@ fn quorums(core: &Core) -> Vec<String> {
 
     let short = view.namespaces().filter_map(|(name, policy)| {
         let needed = needed(policy);
-        let (own, short) = count(core, view.ring(view.copies(name)?)?, policy, needed);
+        let (own, short) = count(base, view.ring(view.copies(name)?)?, policy, needed);
         let lost = lost.join(", ");
         (short > 0).then(|| {
             format!("namespace {name}: {short} of this node's {own} partitions lack a quorum of {needed}: not connected to {lost}")
@@ -86,18 +86,18 @@ fn needed(policy: &NamespacePolicy) -> usize {
 }
 
 /// How many partitions this node owns, and how many of them have too few nodes.
-fn count(core: &Core, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
+fn count(base: &Base, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
     let (mut own, mut short) = (0, 0);
     for partition in ring.partitions().iter() {
         let owners = ring.preference_list(partition);
-        if !owners.contains(&core.id) {
+        if !owners.contains(&base.id) {
             continue;
         }
 
         own += 1;
-        let mut reachable = owners.iter().filter(|node| core.peer(**node).is_connected()).count();
+        let mut reachable = owners.iter().filter(|node| base.peer(**node).is_connected()).count();
         if reachable < needed && policy.sloppy {
-            reachable += ring.stand_ins(partition).into_iter().filter(|node| core.peer(*node).is_connected()).count();
+            reachable += ring.stand_ins(partition).into_iter().filter(|node| base.peer(*node).is_connected()).count();
         }
         short += usize::from(reachable < needed);
     }

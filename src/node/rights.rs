@@ -1,14 +1,14 @@
 //! What a peer may ask, by its certificate. Who it is, the network has found out; what it asks for is not carried out here.
 
+use crate::base::Base;
 use crate::hash::ClusterHash;
 use crate::net::{Identity, Permission};
-use crate::node::core::Core;
 use crate::types::{Namespace, NodeName};
 use crate::wire::about::Askers;
 use crate::wire::rpc::{PutRequest, Request, ServeError, UntilRequest};
 
 /// Refuses what the certificate does not allow.
-pub(crate) fn check(core: &Core, from: &Identity, request: &Request) -> Result<(), ServeError> {
+pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(), ServeError> {
     if matches!(request, Request::Log(_)) && !matches!(from, Identity::Admin(_)) {
         let text =
             format!("the log is changed with an administrator's certificate, and {} is a {}", from.name(), from.role());
@@ -18,7 +18,7 @@ pub(crate) fn check(core: &Core, from: &Identity, request: &Request) -> Result<(
     let (name, grants) = match from {
         // Whoever gossips, or asks what the cluster is, need not be known as a member yet; its cluster is looked at there.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
-        Identity::Node(name) => return check_member(core, name),
+        Identity::Node(name) => return check_member(base, name),
         Identity::Admin(name) => (name, None),
         Identity::Client { name, grants } => (name, Some(grants)),
     };
@@ -60,11 +60,11 @@ pub(crate) fn check(core: &Core, from: &Identity, request: &Request) -> Result<(
 /// Refuses a node that is no member: it may ask for nothing that members ask each other for.
 ///
 /// Members come and go, and not everybody hears of it at once: whoever asked such a node is to ask another one.
-fn check_member(core: &Core, name: &NodeName) -> Result<(), ServeError> {
+fn check_member(base: &Base, name: &NodeName) -> Result<(), ServeError> {
     let node = ClusterHash::node_id(name);
-    if core.peers.knows(node) || core.view().members().contains_key(&node) {
+    if base.peers.knows(node) || base.view().members().contains_key(&node) {
         return Ok(());
     }
-    let cluster = core.view().info().cluster.clone();
+    let cluster = base.view().info().cluster.clone();
     Err(ServeError::Unavailable(format!("node {name} is not a member of cluster {cluster}")))
 }

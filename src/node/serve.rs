@@ -31,7 +31,8 @@ use crate::wire::about::{Awaited, Kind};
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::rpc::{
-    Fetched, GetRequest, PutRequest, Reply, Request, ScanRequest, ServeError, SlotRef, Traced, UntilRequest, WriteMode,
+    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, ScanRequest, ServeError, SlotRef, Traced,
+    UntilRequest, WriteMode,
 };
 
 /// Most time before the asker's deadline at which a coordinator stops waiting for replicas.
@@ -162,7 +163,7 @@ impl Serve {
     fn note_slow(&self, slow: &Slow<'_>) {
         let core = &self.0;
         core.meters.slow_requests.one();
-        if let Some(left_out) = core.slow_log.admit() {
+        if let Some(left_out) = core.slow_log.may_log() {
             let Slow { kind, numbers, outcome, took, from, stages } = slow;
             let took_ms = millis(*took);
             tracing::warn!(
@@ -197,7 +198,8 @@ impl Serve {
 
     /// What is rare is boxed here: each request is moved with the room for all that it could be.
     async fn reply(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
-        let (core, from) = (&self.0, asker.identity);
+        let core = &self.0;
+        let from = asker.identity;
         match request {
             Request::Put(put) => self.put(from, put, WriteMode::default(), scope).await,
             Request::Set(put) => self.put(from, put, WriteMode { replaces: true, until: None }, scope).await,
@@ -228,12 +230,7 @@ impl Serve {
                 core.coordinator.reservations.release(&core.places.slot_of(slot)?, token);
                 Ok(Reply::Done)
             }
-            Request::FetchPage(page) => {
-                core.places.check_partition(page.partition)?;
-                let (items, more) = Box::pin(coordinate::page(&core.coordinator, &page, scope.deadline)).await?;
-                let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
-                Ok(Reply::FetchPage { items, more })
-            }
+            Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
             Request::Gossip(request) => match from {
                 Identity::Node(name) => Box::pin(gossip::serve(&core.gossip, name, request)).await.map(Reply::Gossip),
                 other => Err(ServeError::Forbidden(format!("{other} is not a node"))),
@@ -247,12 +244,14 @@ impl Serve {
                 Box::pin(sync::answer::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
             }
             Request::Reap(order) => Box::pin(reap::obey(&core.repairer, order)).await.map(Reply::Reap),
-            Request::Settle => {
-                Box::pin(core.in_flight.settled()).await;
+            Request::Drain => {
+                Box::pin(core.in_flight.drained()).await;
                 Ok(Reply::Done)
             }
             Request::Layout(order) => Box::pin(core.mover.serve(order, scope.deadline)).await.map(Reply::Layout),
-            Request::Landmark(now) => Box::pin(recovery::answer(&core.repairer, from, now)).await.map(Reply::Landmark),
+            Request::Checkpoint(now) => {
+                Box::pin(recovery::answer(&core.repairer, from, now)).await.map(Reply::Checkpoint)
+            }
             Request::Dropped(dropped) => {
                 Box::pin(core.replica.dropped(&core.view(), dropped)).await.map(Reply::Dropped)
             }
@@ -317,6 +316,14 @@ impl Serve {
         let epoch = core.replica.wait_until_readable(until).await?;
         let fetched = coordinate::fetch(&core.coordinator, slots, digest_only, until).await;
         core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))
+    }
+
+    async fn page(&self, page: PageRequest, until: Instant) -> Result<Reply, ServeError> {
+        let core = &self.0;
+        core.places.check_partition(page.partition)?;
+        let (items, more) = coordinate::page(&core.coordinator, &page, until).await?;
+        let items = items.into_iter().map(|(key, record)| (key.into(), record.into())).collect();
+        Ok(Reply::FetchPage { items, more })
     }
 
     /// Sets the filters of the log, if they are given, and says which are in force.

@@ -19,12 +19,12 @@ const LOOK: Duration = Duration::from_millis(2);
 
 /// Shut at first, then open for ever.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct StartupGate {
     open: AtomicBool,
     opened: CancellationToken,
 }
 
-impl Gate {
+impl StartupGate {
     /// Waits until it is open.
     pub(crate) async fn pass(&self) {
         // One load for all requests but the first.
@@ -55,7 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_comes_before_it_opens_waits_and_who_comes_later_does_not() {
-        let gate = Gate::default();
+        let gate = StartupGate::default();
         let mut early = std::pin::pin!(gate.pass());
         assert!(futures_util::poll!(early.as_mut()).is_pending());
         gate.open();

@@ -1,5 +1,6 @@
 //! What a node reports: how it is, and who the members are as it sees them.
 
+use crate::base::Base;
 use crate::layout::Change;
 use crate::members::views::overruled;
 use crate::meter::Distribution;
@@ -49,8 +50,8 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
 }
 
 /// The members as this node sees them.
-pub(crate) async fn members(core: &Core) -> Result<MembersReport, ServeError> {
-    core.gossip.report().await
+pub(crate) async fn members(base: &Base) -> Result<MembersReport, ServeError> {
+    base.gossip.report().await
 }
 
 /// Which layout this node works by, and what the change under way still asks of it.
@@ -72,9 +73,9 @@ fn used<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(String
 }
 
 /// The storage's health in a word, with the reason when it is not `ok`.
-pub(crate) fn health(core: &Core) -> String {
-    let health = &core.replica.health();
-    if let (StorageHealth::CatchingUp, Some(reason)) = (core.replica.grade(), core.replica.gate().catching_up()) {
+pub(crate) fn health(base: &Base) -> String {
+    let health = &base.replica.health();
+    if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.grade(), base.replica.gate().catching_up()) {
         return format!("{}: {reason}", StorageHealth::CatchingUp.as_str());
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::limits;
 use crate::members::peers::CallOptions;
 use crate::members::peers::unexpected;
@@ -39,25 +40,25 @@ pub(crate) async fn serve(core: &Arc<Core>, request: TasksRequest, until: Instan
     let mut report = TasksReport { tasks: own, found, silent: Vec::new() };
     if everywhere {
         let patience = PATIENCE.min(until.saturating_duration_since(Instant::now()));
-        pass_on(core, order, patience, &mut report).await;
+        forward_order(core, order, patience, &mut report).await;
     }
     Ok(report)
 }
 
 /// Asks all others that are connected the same.
-async fn pass_on(core: &Core, order: TaskOrder, patience: Duration, report: &mut TasksReport) {
-    let view = core.view();
-    let mut others: BTreeSet<NodeId> = core.peers.linked().into_iter().collect();
+async fn forward_order(base: &Base, order: TaskOrder, patience: Duration, report: &mut TasksReport) {
+    let view = base.view();
+    let mut others: BTreeSet<NodeId> = base.peers.linked().into_iter().collect();
     others.extend(view.others());
 
     let one = async |node: NodeId| {
         let request = Request::Tasks(TasksRequest { order: order.clone(), everywhere: false });
-        let answer = match core.peers.request(node, request, CallOptions::itself(patience)).await {
+        let answer = match base.peers.request(node, request, CallOptions::itself(patience)).await {
             Ok(Reply::Tasks(theirs)) => Ok(*theirs),
             Ok(other) => Err(unexpected(other)),
             Err(error) => Err(error),
         };
-        (core.views.name_of(node), answer)
+        (base.views.name_of(node), answer)
     };
 
     for (name, answer) in join_all(others.into_iter().map(one)).await {

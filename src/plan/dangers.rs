@@ -30,14 +30,16 @@ pub(super) fn judge(plan: &mut Plan, view: &ClusterView, change: &Change, facts:
     }
     plan.dangers = dangers;
     for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > UNEVEN) {
-        let (n, ratio) = (ring.copies.next, ring.max_over_mean.1);
+        let n = ring.copies.next;
+        let ratio = ring.max_over_mean.1;
         plan.notes
             .push(format!("with {n} copies, one node owns {ratio:.2} times what is its share by weight and zones"));
     }
     let owners = plan.nodes.iter().filter(|node| node.weight.1.is_some_and(|weight| weight > 0)).count();
     let partitions = view.partitions();
     if owners > partitions.suits_nodes() {
-        let (count, suits) = (partitions.count(), partitions.suits_nodes());
+        let count = partitions.count();
+        let suits = partitions.suits_nodes();
         let text =
             format!("{count} partitions suit up to {suits} nodes: with more of them (`cluster split`) less would move");
         plan.notes.push(text);
@@ -126,7 +128,8 @@ fn of_fewer_copies(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
 /// Of too few nodes or zones in the end.
 fn of_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
     let most = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
-    let (most_before, most) = (most(|copies| copies.now), most(|copies| copies.next));
+    let most_before = most(|copies| copies.now);
+    let most = most(|copies| copies.next);
     let owners = |after: bool| {
         let weight = |node: &NodePlan| if after { node.weight.1 } else { node.weight.0 };
         plan.nodes.iter().filter(|node| weight(node).is_some_and(|weight| weight > 0)).count()

@@ -78,7 +78,6 @@ pub struct RingPlan {
 /// A node before and after.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodePlan {
-    /// Its name.
     pub name: NodeName,
     /// Its zone afterwards, or else now.
     pub zone: Zone,
@@ -101,7 +100,6 @@ pub struct NodePlan {
 /// A zone before and after.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ZonePlan {
-    /// Its name.
     pub name: Zone,
     /// Nodes with a share, before and after.
     pub nodes: (usize, usize),
@@ -183,7 +181,8 @@ fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
 
 /// The mean of what a copy of a partition takes, over the nodes that said what they hold.
 fn bytes_per_copy(view: &ClusterView, facts: &Facts) -> Option<f64> {
-    let (mut copies, mut bytes) = (0, 0.0);
+    let mut copies = 0;
+    let mut bytes = 0.0;
     for (name, held) in &facts.bytes {
         let node = ClusterHash::node_id(name);
         let owned: usize =
@@ -228,7 +227,9 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], facts: &Facts, per_copy: Optio
     }
     let plan = |(name, role): (&NodeName, &crate::layout::Role)| {
         let node = ClusterHash::node_id(name);
-        let (mut owned, mut gains, mut loses) = ((0, 0), 0, 0);
+        let mut owned = (0, 0);
+        let mut gains = 0;
+        let mut loses = 0;
         for Rings { now, next, .. } in rings {
             let (before, later): (BTreeSet<_>, BTreeSet<_>) = (now.owned(node).collect(), next.owned(node).collect());
             owned = (owned.0 + count(before.len()), owned.1 + count(later.len()));

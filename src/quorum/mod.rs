@@ -15,7 +15,6 @@ use crate::types::NodeId;
 /// Why a node did not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Miss {
-    /// The node.
     pub node: NodeId,
     /// The reason, for the error text.
     pub why: String,

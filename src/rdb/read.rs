@@ -26,7 +26,6 @@ pub enum Fault {
 /// What was found under a key.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Found {
-    /// A value.
     Value(Value),
     /// What there is nothing like here, in a word.
     Other(&'static str),
@@ -35,11 +34,9 @@ pub enum Found {
 /// One thing in a dump.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
-    /// A key.
     Key {
         /// The number of its database.
         database: u64,
-        /// The key.
         key: Bytes,
         /// What is under it.
         found: Found,

@@ -32,7 +32,7 @@ pub(crate) trait OwnerChanges: Send + Sync {
     fn copied(&self, records: u64, bytes: u64);
 
     /// Whether this node holds nothing any more that it owned before this layout and does not own by it.
-    fn has_shed(&self, version: u64) -> bool;
+    fn has_cleaned_up(&self, version: u64) -> bool;
 }
 
 /// What repair needs of a node.

@@ -63,7 +63,6 @@ pub(crate) enum Outcome {
     Merged(Merged),
     /// What became of each of several.
     MergedAll(Vec<Result<Merged, ServeError>>),
-    /// Done.
     Done,
     /// Whether a step towards dropping a record was taken, or something was forgotten.
     Reaped(bool),
@@ -147,41 +146,6 @@ impl Cell {
         };
         Self { record: stored.bytes, state, newer, before, ..Self::default() }
     }
-}
-
-/// The places a batch of this node has to read.
-pub(crate) fn slots(ops: &[Op], node: NodeId) -> Vec<Slot> {
-    let mut slots = Vec::with_capacity(ops.iter().map(Op::slots).sum());
-    for op in ops {
-        let slot = match op {
-            Op::Mint(..) | Op::Apply(..) | Op::ApplyAll(..) | Op::Hint(..) => {
-                for (slot, hints) in op.kept() {
-                    slots.extend_from_slice(hints);
-                    slots.extend((!hint_record::is_all(slot)).then(|| slot.clone()));
-                }
-                continue;
-            }
-            Op::Forget(forget, _) => &forget.slot,
-            Op::Reap(reap, _) => {
-                slots.push(reap.frontier(node));
-                slots.extend(reap.owners.iter().map(|owner| hint_record::slot(*owner, &reap.slot)));
-                &reap.slot
-            }
-            Op::RemoveHint(done, _) => {
-                let owners = done.drop_with.iter().flatten().chain([&done.target]);
-                slots.extend(owners.flat_map(|owner| hint_record::either(*owner, &done.slot)));
-                &done.slot
-            }
-        };
-
-        if !hint_record::is_all(slot) {
-            slots.push(slot.clone());
-        }
-    }
-
-    slots.sort_unstable();
-    slots.dedup();
-    slots
 }
 
 /// Decides a batch. `stored` holds what is at each of `slots`.
@@ -509,11 +473,11 @@ impl Batch<'_, '_> {
         let own = self.own();
         let Some(cell) = self.cells.get_mut(&reap.slot) else { return false };
         let (digest, dead_ms) = match reap.step {
-            Step::Bury => {
+            Step::RememberDropped => {
                 let nothing = cell.before == Before::Nothing && !cell.dirty;
-                return nothing && self.minter.forgotten.bury(&reap.slot, &reap.seen);
+                return nothing && self.minter.forgotten.remember_dropped(&reap.slot, &reap.seen);
             }
-            Step::Shed { digest } => {
+            Step::Cleanup { digest } => {
                 let Some(state) = cell.state.as_ref().filter(|_| !cell.dirty && !cell.drop) else { return false };
                 let count = state.context().count(own);
                 let goes = cell.before == Before::Digest(digest) && count <= limits::REAP_COUNT_MAX;
@@ -537,7 +501,7 @@ impl Batch<'_, '_> {
         }
 
         if let Step::Drop { .. } = reap.step {
-            if !self.minter.forgotten.bury(&reap.slot, &reap.seen) {
+            if !self.minter.forgotten.remember_dropped(&reap.slot, &reap.seen) {
                 return false;
             }
             let latest = state.latest_stamp().unwrap_or_default();

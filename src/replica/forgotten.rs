@@ -2,7 +2,7 @@
 //!
 //! For good, and in the storage: the *floor*, a count that no dropped record of this storage epoch exceeded among this
 //! node's own dots. New dots count from above it, so that none can name two values. For a while, and in memory: the
-//! *graves*, what each dropped record had seen. A message that was under way when the record was dropped finds that all
+//! *dropped keys*, what each dropped record had seen. A message that was under way when the record was dropped finds that all
 //! it brings has been superseded. It needs no disk: with the process its connections end, and all that is in them.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::limits;
 use crate::store::Slot;
 use crate::version::{Actor, Context};
 
-/// Bytes of a grave beside its key and context.
+/// Bytes of a dropped key beside its key and context.
 const OVERHEAD: usize = 128;
 
 /// What is remembered.
@@ -21,12 +21,12 @@ const OVERHEAD: usize = 128;
 pub(crate) struct Forgotten {
     /// The floor. Nothing is stored while it is zero.
     pub(crate) floor: u64,
-    graves: BTreeMap<Slot, Grave>,
+    dropped_keys: BTreeMap<Slot, DroppedKey>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Grave {
+struct DroppedKey {
     seen: Context,
     until: Instant,
 }
@@ -38,30 +38,30 @@ fn weight(slot: &Slot, seen: &Context) -> usize {
 impl Forgotten {
     /// What a record had seen that was dropped here of late, or that this node has agreed not to take.
     pub(crate) fn seen(&self, slot: &Slot) -> Option<Context> {
-        let grave = self.graves.get(slot).filter(|grave| Instant::now() < grave.until)?;
-        Some(grave.seen.clone())
+        let dropped_key = self.dropped_keys.get(slot).filter(|dropped_key| Instant::now() < dropped_key.until)?;
+        Some(dropped_key.seen.clone())
     }
 
     /// Remembers what a record had seen. False when there is no room.
-    pub(crate) fn bury(&mut self, slot: &Slot, seen: &Context) -> bool {
-        let mut all = self.graves.get(slot).map(|grave| grave.seen.clone()).unwrap_or_default();
+    pub(crate) fn remember_dropped(&mut self, slot: &Slot, seen: &Context) -> bool {
+        let mut all = self.dropped_keys.get(slot).map(|dropped_key| dropped_key.seen.clone()).unwrap_or_default();
         all.merge(seen);
         let size = weight(slot, &all);
         if all.len() > limits::CONTEXT_ACTORS_MAX || !self.has_room(slot, size) {
             return false;
         }
 
-        let grave = Grave { seen: all, until: Instant::now() + limits::GRAVE_LASTS };
+        let dropped_key = DroppedKey { seen: all, until: Instant::now() + limits::DROPPED_KEY_LASTS };
         self.bytes += size;
-        self.bytes -= self.graves.insert(slot.clone(), grave).map_or(0, |old| weight(slot, &old.seen));
+        self.bytes -= self.dropped_keys.insert(slot.clone(), dropped_key).map_or(0, |old| weight(slot, &old.seen));
         true
     }
 
-    /// Whether a grave of this size may take the place of the one that is there; those that lapsed make room.
+    /// Whether a dropped key of this size may take the place of the one that is there; those that lapsed make room.
     fn has_room(&mut self, slot: &Slot, size: usize) -> bool {
         let fits = |this: &Self| {
-            let old = this.graves.get(slot).map_or(0, |grave| weight(slot, &grave.seen));
-            this.bytes - old + size <= limits::GRAVES_BYTES_MAX
+            let old = this.dropped_keys.get(slot).map_or(0, |dropped_key| weight(slot, &dropped_key.seen));
+            this.bytes - old + size <= limits::DROPPED_KEYS_BYTES_MAX
         };
         if !fits(self) {
             self.lapse();
@@ -71,8 +71,8 @@ impl Forgotten {
 
     fn lapse(&mut self) {
         let now = Instant::now();
-        self.graves.retain(|_, grave| now < grave.until);
-        self.bytes = self.graves.iter().map(|(slot, grave)| weight(slot, &grave.seen)).sum();
+        self.dropped_keys.retain(|_, dropped_key| now < dropped_key.until);
+        self.bytes = self.dropped_keys.iter().map(|(slot, dropped_key)| weight(slot, &dropped_key.seen)).sum();
     }
 
     /// Records that a record with this count is forgotten. The floor is never zero after that.
@@ -111,16 +111,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn graves_add_up_lapse_and_are_bounded() {
         let mut forgotten = Forgotten::default();
-        assert!(forgotten.bury(&slot(0), &context(1, 5)) && forgotten.bury(&slot(0), &context(2, 3)));
+        assert!(
+            forgotten.remember_dropped(&slot(0), &context(1, 5))
+                && forgotten.remember_dropped(&slot(0), &context(2, 3))
+        );
         let seen = forgotten.seen(&slot(0)).unwrap();
         assert_eq!(seen.entries().iter().map(|entry| entry.1).collect::<Vec<u64>>(), [5, 3]);
         let big = context(512, 1);
-        let fit = (1..100_000).take_while(|number| forgotten.bury(&slot(*number), &big)).count();
+        let fit = (1..100_000).take_while(|number| forgotten.remember_dropped(&slot(*number), &big)).count();
         assert!((1_000..10_000).contains(&fit), "{fit} graves of 512 actors");
-        assert!(forgotten.bytes <= limits::GRAVES_BYTES_MAX);
-        tokio::time::advance(limits::GRAVE_LASTS).await;
+        assert!(forgotten.bytes <= limits::DROPPED_KEYS_BYTES_MAX);
+        tokio::time::advance(limits::DROPPED_KEY_LASTS).await;
         assert_eq!(forgotten.seen(&slot(0)), None);
-        assert!(forgotten.bury(&slot(0), &big));
+        assert!(forgotten.remember_dropped(&slot(0), &big));
         assert_eq!(forgotten.bytes, weight(&slot(0), &big));
     }
 }

@@ -14,6 +14,7 @@ use crate::store::Slot;
 use crate::types::{Bucket, NodeId};
 use crate::view::ClusterView;
 use crate::wire::hints::HintsFor;
+use crate::wire::rpc::ServeError;
 
 /// The hints for one target, as they were last counted and have grown since.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl HintCounts {
     }
 
     /// A bucket hint, once more perhaps.
-    pub(crate) fn mark(&mut self, bucket: Bucket, made_ms: u64) {
+    pub(crate) fn add_bucket_hint(&mut self, bucket: Bucket, made_ms: u64) {
         self.marked.insert(bucket);
         self.note_age(made_ms);
     }
@@ -157,7 +158,7 @@ impl HintBudget {
     }
 
     /// Takes room for one more hint; false when the target's budget is spent, and the bucket is to be marked.
-    fn admit(&self, target: NodeId, slot: &Slot, wall_ms: u64) -> bool {
+    fn reserve(&self, target: NodeId, slot: &Slot, wall_ms: u64) -> bool {
         let mut budget = self.kept();
         if !budget.contains_key(&target) && budget.len() >= limits::MEMBERS_MAX {
             return false;
@@ -167,7 +168,7 @@ impl HintBudget {
         let admitted = kept.count < self.most;
         let note = |kept: &mut HintCounts| match admitted {
             true => kept.add(hint_record::size(slot), wall_ms),
-            false => kept.mark(slot.bucket, wall_ms),
+            false => kept.add_bucket_hint(slot.bucket, wall_ms),
         };
 
         note(kept);
@@ -227,7 +228,7 @@ impl Replica {
     pub(crate) fn hint_places(&self, slot: &Slot, targets: &[NodeId]) -> Vec<Slot> {
         let wall_ms = self.env.wall_ms();
         let place = |target: &NodeId| {
-            if self.hint_budget.admit(*target, slot, wall_ms) {
+            if self.hint_budget.reserve(*target, slot, wall_ms) {
                 return hint_record::slot(*target, slot);
             }
             self.meters.hints_collapsed.one();
@@ -236,17 +237,22 @@ impl Replica {
         targets.iter().map(place).collect()
     }
 
-    /// Keeps hints for a record that is on this node.
+    /// Stores that these targets lack a record that is on this node.
+    pub(crate) async fn hint_for(&self, slot: Slot, targets: &[NodeId]) -> Result<(), ServeError> {
+        let places = self.hint_places(&slot, targets);
+        let outcome = self.hint(slot, places).await;
+        self.hint_budget.stored(targets);
+        outcome
+    }
+
+    /// The same for a write that is acknowledged whatever comes of it.
     pub(crate) async fn keep_hints(&self, slot: Slot, targets: Vec<NodeId>) {
         if targets.is_empty() {
             return;
         }
 
         self.meters.hints_kept.count(targets.len());
-        let places = self.hint_places(&slot, &targets);
-        let outcome = self.hint(slot, places).await;
-        self.hint_budget.stored(&targets);
-        if let Err(error) = outcome {
+        if let Err(error) = self.hint_for(slot, &targets).await {
             self.meters.hints_refused.one();
             tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
         }
@@ -263,9 +269,9 @@ mod tests {
     fn what_is_kept_while_hints_are_counted_is_not_lost_from_the_count() {
         let budget = HintBudget::new(10);
         let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
-        assert!(budget.admit(NodeId(1), &slot, 700));
+        assert!(budget.reserve(NodeId(1), &slot, 700));
         budget.begin_count(NodeId(1));
-        assert!(budget.admit(NodeId(1), &slot, 900));
+        assert!(budget.reserve(NodeId(1), &slot, 900));
         budget.end_count(NodeId(1), HintCounts { count: 5, bytes: 100, oldest_ms: Some(800), ..HintCounts::default() });
         let bytes = 100 + hint_record::size(&slot) as u64;
         let kept = HintCounts { count: 6, bytes, oldest_ms: Some(800), marked: BTreeSet::new() };
@@ -280,14 +286,14 @@ mod tests {
         let budget = HintBudget::new(10);
         let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
         budget.end_count(NodeId(1), HintCounts { count: 10 - 1, ..HintCounts::default() });
-        assert!(!budget.is_spent(NodeId(1)) && budget.admit(NodeId(1), &slot, 700));
-        assert!(budget.is_spent(NodeId(1)) && !budget.admit(NodeId(1), &slot, 700));
+        assert!(!budget.is_spent(NodeId(1)) && budget.reserve(NodeId(1), &slot, 700));
+        assert!(budget.is_spent(NodeId(1)) && !budget.reserve(NodeId(1), &slot, 700));
         assert_eq!((budget.total(), budget.marked()), (10, 1), "what collapsed is one mark");
-        assert!(budget.admit(NodeId(2), &slot, 700), "others have a budget of their own");
+        assert!(budget.reserve(NodeId(2), &slot, 700), "others have a budget of their own");
         budget.begin_count(NodeId(1));
         budget.end_count(NodeId(1), HintCounts::default());
         assert_eq!(budget.marked(), 0);
-        assert!(budget.admit(NodeId(1), &slot, 700));
+        assert!(budget.reserve(NodeId(1), &slot, 700));
     }
 
     #[test]
@@ -295,7 +301,7 @@ mod tests {
         let budget = HintBudget::new(1);
         let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
         for target in [NodeId(1), NodeId(1), NodeId(2)] {
-            budget.admit(target, &slot, 700);
+            budget.reserve(target, &slot, 700);
             budget.stored(&[target]);
         }
         budget.retain(|target| *target == NodeId(2));
@@ -307,11 +313,11 @@ mod tests {
     fn marks_that_are_made_while_hints_are_counted_count_and_keep_a_target_from_being_left_alone() {
         let budget = HintBudget::new(0);
         let slot = |bucket| Slot { bucket: Bucket(bucket), key: Bytes::from_static(b"key") };
-        assert!(!budget.admit(NodeId(1), &slot(1), 700) && budget.has_some(NodeId(1)));
+        assert!(!budget.reserve(NodeId(1), &slot(1), 700) && budget.has_some(NodeId(1)));
         budget.begin_count(NodeId(1));
-        assert!(!budget.admit(NodeId(1), &slot(2), 800) && !budget.admit(NodeId(1), &slot(2), 900));
+        assert!(!budget.reserve(NodeId(1), &slot(2), 800) && !budget.reserve(NodeId(1), &slot(2), 900));
         let mut counted = HintCounts::default();
-        counted.mark(Bucket(1), 700);
+        counted.add_bucket_hint(Bucket(1), 700);
         budget.end_count(NodeId(1), counted);
         assert_eq!((budget.total(), budget.marked()), (0, 2));
         assert_eq!(budget.kept()[&NodeId(1)].oldest_ms, Some(700));

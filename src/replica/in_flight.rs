@@ -43,7 +43,7 @@ impl InFlight {
     }
 
     /// Waits until all work has ended that began before this was called.
-    pub(crate) async fn settled(&self) {
+    pub(crate) async fn drained(&self) {
         let before = {
             let mut open = self.open();
             open.generation += 1;
@@ -97,16 +97,16 @@ mod tests {
     #[tokio::test]
     async fn what_began_before_is_waited_for_with_what_it_left_behind_and_nothing_else() {
         let works = InFlight::default();
-        works.settled().await;
+        works.drained().await;
         let old = works.begin();
-        let mut settled = std::pin::pin!(works.settled());
-        assert!(settled.as_mut().now_or_never().is_none());
+        let mut drained = std::pin::pin!(works.drained());
+        assert!(drained.as_mut().now_or_never().is_none());
         let later = works.begin();
         let rest = old.clone();
         drop(old);
-        assert!(settled.as_mut().now_or_never().is_none(), "its rest is under way");
+        assert!(drained.as_mut().now_or_never().is_none(), "its rest is under way");
         drop(rest);
-        assert!(settled.as_mut().now_or_never().is_some());
+        assert!(drained.as_mut().now_or_never().is_some());
         drop(later);
         assert!(works.open().pieces.is_empty(), "nothing is remembered of work that has ended");
     }

@@ -95,9 +95,9 @@ fn before(epoch: Epoch, floor: u64, wall_ms: u64) -> Reach {
 
 impl Journal {
     /// An empty one. The number tells it from those of other starts.
-    pub(crate) fn new(life: u64) -> Self {
+    pub(crate) fn new(journal_id: u64) -> Self {
         let state = State {
-            next: JournalOffset { life, number: 0 },
+            next: JournalOffset { journal_id, number: 0 },
             entries: VecDeque::new(),
             bytes: 0,
             wanted: None,
@@ -141,7 +141,7 @@ impl Journal {
 
         let count = u64::try_from(state.entries.len()).unwrap_or(u64::MAX);
         let first = state.next.number.saturating_sub(count);
-        if place.life != state.next.life || !(first..=state.next.number).contains(&place.number) {
+        if place.journal_id != state.next.journal_id || !(first..=state.next.number).contains(&place.number) {
             return None;
         }
 
@@ -205,7 +205,7 @@ impl State {
 
     /// Begins anew: whoever asks for what was before has the records read.
     fn forget(&mut self) {
-        self.next = JournalOffset { life: self.next.life.wrapping_add(1), number: 0 };
+        self.next = JournalOffset { journal_id: self.next.journal_id.wrapping_add(1), number: 0 };
         self.entries = VecDeque::new();
         self.bytes = 0;
     }
@@ -299,7 +299,7 @@ mod tests {
         let journal = Journal::new(7);
         write(&journal, 10, &["a/0"]);
         let (place, reach) = journal.now(EPOCH, 0, || 20);
-        assert_eq!((place, reach), (JournalOffset { life: 7, number: 0 }, before(EPOCH, 0, 20)));
+        assert_eq!((place, reach), (JournalOffset { journal_id: 7, number: 0 }, before(EPOCH, 0, 20)));
 
         write(&journal, 30, &["a/1", "b/1"]);
         write(&journal, 40, &["a/2"]);
@@ -307,8 +307,8 @@ mod tests {
         assert_eq!(keys(&found), [b"a/1", b"a/2"]);
         assert_eq!((found.next.number, found.more, found.reach), (3, false, before(EPOCH, 0, 1_000)));
         assert!(since(&journal, found.next, "a/").unwrap().entries.is_empty());
-        assert!(since(&journal, JournalOffset { life: 8, number: 0 }, "").is_none(), "it is another memory");
-        assert!(since(&journal, JournalOffset { life: 7, number: 4 }, "").is_none(), "it has not come so far");
+        assert!(since(&journal, JournalOffset { journal_id: 8, number: 0 }, "").is_none(), "it is another memory");
+        assert!(since(&journal, JournalOffset { journal_id: 7, number: 4 }, "").is_none(), "it has not come so far");
 
         tokio::time::advance(LINGERS * 2).await;
         write(&journal, 50, &["a/3"]);

@@ -84,7 +84,7 @@ pub(crate) struct Replica {
     size: Arc<SizeGauge>,
     replaced: Shared,
     hint_budget: Arc<HintBudget>,
-    witness: Arc<LastSeenWrites>,
+    last_seen_writes: Arc<LastSeenWrites>,
 }
 
 impl Replica {
@@ -139,13 +139,13 @@ impl Replica {
             size: Arc::default(),
             replaced,
             hint_budget: Arc::new(HintBudget::new(hints_max)),
-            witness: Arc::default(),
+            last_seen_writes: Arc::default(),
         }
     }
 
     /// What was seen last in the storages of other nodes.
-    pub(crate) fn witness(&self) -> &LastSeenWrites {
-        &self.witness
+    pub(crate) fn last_seen_writes(&self) -> &LastSeenWrites {
+        &self.last_seen_writes
     }
 
     /// What has changed here of late.

@@ -58,7 +58,7 @@ pub(crate) struct Reap {
     pub(crate) partition: PartitionId,
     /// What this node is to do.
     pub(crate) step: Step,
-    /// What the record has seen. Unless it is shed, one that has seen anything else stays.
+    /// What the record has seen. Unless it is cleaned up, one that has seen anything else stays.
     pub(crate) seen: Context,
 }
 
@@ -73,7 +73,7 @@ impl Reap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Agree to have nothing of it, and from now on to take nothing that it has seen.
-    Bury,
+    RememberDropped,
     /// Agree to have just this record.
     Confirm {
         digest: u64,
@@ -81,7 +81,7 @@ pub(crate) enum Step {
         dead_ms: u64,
     },
     /// Drop it, whatever it says, if it still is this one: those who own it have it.
-    Shed { digest: u64 },
+    Cleanup { digest: u64 },
     /// Drop it, if it still is this one.
     Drop {
         digest: u64,
@@ -250,7 +250,7 @@ impl Op {
         match self {
             Self::Apply(apply, _) => apply.unsynced,
             Self::ApplyAll(applies, _) => applies.iter().all(|apply| apply.unsynced),
-            Self::Reap(reap, _) => matches!(reap.step, Step::Shed { .. }),
+            Self::Reap(reap, _) => matches!(reap.step, Step::Cleanup { .. }),
             Self::Mint(..) | Self::Hint(..) | Self::RemoveHint(..) | Self::Forget(..) => false,
         }
     }

@@ -137,11 +137,11 @@ impl Pace {
 
     /// Rests after a piece of work, also for the pieces that others did meanwhile: one after the other.
     pub(crate) async fn throttle(&self, meters: &Meters, worked: Duration) {
-        self.rest_in(Haste::Usual, meters, worked).await;
+        self.throttle_with(Haste::Usual, meters, worked).await;
     }
 
     /// The same for work that may be urgent. What is does not wait for what is not.
-    pub(crate) async fn rest_in(&self, haste: Haste, meters: &Meters, worked: Duration) {
+    pub(crate) async fn throttle_with(&self, haste: Haste, meters: &Meters, worked: Duration) {
         let until = self.count(haste, meters, worked);
         if until > Instant::now() {
             resting(sleep_until(until)).await;
@@ -314,13 +314,13 @@ mod tests {
         let began = Instant::now();
         let urgent = async {
             for _ in 0..3 {
-                pace.rest_in(Haste::Urgent, &meters, WORK).await;
+                pace.throttle_with(Haste::Urgent, &meters, WORK).await;
             }
             began.elapsed()
         };
         assert_eq!(tokio::join!(throttle(&pace, &meters, WORK), urgent).1, WORK * 3);
         pace.state().share = FULL;
-        pace.rest_in(Haste::Urgent, &meters, WORK).await;
+        pace.throttle_with(Haste::Urgent, &meters, WORK).await;
         assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "beside nobody there is no rest");
     }
 

@@ -18,7 +18,7 @@ use crate::replica::Replica;
 use crate::replica::trees::Trees;
 use crate::store::{Engine, Slot, StoreError};
 use crate::types::Epoch;
-use crate::wire::recovery::Landmark;
+use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -58,7 +58,7 @@ struct State {
     epoch: Epoch,
     /// How many renewals, on this node's own request, are under way.
     renewing: u32,
-    own: Landmark,
+    own: Checkpoint,
     /// Batches that had been written when the mark was last raised.
     marked_at: u64,
     /// Trees that hold nothing any more that others have dropped. Known for as long as the storage loses nothing: a renewal of the epoch
@@ -69,10 +69,9 @@ struct State {
 /// What is known of the storage at one moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Known {
-    /// Its epoch.
     pub(crate) epoch: Epoch,
     /// How far it has come.
-    pub(crate) own: Landmark,
+    pub(crate) own: Checkpoint,
     /// Whether reads are answered.
     pub(crate) serves: bool,
     /// Batches that had been written when its mark was last raised.
@@ -97,7 +96,7 @@ impl ReadGate {
             phase: Phase::Asking,
             epoch,
             renewing: 0,
-            own: Landmark::default(),
+            own: Checkpoint::default(),
             marked_at: 0,
             checked: BTreeSet::new(),
         };
@@ -132,7 +131,7 @@ impl ReadGate {
     }
 
     /// How far the storage has come.
-    pub(crate) fn own(&self) -> Landmark {
+    pub(crate) fn own(&self) -> Checkpoint {
         self.state().own
     }
 
@@ -166,9 +165,9 @@ impl ReadGate {
     }
 
     /// Notes trees that hold nothing any more that others have dropped, as was found in this life of the storage.
-    pub(crate) fn note_checked(&self, life: u64, trees: impl IntoIterator<Item = TreeId>) {
+    pub(crate) fn note_checked(&self, start_id: u64, trees: impl IntoIterator<Item = TreeId>) {
         let mut state = self.state();
-        if state.own.life == life {
+        if state.own.start_id == start_id {
             state.checked.extend(trees);
         }
     }
@@ -211,10 +210,10 @@ impl ReadGate {
     }
 
     /// Goes on in this phase, with a storage that has come so far.
-    pub(crate) fn enter(&self, phase: Phase, epoch: Epoch, own: Landmark) {
+    pub(crate) fn enter(&self, phase: Phase, epoch: Epoch, own: Checkpoint) {
         let mut state = self.state();
         let serving = if phase.answers_reads() { epoch.0 } else { 0 };
-        if phase != state.phase || own.life != state.own.life {
+        if phase != state.phase || own.start_id != state.own.start_id {
             state.checked.clear();
         }
 
@@ -225,9 +224,9 @@ impl ReadGate {
     }
 
     /// The storage has come further in the same life, after so many batches.
-    pub(crate) fn advance(&self, own: Landmark, marked_at: u64) {
+    pub(crate) fn advance(&self, own: Checkpoint, marked_at: u64) {
         let mut state = self.state();
-        if state.own.life == own.life {
+        if state.own.start_id == own.start_id {
             (state.own, state.marked_at) = (own, marked_at);
         }
     }
@@ -347,7 +346,7 @@ mod tests {
     #[test]
     fn what_a_storage_holds_is_offered_only_in_the_epoch_of_which_it_is_known() {
         let tree = |partition| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
-        let own = |life| Landmark { starts: 1, life, mark: 0 };
+        let own = |start_id| Checkpoint { starts: 1, start_id, sequence: 0 };
         let gate = ReadGate::new(Epoch(1));
         assert!(!gate.may_offer(tree(1), Epoch(1)), "nobody was asked yet");
         gate.enter(Phase::Serving, Epoch(1), own(1));

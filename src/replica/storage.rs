@@ -89,8 +89,9 @@ impl Replica {
         self.trees.with(|forest| forest.reset(epoch))
     }
 
-    /// The root of a tree; `None` while its partition is not known in the storage's present epoch.
-    pub(crate) fn root(&self, tree: TreeId) -> Option<u128> {
+    /// The root of a tree; `None` while its partition is not known in the storage's present epoch. Trees of an earlier
+    /// epoch are forgotten first.
+    pub(crate) fn current_root(&self, tree: TreeId) -> Option<u128> {
         self.follow_epoch();
         self.trees.root(tree)
     }

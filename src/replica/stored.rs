@@ -4,14 +4,15 @@ use bytes::Bytes;
 
 use crate::hash::ClusterHash;
 use crate::record::{self, RecordError};
+use crate::replica::hint_record;
+use crate::replica::op::Op;
 use crate::store::{Held, Slot};
-use crate::types::Bucket;
+use crate::types::{Bucket, NodeId};
 use crate::version::Siblings;
 
 /// What was stored at a place before a batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Before {
-    /// Nothing.
     #[default]
     Nothing,
     /// A record with this digest.
@@ -26,6 +27,41 @@ pub(crate) struct Stored {
     pub(crate) bytes: Option<Bytes>,
     /// The decoded record; `None` for hints and where nothing is.
     pub(crate) state: Option<Result<Siblings, RecordError>>,
+}
+
+/// The places a batch of this node has to read.
+pub(crate) fn slots(ops: &[Op], node: NodeId) -> Vec<Slot> {
+    let mut slots = Vec::with_capacity(ops.iter().map(Op::slots).sum());
+    for op in ops {
+        let slot = match op {
+            Op::Mint(..) | Op::Apply(..) | Op::ApplyAll(..) | Op::Hint(..) => {
+                for (slot, hints) in op.kept() {
+                    slots.extend_from_slice(hints);
+                    slots.extend((!hint_record::is_all(slot)).then(|| slot.clone()));
+                }
+                continue;
+            }
+            Op::Forget(forget, _) => &forget.slot,
+            Op::Reap(reap, _) => {
+                slots.push(reap.frontier(node));
+                slots.extend(reap.owners.iter().map(|owner| hint_record::slot(*owner, &reap.slot)));
+                &reap.slot
+            }
+            Op::RemoveHint(done, _) => {
+                let owners = done.drop_with.iter().flatten().chain([&done.target]);
+                slots.extend(owners.flat_map(|owner| hint_record::either(*owner, &done.slot)));
+                &done.slot
+            }
+        };
+
+        if !hint_record::is_all(slot) {
+            slots.push(slot.clone());
+        }
+    }
+
+    slots.sort_unstable();
+    slots.dedup();
+    slots
 }
 
 /// Decodes what was read. What this node has checked and kept in memory since is not hashed again, which is most of the work.

@@ -14,7 +14,7 @@ use crate::replica::Replica;
 use crate::store::{Mutation, Slot, StoreError};
 use crate::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::version::Stamp;
-use crate::wire::recovery::Landmark;
+use crate::wire::recovery::Checkpoint;
 
 /// What keeps these checksums apart from those of records.
 const DOMAIN: &[u8] = b"past";
@@ -26,7 +26,7 @@ const SENT_TWICE: &[u8] = b"twice";
 /// What a storage says of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Own {
-    pub(crate) landmark: Landmark,
+    pub(crate) checkpoint: Checkpoint,
     /// Its epoch when this was written: another one at the start means that it may have lost something.
     pub(crate) epoch: Epoch,
     /// Whether the node answered reads.
@@ -62,7 +62,7 @@ fn seen_prefix(own: NodeId) -> Bytes {
     slot(own, b"seen", b"").key
 }
 
-/// Whose landmark lies at this key.
+/// Whose checkpoint lies at this key.
 fn seen_of(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
@@ -163,24 +163,24 @@ fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
 
 impl Replica {
     /// How far this storage had come when it last said so.
-    pub(crate) async fn own_landmark(&self) -> Result<Option<Own>, StoreError> {
+    pub(crate) async fn own_checkpoint(&self) -> Result<Option<Own>, StoreError> {
         self.system(&own_slot(self.node)).await
     }
 
     /// Stores how far the storage has come; on disk when this returns.
-    pub(crate) async fn keep_own_landmark(&self, own: Own) -> Result<(), StoreError> {
+    pub(crate) async fn keep_own_checkpoint(&self, own: Own) -> Result<(), StoreError> {
         let put = Mutation::Put { slot: own_slot(self.node), value: encode(self.places.hash(), &own) };
         self.engine.write(own.epoch, vec![put]).await?;
         self.engine.flush().await
     }
 
     /// How far another node's storage had come when it was last seen.
-    pub(crate) async fn landmark_of(&self, node: NodeId) -> Result<Option<Landmark>, StoreError> {
+    pub(crate) async fn checkpoint_of(&self, node: NodeId) -> Result<Option<Checkpoint>, StoreError> {
         self.system(&seen_slot(self.node, node)).await
     }
 
     /// All that is kept of other nodes' storages.
-    pub(crate) async fn landmarks(&self) -> Result<BTreeMap<NodeId, Landmark>, StoreError> {
+    pub(crate) async fn checkpoints(&self) -> Result<BTreeMap<NodeId, Checkpoint>, StoreError> {
         let mut all = BTreeMap::new();
         let read = |(key, stored): (Bytes, Bytes)| Some((seen_of(&key)?, decode(self.places.hash(), &stored)?));
         let mut walk = self.walk_hints(&seen_prefix(self.node), limits::SCAN_PAGE_MAX);
@@ -191,17 +191,17 @@ impl Replica {
     }
 
     /// Keeps how far other nodes' storages have come, in a storage that is still in this epoch.
-    pub(crate) async fn keep_landmarks(
+    pub(crate) async fn keep_checkpoints(
         &self,
         epoch: Epoch,
-        landmarks: &[(NodeId, Landmark)],
+        checkpoints: &[(NodeId, Checkpoint)],
     ) -> Result<(), StoreError> {
-        for landmarks in landmarks.chunks(limits::STORE_CALL_MAX) {
-            let put = |(node, landmark): &(NodeId, Landmark)| Mutation::Put {
+        for checkpoints in checkpoints.chunks(limits::STORE_CALL_MAX) {
+            let put = |(node, checkpoint): &(NodeId, Checkpoint)| Mutation::Put {
                 slot: seen_slot(self.node, *node),
-                value: encode(self.places.hash(), landmark),
+                value: encode(self.places.hash(), checkpoint),
             };
-            self.engine.write(epoch, landmarks.iter().map(put).collect()).await?;
+            self.engine.write(epoch, checkpoints.iter().map(put).collect()).await?;
         }
         Ok(())
     }
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn what_is_kept_is_read_back_unless_it_is_damaged() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let own = Own { landmark: Landmark { starts: 3, life: 4, mark: 5 }, epoch: Epoch(6), served: true };
+        let own = Own { checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 }, epoch: Epoch(6), served: true };
         let stored = encode(&hash, &own);
         assert_eq!(decode::<Own>(&hash, &stored), Some(own));
         for at in 0..stored.len() {

@@ -11,12 +11,12 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
 use crate::replica::Write;
-use crate::replica::batch::{Changed, Minter, Outcome, plan, slots};
+use crate::replica::batch::{Changed, Minter, Outcome, plan};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record;
 use crate::replica::op::{Apply, Extent, Merged, Mint, Minted, Op, Reap, RemoveHint, SLOTS_MAX, Step, fitting};
 use crate::replica::replaced::Replaced;
-use crate::replica::stored::{Before, damaged as count_damaged, decode};
+use crate::replica::stored::{Before, damaged as count_damaged, decode, slots};
 use crate::replica::system;
 use crate::replica::writes::gather;
 use crate::store::{Mutation, Slot, UNREADABLE};
@@ -214,8 +214,8 @@ fn replay(mut digests: BTreeMap<Slot, u64>, changed: Vec<Changed>) -> BTreeMap<S
 }
 
 mod bucket_hints;
+mod cleanup;
 pub(crate) mod reap;
-mod shed;
 mod twins;
 mod unsynced;
 mod walk;

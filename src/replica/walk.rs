@@ -91,7 +91,7 @@ impl<'a> Walk<'a> {
 
     /// The next page, after the rest for the one before. `None` when there are no more.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, StoreError> {
-        self.rest().await;
+        self.throttle().await;
         if self.has_ended {
             return Ok(None);
         }
@@ -113,7 +113,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Rests for the last page: for those who break off after it.
-    pub(crate) async fn rest(&mut self) {
+    pub(crate) async fn throttle(&mut self) {
         if let (Some((pace, meters)), Some(began)) = (self.pace, self.began.take()) {
             pace.throttle(meters, began.elapsed()).await;
         }

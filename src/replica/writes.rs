@@ -166,7 +166,7 @@ impl Writer {
             return Ok(None);
         }
 
-        let slots = batch::slots(ops, self.node);
+        let slots = stored::slots(ops, self.node);
         let mut epoch = self.engine.epoch();
         let began = Instant::now();
         let read = self.engine.get_to_write(&slots).await;

@@ -1,6 +1,6 @@
 //! One command on its way to the store: reading keys, replacing them, and changing them exactly.
 //!
-//! All that reads, changes and writes a key goes through [`Ask::change`]: the value is read at a majority of the owners and
+//! All that reads, changes and writes a key goes through [`CommandScope::change`]: the value is read at a majority of the owners and
 //! stored under the condition that nobody has written it since; whoever was faster is followed by another try.
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ const AT_ONCE: usize = 64;
 
 /// A command of a client.
 #[derive(Debug, Clone)]
-pub(super) struct Ask {
+pub(super) struct CommandScope {
     pub(super) server: Arc<Server>,
     pub(super) standing: Arc<Standing>,
     pub(super) deadline: Instant,
@@ -81,7 +81,6 @@ pub(super) enum Life {
 /// What is to become of a key.
 #[derive(Debug)]
 pub(super) enum Write {
-    /// Nothing.
     Nothing,
     /// It is deleted.
     Delete,
@@ -129,7 +128,7 @@ impl Held {
     }
 }
 
-impl Ask {
+impl CommandScope {
     /// Milliseconds since the Unix epoch.
     pub(super) fn now_ms(&self) -> u64 {
         self.server.env.wall_ms()
@@ -307,7 +306,7 @@ impl Ask {
         answer.ok_or_else(|| Refusal::of("ERR nothing was decided"))
     }
 
-    /// The part of [`Ask::change`] that is the same for all commands, and so is compiled once.
+    /// The part of [`CommandScope::change`] that is the same for all commands, and so is compiled once.
     async fn change_as(
         &self,
         key: &Bytes,

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use ring::digest;
 
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
@@ -29,7 +29,7 @@ struct Seen {
     slots: RangeInclusive<u16>,
 }
 
-pub(super) async fn cluster(ask: Ask, words: Words) -> Answer {
+pub(super) async fn cluster(ask: CommandScope, words: Words) -> Answer {
     let (what, rest) = (&words[1], &words[2..]);
     let server = &ask.server;
     match rest {

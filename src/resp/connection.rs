@@ -25,7 +25,7 @@ use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::parse::Parser;
 use crate::resp::parse::Words;
 use crate::resp::refusals;
@@ -228,7 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 let number = self.answered + self.claims.len() as u64;
 
                 room.add(claim.bytes);
-                let answer = run(Ask { server, standing, deadline, room: room.clone(), number }, words);
+                let answer = run(CommandScope { server, standing, deadline, room: room.clone(), number }, words);
                 let answered = answer.map(move |answer| {
                     let (reply, bytes) = Reply::from(answer).within_bounds();
                     room.add(bytes);

@@ -50,7 +50,6 @@ pub enum RedisError {
     /// The system does not allow it.
     #[error("listen.redis {address}: {source}")]
     Socket {
-        /// The address.
         address: SocketAddr,
         /// What the system says.
         source: io::Error,

@@ -38,10 +38,8 @@ pub(super) struct Standing {
 /// Whether a client wants to hear what becomes of its commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answers {
-    /// All.
     All,
     /// All but those of so many commands more.
     AllBut(u8),
-    /// None.
     None,
 }

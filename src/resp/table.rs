@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::cluster;
 use crate::resp::commands::bits;
 use crate::resp::commands::dump;
@@ -31,7 +31,6 @@ use crate::resp::words::is;
 /// Longest name of a command.
 const NAME_MAX: usize = 24;
 
-/// A command.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) name: &'static str,
@@ -47,7 +46,6 @@ pub(super) struct Command {
 /// What a command does to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Does {
-    /// Nothing.
     Nothing,
     /// It reads them.
     Read,
@@ -61,7 +59,7 @@ pub(super) enum Run {
     /// At once; it may change what later commands of the connection go by.
     Now(fn(&mut Session, &Words) -> Answer),
     /// With the store.
-    Later(fn(Ask, Words) -> BoxFuture<'static, Answer>),
+    Later(fn(CommandScope, Words) -> BoxFuture<'static, Answer>),
 }
 
 impl Command {

@@ -54,7 +54,7 @@ impl Binding {
         Self { id }
     }
 
-    fn mark(&self) -> [u8; 2] {
+    fn cluster_tag(&self) -> [u8; 2] {
         [self.id[0], self.id[1]]
     }
 
@@ -141,7 +141,7 @@ impl Sealer {
         self.counter += 1;
         let mut datagram = Vec::with_capacity(OVERHEAD + message.len());
         datagram.push(VERSION);
-        datagram.extend_from_slice(&self.binding.mark());
+        datagram.extend_from_slice(&self.binding.cluster_tag());
         datagram.extend_from_slice(&id.short());
         datagram.extend_from_slice(&self.sender.0.to_be_bytes());
         datagram.extend_from_slice(&self.boot.0.to_be_bytes());
@@ -233,7 +233,7 @@ fn header(datagram: &[u8], binding: &Binding) -> Result<Header, Refused> {
         return Err(Refused::Truncated);
     }
     rest = &rest[1..];
-    if take::<2>(&mut rest)? != binding.mark() {
+    if take::<2>(&mut rest)? != binding.cluster_tag() {
         return Err(Refused::WrongCluster);
     }
     let key = take::<4>(&mut rest)?;

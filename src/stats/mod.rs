@@ -131,7 +131,7 @@ pub(crate) struct Meters {
     /// Bytes of these.
     pub(crate) copied_bytes: Counter,
     /// Records that this node dropped since it owns them no more.
-    pub(crate) shed: Counter,
+    pub(crate) cleaned_up: Counter,
     /// Reads of clients whose protocol has no siblings that found some.
     pub(crate) siblings_left_out: Counter,
     /// Keys with many siblings that were written here.
@@ -193,7 +193,7 @@ impl Meters {
     }
 
     /// The plain counters, each with the name it has in the status report and what it means.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 34] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 35] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -246,7 +246,8 @@ impl Meters {
             ),
             ("copied", "Records fetched in changes of owners.", &self.copied),
             ("copied_bytes", "Bytes of records fetched in changes of owners.", &self.copied_bytes),
-            ("shed", "Records dropped after a change of owners, once the owners have them.", &self.shed),
+            ("shed", "Deprecated name of cleaned_up.", &self.cleaned_up),
+            ("cleaned_up", "Records dropped after a change of owners, once the owners have them.", &self.cleaned_up),
             ("siblings_left_out", "Reads of Redis clients that left siblings out.", &self.siblings_left_out),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]

@@ -2,7 +2,7 @@
 //!
 //! A dot (node, epoch, counter) must never name two values. The counters live in the stored records, so the epoch may
 //! stay only when the storage surely holds everything that it ever acknowledged or showed. The evidence is a [`StoragePosition`]
-//! inside the storage, changed with every durable commit, and a [`Memo`] of it in a small file beside: an older copy
+//! inside the storage, changed with every durable commit, and a [`SavedPosition`] of it in a small file beside: an older copy
 //! of either does not fit the other. In doubt the epoch is renewed; that costs one more actor in causal contexts.
 //! Deciding is pure: reading and writing positions and memos is the engines' work.
 
@@ -17,17 +17,16 @@ use crate::types::Epoch;
 /// How far a storage has come, as it says itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoragePosition {
-    /// Its epoch.
     pub(crate) epoch: Epoch,
     /// How often it was opened.
-    pub(crate) boot: u64,
+    pub(crate) opens: u64,
     /// Commits; grows with each that the engine counts.
     pub(crate) commits: u64,
 }
 
 /// What the node remembers of its storage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Memo {
+pub(crate) struct SavedPosition {
     /// The position at some time; the commits are a lower bound.
     pub(crate) position: StoragePosition,
     /// Whether the storage was closed in order, right after the position was taken.
@@ -58,19 +57,19 @@ pub(crate) enum Verdict {
     Renew(&'static str),
 }
 
-/// Weighs the evidence when a storage is opened. `whole` says that the storage surely lost nothing since the memo's
-/// session began, as far as the engine can know without comparing position and memo.
-pub(crate) fn judge(position: Option<&StoragePosition>, memo: Option<&Memo>, whole: bool) -> Verdict {
+/// Weighs the evidence when a storage is opened. `whole` says that the storage surely lost nothing since the position file's
+/// session began, as far as the engine can know without comparing position and position file.
+pub(crate) fn judge(position: Option<&StoragePosition>, saved: Option<&SavedPosition>, whole: bool) -> Verdict {
     let Some(position) = position else {
         return Verdict::Renew("the storage is empty");
     };
-    let Some(memo) = memo else {
+    let Some(saved) = saved else {
         return Verdict::Renew("the node does not remember this storage");
     };
 
-    if (position.epoch, position.boot) != (memo.position.epoch, memo.position.boot) {
+    if (position.epoch, position.opens) != (saved.position.epoch, saved.position.opens) {
         Verdict::Renew("the storage is not the copy that the node used last")
-    } else if position.commits < memo.position.commits {
+    } else if position.commits < saved.position.commits {
         Verdict::Renew("the storage was rolled back")
     } else if !whole {
         Verdict::Renew("the storage may have lost writes in a crash")
@@ -83,11 +82,11 @@ pub(crate) fn judge(position: Option<&StoragePosition>, memo: Option<&Memo>, who
 pub(crate) fn succeed(
     env: &Env,
     position: Option<StoragePosition>,
-    memo: Option<&Memo>,
+    saved: Option<&SavedPosition>,
     whole: bool,
 ) -> (StoragePosition, Verdict) {
-    let verdict = judge(position.as_ref(), memo, whole);
-    let known = [position, memo.map(|memo| memo.position)];
+    let verdict = judge(position.as_ref(), saved, whole);
+    let known = [position, saved.map(|saved| saved.position)];
     let epoch = match verdict {
         Verdict::Keep(epoch) => epoch,
         Verdict::Renew(_) => fresh(env, &known.map(|position| position.map(|position| position.epoch))),
@@ -95,7 +94,7 @@ pub(crate) fn succeed(
 
     let above = |part: fn(StoragePosition) -> u64| known.into_iter().flatten().map(part).max().unwrap_or(0) + 1;
     (
-        StoragePosition { epoch, boot: above(|position| position.boot), commits: above(|position| position.commits) },
+        StoragePosition { epoch, opens: above(|position| position.opens), commits: above(|position| position.commits) },
         verdict,
     )
 }
@@ -105,15 +104,15 @@ pub(crate) fn succeed(
 /// said it had. `intact` says that the files end where an interrupted batch would end them.
 pub(crate) fn succeed_on_disk(
     env: &Env,
-    seal: Option<BatchTrailer>,
-    memo: Option<&Memo>,
+    trailer: Option<BatchTrailer>,
+    saved: Option<&SavedPosition>,
     run: &str,
     intact: bool,
 ) -> (StoragePosition, Verdict) {
     // Two runs of which nobody knows the name may be any two.
-    let same_run = memo.is_some_and(|memo| memo.run == run && !run.is_empty());
-    let whole = intact && seal.is_some_and(|seal| seal.clean || (seal.synced && same_run));
-    succeed(env, seal.map(|seal| seal.position), memo, whole)
+    let same_run = saved.is_some_and(|saved| saved.run == run && !run.is_empty());
+    let whole = intact && trailer.is_some_and(|trailer| trailer.clean || (trailer.synced && same_run));
+    succeed(env, trailer.map(|trailer| trailer.position), saved, whole)
 }
 
 impl Verdict {
@@ -137,26 +136,26 @@ pub(crate) fn fresh(env: &Env, known: &[Option<Epoch>]) -> Epoch {
 mod tests {
     use super::*;
 
-    const POSITION: StoragePosition = StoragePosition { epoch: Epoch(7), boot: 3, commits: 10 };
+    const POSITION: StoragePosition = StoragePosition { epoch: Epoch(7), opens: 3, commits: 10 };
 
-    fn memo(change: impl FnOnce(&mut Memo)) -> Memo {
-        let mut memo = Memo { position: POSITION, clean: false, synced: true, run: String::new() };
-        change(&mut memo);
-        memo
+    fn saved(change: impl FnOnce(&mut SavedPosition)) -> SavedPosition {
+        let mut saved = SavedPosition { position: POSITION, clean: false, synced: true, run: String::new() };
+        change(&mut saved);
+        saved
     }
 
     #[test]
     fn the_epoch_stays_only_when_everything_fits() {
-        let fits = memo(|_| {});
+        let fits = saved(|_| {});
         assert_eq!(judge(Some(&POSITION), Some(&fits), true), Verdict::Keep(Epoch(7)));
-        let earlier = memo(|memo| memo.position.commits = 9);
+        let earlier = saved(|saved| saved.position.commits = 9);
         assert_eq!(judge(Some(&POSITION), Some(&earlier), true), Verdict::Keep(Epoch(7)));
         let renewed = [
             judge(None, Some(&fits), true),
             judge(Some(&POSITION), None, true),
-            judge(Some(&POSITION), Some(&memo(|memo| memo.position.epoch = Epoch(6))), true),
-            judge(Some(&POSITION), Some(&memo(|memo| memo.position.boot = 4)), true),
-            judge(Some(&POSITION), Some(&memo(|memo| memo.position.commits = 11)), true),
+            judge(Some(&POSITION), Some(&saved(|saved| saved.position.epoch = Epoch(6))), true),
+            judge(Some(&POSITION), Some(&saved(|saved| saved.position.opens = 4)), true),
+            judge(Some(&POSITION), Some(&saved(|saved| saved.position.commits = 11)), true),
             judge(Some(&POSITION), Some(&fits), false),
         ];
         for (case, verdict) in renewed.into_iter().enumerate() {
@@ -167,7 +166,7 @@ mod tests {
     #[test]
     fn after_a_crash_of_the_machine_the_epoch_is_new_and_after_one_of_the_process_only_if_writes_were_not_synced() {
         let env = Env::real();
-        let remembered = memo(|memo| memo.run = "first".to_owned());
+        let remembered = saved(|saved| saved.run = "first".to_owned());
         let epoch_of = |clean, synced, run: &str| {
             succeed_on_disk(
                 &env,
@@ -183,9 +182,9 @@ mod tests {
         assert_eq!(epoch_of(true, false, "second"), POSITION.epoch, "it was closed in order before");
         assert_ne!(epoch_of(false, true, "second"), POSITION.epoch, "a disk may say that it wrote what it did not");
         assert_ne!(epoch_of(false, false, "first"), POSITION.epoch, "what was not synced may be gone");
-        let nameless = memo(|_| {});
-        let seal = BatchTrailer { position: POSITION, clean: false, synced: true };
-        let (position, _) = succeed_on_disk(&env, Some(seal), Some(&nameless), "", true);
+        let nameless = saved(|_| {});
+        let trailer = BatchTrailer { position: POSITION, clean: false, synced: true };
+        let (position, _) = succeed_on_disk(&env, Some(trailer), Some(&nameless), "", true);
         assert_ne!(position.epoch, POSITION.epoch, "two runs without a name were taken for one");
     }
 

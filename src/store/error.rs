@@ -39,7 +39,6 @@ pub enum OpenError {
     /// A file or directory could not be created, read or written.
     #[error("{path}: {error}; make sure that the directory exists and that the node's user may write to it", path = path.display())]
     File {
-        /// Which.
         path: PathBuf,
         /// What the system said.
         error: std::io::Error,

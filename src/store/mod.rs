@@ -12,12 +12,13 @@
 mod cache;
 mod config;
 mod embedded;
+pub(crate) mod envelope;
 mod epoch;
 mod error;
 mod files;
 mod health;
-mod memo;
 mod memory;
+mod position_file;
 mod records;
 #[cfg(feature = "redis")]
 mod redis;
@@ -182,9 +183,7 @@ pub struct StoreSize {
 /// Whose storage it is. A storage that belongs to somebody else is not opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreIdentity {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// The node.
     pub node: NodeName,
     /// How many buckets there are: as many as partitions when the cluster was founded.
     pub buckets: Partitions,

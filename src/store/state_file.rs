@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::env::Env;
 use crate::limits;
 use crate::store;
+use crate::store::envelope;
 
 const CHECKSUM: usize = 32;
 
@@ -86,7 +87,7 @@ impl StateFile {
             }
         }
 
-        store::replace_file(path, &[self.magic.as_slice(), &self.checksum(body), body].concat())?;
+        store::replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
         if self.keeps_before { Ok(()) } else { store::remove_file(&old) }
     }
 
@@ -109,7 +110,7 @@ impl StateFile {
 
         for path in std::iter::once(own.clone()).chain(before) {
             let Some(bytes) = store::read_file(&path, limits::MEMBERS_FILE_MAX)? else { continue };
-            if let Some(content) = self.body(&bytes).and_then(&decode) {
+            if let Some(content) = envelope::body(self.magic, &bytes, |body| self.checksum(body)).and_then(&decode) {
                 if damaged {
                     tracing::warn!(file = %own.display(), "damaged: the one before it is used");
                 }
@@ -130,12 +131,6 @@ impl StateFile {
             tracing::error!(file = %own.display(), "damaged, and no undamaged one before it: begun anew");
         }
         Ok(None)
-    }
-
-    fn body<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
-        let rest = bytes.strip_prefix(self.magic.as_slice())?;
-        let (checksum, body) = rest.split_first_chunk::<CHECKSUM>()?;
-        (*checksum == self.checksum(body)).then_some(body)
     }
 
     fn checksum(&self, body: &[u8]) -> [u8; CHECKSUM] {

@@ -84,7 +84,7 @@ impl Swim {
 
         self.look_for_conflict(node, &old, &signed);
         let left = signed.record().left;
-        let same_instance = old.record().instance == signed.record().instance;
+        let same_instance = old.record().process_id == signed.record().process_id;
         let changed = !old.record().same_content(signed.record());
 
         self.table.change(node, |member| {
@@ -168,8 +168,8 @@ impl Swim {
 
     fn look_for_conflict(&mut self, node: NodeId, old: &Signed, new: &Signed) {
         let (old, new) = (old.record(), new.record());
-        let mutual = new.rival == Some(old.instance) && old.rival == Some(new.instance);
-        if mutual && old.instance != new.instance {
+        let mutual = new.rival == Some(old.process_id) && old.rival == Some(new.process_id);
+        if mutual && old.process_id != new.process_id {
             self.events.push(Event::Conflict { node, addresses: [old.gossip, new.gossip], yields: false });
         }
     }
@@ -317,7 +317,7 @@ impl Swim {
         let since_failure = member.failed_probe.map(|(at, refused)| (now.saturating_sub(at), refused));
 
         match since_failure {
-            Some((since, true)) if since < REFUSAL_COUNTS => self.accuse(now, node, true),
+            Some((since, true)) if since < REFUSAL_COUNTS => self.raise_suspicion(now, node, true),
             Some((since, _)) if since < FAILURE_COUNTS => self.recheck(now, node),
             _ => {
                 let up = self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
@@ -331,7 +331,7 @@ impl Swim {
     }
 
     /// Accuses a member, since this member's own probe of it failed.
-    pub(super) fn accuse(&mut self, now: Duration, node: NodeId, refused: bool) {
+    pub(super) fn raise_suspicion(&mut self, now: Duration, node: NodeId, refused: bool) {
         if !self.left {
             self.counters.accusations += 1;
             self.suspect(now, node, &[Accuser { node: self.me, refused }]);

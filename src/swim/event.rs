@@ -24,7 +24,6 @@ pub enum Input<'a> {
     },
     /// The outcome of an [`Effect::StreamPing`].
     StreamPong {
-        /// Its token.
         token: u32,
         /// The answer; `None` when there was none in time.
         reply: Option<&'a [u8]>,
@@ -49,13 +48,12 @@ pub enum Effect {
     Send {
         /// Where to.
         to: SocketAddr,
-        /// What.
         bytes: Vec<u8>,
     },
     /// Find out from the network whether anybody listens at the member's gossip address, and hand in
     /// [`Input::Unreachable`] if it says that nobody does. An ordinary datagram to a closed port tells its sender
     /// nothing, since the socket for all members is connected to none.
-    Knock {
+    ProbePort {
         /// The member.
         peer: NodeId,
     },

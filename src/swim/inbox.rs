@@ -141,7 +141,7 @@ impl Swim {
 
         if member.edition() != header.edition {
             reply.correct = true;
-            if member.edition().instance != header.edition.instance {
+            if member.edition().process_id != header.edition.process_id {
                 reply.record(header.from);
             }
             return;
@@ -218,7 +218,7 @@ impl Swim {
     }
 
     fn compose(&mut self, now: Duration, to: &Header, reply: &Reply) -> Vec<u8> {
-        let header = self.header(self.belief(to.from, Some(to.edition.instance)));
+        let header = self.header(self.belief(to.from, Some(to.edition.process_id)));
         let mut writer = Writer::new(&header, self.config.datagram_max);
         for seq in &reply.acks {
             writer.push(&Part::Ack { seq: *seq });
@@ -248,10 +248,10 @@ impl Swim {
     }
 
     /// What this member holds about another, whose present instance may be known from a datagram of its own.
-    pub(super) fn belief(&self, node: NodeId, instance: Option<u64>) -> Belief {
+    pub(super) fn belief(&self, node: NodeId, process_id: Option<u64>) -> Belief {
         let Some(member) = self.table.get(node) else { return Belief::Unknown };
         let edition = member.edition();
-        if instance.is_some_and(|instance| instance != edition.instance) {
+        if process_id.is_some_and(|process_id| process_id != edition.process_id) {
             return Belief::Other(edition.incarnation);
         }
 

@@ -52,7 +52,6 @@ pub(super) enum State {
     Unverified,
 }
 
-/// A member.
 #[derive(Debug, Clone)]
 pub(super) struct Member {
     pub(super) signed: Signed,
@@ -163,7 +162,7 @@ impl Member {
 
 /// One member's share of the digest of a view.
 pub(super) fn digest(node: NodeId, edition: Edition, class: u64) -> u64 {
-    mix(mix(mix(node.0) ^ edition.instance) ^ edition.incarnation) ^ mix(class)
+    mix(mix(mix(node.0) ^ edition.process_id) ^ edition.incarnation) ^ mix(class)
 }
 
 /// All members but this one.

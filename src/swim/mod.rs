@@ -8,7 +8,7 @@
 //! One task owns a [`Swim`]. Its clock is any monotonic one, as a [`Duration`] since a moment of the driver's choice.
 //!
 //! - [`Swim::new`] with a [`Config`], this member's [`Record`] and the records that were on disk ([`Restored`]). The
-//!   record's `instance` is drawn at each start. Its `incarnation` may be what was on disk or zero: a member that
+//!   record's `process_id` is drawn at each start. Its `incarnation` may be what was on disk or zero: a member that
 //!   comes back with a lower one than others hold is told so, and rises above it.
 //! - [`Input::Seeds`] with the addresses of the seeds, again whenever names resolve otherwise. Retries are made here.
 //! - In a loop: wait for [`Swim::deadline`] or an input, call [`Swim::handle`], carry out [`Swim::take_effects`], look

@@ -23,7 +23,7 @@ fn yields(own: &Record, other: &Record) -> bool {
     match (lacks(own), lacks(other)) {
         (true, false) => true,
         (false, true) => false,
-        _ => own.instance > other.instance,
+        _ => own.process_id > other.process_id,
     }
 }
 
@@ -37,7 +37,7 @@ impl Swim {
         let before = self.own.record();
         let mut record = before.clone();
         change(&mut record);
-        (record.name, record.cluster, record.instance) = (before.name.clone(), before.cluster, before.instance);
+        (record.name, record.cluster, record.process_id) = (before.name.clone(), before.cluster, before.process_id);
         (record.incarnation, record.rival, record.left) = (before.incarnation, before.rival, before.left);
 
         if record == *before {
@@ -107,7 +107,7 @@ impl Swim {
     /// A record under this member's own name: of its life before, or of another process.
     pub(super) fn on_own_record(&mut self, now: Duration, envelope: &Envelope<'_>, record: Record) {
         let own = self.own.record();
-        let conflict = record.rival == Some(own.instance) && record.instance != own.instance;
+        let conflict = record.rival == Some(own.process_id) && record.process_id != own.process_id;
         if record.edition() == own.edition() || (record.incarnation < own.incarnation && !conflict) {
             return;
         }
@@ -133,8 +133,8 @@ impl Swim {
         }
 
         if other.edition() >= own.edition() || other.incarnation == own.incarnation {
-            let (incarnation, instance) = (other.incarnation, other.instance);
-            let rival = (instance != own.instance).then_some(instance).or(own.rival);
+            let (incarnation, process_id) = (other.incarnation, other.process_id);
+            let rival = (process_id != own.process_id).then_some(process_id).or(own.rival);
             self.publish(now, |record| {
                 record.incarnation = incarnation.max(record.incarnation);
                 record.rival = rival;
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn of_two_processes_the_one_that_lacks_what_the_member_held_ends_whatever_its_clock_said() {
-        let record = |instance, storage| Record { instance, storage, ..crate::swim::tests::record("a") };
+        let record = |process_id, storage| Record { process_id, storage, ..crate::swim::tests::record("a") };
         let both = |one: (u64, StorageHealth), other: (u64, StorageHealth)| {
             let (one, other) = (record(one.0, one.1), record(other.0, other.1));
             (yields(&one, &other), yields(&other, &one))

@@ -228,7 +228,7 @@ impl Swim {
 
     /// Has the network asked whether the target's port is closed.
     fn probe_port(&mut self, seq: u32) {
-        self.effects.extend(self.probes.get(&seq).map(|probe| Effect::Knock { peer: probe.target }));
+        self.effects.extend(self.probes.get(&seq).map(|probe| Effect::ProbePort { peer: probe.target }));
     }
 
     fn stream_ping(&mut self, now: Duration, seq: u32, target: NodeId) {
@@ -346,7 +346,7 @@ impl Swim {
         if !seen && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
         }
-        self.accuse(now, node, seen && witnessed);
+        self.raise_suspicion(now, node, seen && witnessed);
 
         // Accusers go on looking until the end.
         if self.accusation(node).is_some() {
@@ -472,7 +472,7 @@ impl Swim {
 
         self.send_parts(now, target, &[Part::Ping { seq: own, target }]);
         // Only relays that see the closed port themselves make a refusal count.
-        self.effects.push(Effect::Knock { peer: target });
+        self.effects.push(Effect::ProbePort { peer: target });
         true
     }
 

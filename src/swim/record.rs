@@ -96,7 +96,7 @@ pub struct Record {
     /// Drawn at each start of the process, with the time of the start in its high bits. Of two live processes with one name
     /// that hold as much, the one whose instance is larger yields.
     #[serde(with = "postcard::fixint::le")]
-    pub instance: u64,
+    pub process_id: u64,
     /// Rises with each change of the record and each refutation.
     pub incarnation: u64,
     /// The instance under the same name over which this one had to raise its incarnation. Two instances that name
@@ -141,7 +141,7 @@ impl Record {
 
     /// What tells this record from others of the same member; the larger counts.
     pub fn edition(&self) -> Edition {
-        Edition { incarnation: self.incarnation, instance: self.instance }
+        Edition { incarnation: self.incarnation, process_id: self.process_id }
     }
 
     /// Whether the two say the same about the member, incarnation apart.
@@ -169,7 +169,7 @@ pub struct Edition {
     pub incarnation: u64,
     /// Drawn at each start of the process; decides where incarnations are equal.
     #[serde(with = "postcard::fixint::le")]
-    pub instance: u64,
+    pub process_id: u64,
 }
 
 /// Signs this member's records and checks those of others.
@@ -281,7 +281,6 @@ impl Signed {
         postcard::to_stdvec(&self.envelope()).expect("two byte strings always encode")
     }
 
-    /// The record.
     pub fn record(&self) -> &Record {
         &self.record
     }

@@ -31,7 +31,7 @@ pub(super) fn record(name: &str) -> Record {
     Record {
         cluster: 0x0102_0304_0506_0708,
         name: NodeName::new(name).unwrap(),
-        instance: 5,
+        process_id: 5,
         incarnation: 3,
         rival: None,
         left: false,
@@ -96,7 +96,7 @@ fn the_encoding_is_pinned_because_members_of_two_versions_speak_it() {
             Part::Nack { seq: 7, refused: true },
             Part::Suspect(Accusation {
                 node: NodeId(2),
-                edition: Edition { incarnation: 1, instance: 2 },
+                edition: Edition { incarnation: 1, process_id: 2 },
                 accusers: vec![Accuser { node: NodeId(3), refused: true }],
             }),
         ],
@@ -137,7 +137,7 @@ fn an_incarnation_is_raised_by_proof_only() {
     let reply = swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Dead(u64::MAX), &[])).unwrap();
     assert!(decode(&reply).unwrap().parts.contains(&Part::Want { node: swim.me }));
     assert_eq!(swim.own.record().incarnation, 3);
-    let old = Signed::new(Record { incarnation: 900, instance: 1, ..record("a") }, &Plain).unwrap();
+    let old = Signed::new(Record { incarnation: 900, process_id: 1, ..record("a") }, &Plain).unwrap();
     swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(old.envelope())]));
     assert_eq!((swim.own.record().incarnation, swim.own.record().rival), (901, Some(1)));
 }

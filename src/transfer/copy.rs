@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
+use crate::base::Base;
 use crate::env::{at_once, pause};
 use crate::hash::ClusterHash;
 use crate::layout::Stage;
@@ -116,10 +117,10 @@ pub(super) struct Gained {
 }
 
 /// How many trees this node is to own and may lack, while they are still to be fetched.
-pub(super) fn wanted(mover: &Mover) -> usize {
-    let view = mover.view();
+pub(super) fn wanted(base: &Base) -> usize {
+    let view = base.view();
     match view.layout().stage() {
-        Some(Stage::Spreading | Stage::Copying) => gained(mover.id, &view).len(),
+        Some(Stage::Spreading | Stage::Copying) => gained(base.id, &view).len(),
         Some(Stage::Reading) | None => 0,
     }
 }
@@ -160,14 +161,14 @@ fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
 }
 
 /// The owners that work by the layout: they refuse writes of coordinators that do not write to this node, too.
-async fn confirmed_owners(mover: &Arc<Mover>, view: &ClusterView, gained: &[Gained]) -> BTreeSet<NodeId> {
+async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) -> BTreeSet<NodeId> {
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(|want| want.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
-        let told = ask(mover, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_PATIENCE).await;
+        let told = ask(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_PATIENCE).await;
         let answer = match told {
-            Ok(_) => ask(mover, &name, LayoutRequest::Confirm(view.version()), CONFIRM_PATIENCE).await,
+            Ok(_) => ask(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_PATIENCE).await,
             Err(error) => Err(error),
         };
 
@@ -186,7 +187,7 @@ async fn confirmed_owners(mover: &Arc<Mover>, view: &ClusterView, gained: &[Gain
 async fn fetch(mover: &Arc<Mover>, view: &ClusterView, want: &Gained, ready: &BTreeSet<NodeId>) -> bool {
     let is_over = || mover.view().version() != view.version() || mover.ownership.tasks.holds_copying(&mover.view());
     // At a cluster's first change, and after a split, what is here has still to be read.
-    while mover.replica.root(want.tree).is_none() {
+    while mover.replica.current_root(want.tree).is_none() {
         if is_over() {
             return false;
         }

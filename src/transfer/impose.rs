@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
+use crate::base::Base;
 use crate::layout::{Change, ChangeError, Layout};
 use crate::transfer::Mover;
 use crate::transfer::ask;
@@ -54,10 +55,10 @@ pub(super) async fn impose(
 }
 
 /// Who of the members answers.
-async fn answering(mover: &Arc<Mover>, known: &Layout) -> BTreeSet<NodeName> {
-    let own = mover.own_name();
+async fn answering(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
+    let own = base.own_name();
     let asked = known.members().into_keys().map(async |name| {
-        let answers = *name == own || ask(mover, name, LayoutRequest::Show, PATIENCE).await.is_ok();
+        let answers = *name == own || ask(base, name, LayoutRequest::Show, PATIENCE).await.is_ok();
         answers.then(|| name.clone())
     });
     join_all(asked).await.into_iter().flatten().collect()

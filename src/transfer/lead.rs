@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::env::pause;
 use crate::hash::ClusterHash;
 use crate::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};
+use crate::members::peers::Peers;
 use crate::transfer::Mover;
 use crate::transfer::{ask, ask_node, copy, propose};
 use crate::types::{Consistency, NodeId, NodeName};
@@ -67,13 +68,13 @@ async fn refresh(mover: &Arc<Mover>, is_routine: bool) {
 
     if is_routine {
         // Version 0 has nothing to confirm, so this only has the node report.
-        match ask_node(mover, other, LayoutRequest::Confirm(0), PATIENCE).await {
+        match ask_node(&mover.peers, other, LayoutRequest::Confirm(0), PATIENCE).await {
             Ok(LayoutReply::Report(report)) if report.adopted > mover.view().version() => {}
             _ => return,
         }
     }
 
-    if let Ok(LayoutReply::Show(shown)) = ask_node(mover, other, LayoutRequest::Show, PATIENCE).await
+    if let Ok(LayoutReply::Show(shown)) = ask_node(&mover.peers, other, LayoutRequest::Show, PATIENCE).await
         && let Err(error) = mover.adopt(shown.layout).await
     {
         tracing::warn!(node = %other, %error, "the layout of a member cannot be used");
@@ -101,7 +102,7 @@ impl Leader {
         if self.settled || layout.version == 0 {
             return true;
         }
-        if first_that_is_up(mover, &view) != Some(mover.id) {
+        if first_that_is_up(&mover.peers, &view) != Some(mover.id) {
             return layout.next.is_none();
         }
 
@@ -176,9 +177,9 @@ async fn advance(mover: &Arc<Mover>, from: &Layout, next: Layout) {
 }
 
 /// Who leads.
-fn first_that_is_up(mover: &Mover, view: &ClusterView) -> Option<NodeId> {
+fn first_that_is_up(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
-    voters.filter(|node| mover.peer(*node).is_connected()).min()
+    voters.filter(|node| peers.state(*node).is_connected()).min()
 }
 
 /// Whether these members make a quorum among the owners of some partition before the change.

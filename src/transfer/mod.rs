@@ -2,8 +2,9 @@
 //! what it is to own, and drops what it owns no more.
 //!
 //! `propose` has a layout agreed on, `lead` carries a change through its stages, `join` asks for this node's own share,
-//! `copy` fetches, `shed` drops. What a layout means, and when a change goes on, is [`crate::layout`]'s to say.
+//! `copy` fetches, `cleanup` drops. What a layout means, and when a change goes on, is [`crate::layout`]'s to say.
 
+mod cleanup;
 mod copy;
 mod impose;
 mod join;
@@ -11,7 +12,6 @@ mod lead;
 mod orphans;
 mod progress;
 mod propose;
-mod shed;
 mod state_file;
 pub(crate) mod tasks;
 
@@ -26,10 +26,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::hash::ClusterHash;
 use crate::layout::{Ballot, Layout, Obstacle, Prepared, Refusal, Report, Vote};
 use crate::members::gossip::part;
 use crate::members::peers::CallOptions;
+use crate::members::peers::Peers;
 use crate::members::peers::{PeerError, unexpected};
 use crate::repair::{OwnerChanges, Repairer};
 use crate::swim::ClusterState;
@@ -79,7 +81,7 @@ impl Mover {
         let view = self.view();
         let own = self.own_name();
         let state = self.ownership.state();
-        let before = match (state.was_member, state.shed == view.version()) {
+        let before = match (state.was_member, state.cleaned_up == view.version()) {
             (false, _) => ClusterState::Joining,
             (true, false) => ClusterState::Leaving,
             (true, true) => ClusterState::Removed,
@@ -186,9 +188,9 @@ impl Mover {
 
         {
             let mut state = self.ownership.state();
-            state.floor = state.floor.max(version);
+            state.min_version = state.min_version.max(version);
         }
-        self.by_layout.settled().await;
+        self.by_layout.drained().await;
         {
             let mut state = self.ownership.state();
             state.confirmed = state.confirmed.max(version);
@@ -260,7 +262,7 @@ pub(crate) struct Ownership {
     /// How far this node is with fetching what it is to own.
     pub(crate) copying: Work,
     /// How far it is with dropping what it owns no more.
-    shedding: Work,
+    cleanup: Work,
     /// What administrators see and hold of it.
     pub(crate) tasks: Tasks,
     /// There is a new layout, or a reason to look for one.
@@ -273,7 +275,7 @@ pub(crate) struct Ownership {
 struct State {
     vote: Vote,
     /// Requests of coordinators that work by an earlier version are refused.
-    floor: u64,
+    min_version: u64,
     confirmed: u64,
     copied: u64,
     /// The life of the storage that what was copied is in.
@@ -285,7 +287,7 @@ struct State {
     /// When this node heard of the change under way, in milliseconds since the Unix epoch; 0 when it was before its start.
     change_began_ms: u64,
     /// The version of the layout by which this node holds nothing any more that it does not own.
-    shed: u64,
+    cleaned_up: u64,
 }
 
 impl Ownership {
@@ -296,7 +298,7 @@ impl Ownership {
         let mut state = State::default();
         if let Some(kept) = &layout {
             state.was_member = kept.was_member;
-            state.floor = kept.layout.version;
+            state.min_version = kept.layout.version;
             state.copied = kept.copied;
             state.copied_in = kept.copied_in;
         }
@@ -312,7 +314,7 @@ impl Ownership {
             files,
             writing: Arc::default(),
             copying: Work::default(),
-            shedding: Work::default(),
+            cleanup: Work::default(),
             tasks: Tasks::open(data_dir)?,
             news: Notify::new(),
             held: Notify::new(),
@@ -331,9 +333,9 @@ impl Ownership {
 
     /// Refuses a coordinator that works by a layout from before the one that this node has confirmed.
     pub(crate) fn check(&self, works_by: Option<u64>) -> Result<(), ServeError> {
-        let floor = self.state().floor;
+        let min_version = self.state().min_version;
         match works_by {
-            Some(version) if version < floor => Err(ServeError::OldLayout(floor)),
+            Some(version) if version < min_version => Err(ServeError::OldLayout(min_version)),
             _ => Ok(()),
         }
     }
@@ -352,8 +354,8 @@ impl OwnerChanges for Ownership {
         self.copying.moved(records, bytes);
     }
 
-    fn has_shed(&self, version: u64) -> bool {
-        self.state().shed == version
+    fn has_cleaned_up(&self, version: u64) -> bool {
+        self.state().cleaned_up == version
     }
 }
 
@@ -395,7 +397,7 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
 pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
     mover.env.job("lead", lead::run(mover.clone()));
     mover.env.job("copy", copy::run(mover.clone()));
-    mover.env.job("shed", shed::run(mover.clone()));
+    mover.env.job("shed", cleanup::run(mover.clone()));
     if let Some(joining) = joining {
         mover.env.job("join", join::run(mover.clone(), joining));
     }
@@ -403,21 +405,21 @@ pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
 
 /// Asks another node about the layout.
 async fn ask(
-    mover: &Mover,
+    base: &Base,
     name: &NodeName,
     request: LayoutRequest,
     patience: Duration,
 ) -> Result<LayoutReply, PeerError> {
-    ask_node(mover, ClusterHash::node_id(name), request, patience).await
+    ask_node(&base.peers, ClusterHash::node_id(name), request, patience).await
 }
 
 async fn ask_node(
-    mover: &Mover,
+    peers: &Peers,
     node: NodeId,
     request: LayoutRequest,
     patience: Duration,
 ) -> Result<LayoutReply, PeerError> {
-    match mover.peers.request(node, Request::Layout(request), CallOptions::itself(patience)).await? {
+    match peers.request(node, Request::Layout(request), CallOptions::itself(patience)).await? {
         Reply::Layout(reply) => Ok(reply),
         other => Err(unexpected(other)),
     }

@@ -3,25 +3,24 @@
 //! A hint for a member that is there, but does not own the record any more, is delivered all the same: that one hands over
 //! what it does not own.
 
-use std::sync::Arc;
-
+use crate::base::Base;
 use crate::limits;
 use crate::replica::RemoveHint;
+use crate::replica::Replica;
 use crate::replica::hint_record::{self, HintRecord};
 use crate::replica::places::Owners;
 use crate::replica::storage_error;
-use crate::transfer::Mover;
 use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::wire::rpc::ServeError;
 
 /// Turns all hints for members that are gone to the present owners. Returns whether none is left.
-pub(super) async fn redirect(mover: &Arc<Mover>, view: &ClusterView) -> bool {
+pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
     let outcome = async {
-        for target in targets(mover).await? {
-            if target != mover.id && !view.members().contains_key(&target) {
-                let redirected = redirect_one(mover, target).await?;
-                tracing::info!(%target, redirected, "hints for a member that is gone go to the present owners");
+        for target in targets(&base.replica).await? {
+            if target != base.id && !view.members().contains_key(&target) {
+                let redirected = redirect_one(base, target).await?;
+                tracing::info!(%target, redirected, "hints for a member that is gone go to the present owners, or are left to anti-entropy");
             }
         }
         Ok::<(), ServeError>(())
@@ -32,15 +31,15 @@ pub(super) async fn redirect(mover: &Arc<Mover>, view: &ClusterView) -> bool {
         return false;
     }
 
-    let present = mover.view();
-    mover.replica.hint_budget().retain(|target| present.members().contains_key(target));
+    let present = base.view();
+    base.replica.hint_budget().retain(|target| present.members().contains_key(target));
     true
 }
 
 /// All for whom there are hints here.
-async fn targets(mover: &Mover) -> Result<Vec<NodeId>, ServeError> {
+async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
     let mut targets = Vec::new();
-    let mut walk = mover.replica.walk_hints(&[], 1);
+    let mut walk = replica.walk_hints(&[], 1);
     while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
         let Some(target) = page.first().and_then(|(key, _)| key.first_chunk::<8>()) else { break };
         targets.push(NodeId(u64::from_be_bytes(*target)));
@@ -50,27 +49,25 @@ async fn targets(mover: &Mover) -> Result<Vec<NodeId>, ServeError> {
     Ok(targets)
 }
 
-async fn redirect_one(mover: &Arc<Mover>, target: NodeId) -> Result<usize, ServeError> {
+async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> {
     let mut redirected = 0;
-    let mut walk = mover.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
+    let mut walk = base.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     while let Some(hints) = walk.next().await.map_err(|error| storage_error(&error))? {
         for (key, value) in hints {
             let Some(slot) = hint_record::record_slot(&key) else { continue };
-            let view = mover.view();
-            let tree = mover.places.tree_of(&view, &slot);
+            let view = base.view();
+            let tree = base.places.tree_of(&view, &slot);
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
             // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it compares with
             // its owners before it drops it.
-            if !owners.contains(&mover.id) && !owners.is_empty() {
-                let places = mover.replica.hint_places(&slot, owners);
-                mover.replica.hint(slot.clone(), places).await?;
-                mover.replica.hint_budget().stored(owners);
+            if !owners.contains(&base.id) && !owners.is_empty() {
+                base.replica.hint_for(slot.clone(), owners).await?;
             }
 
             let hint_digest = HintRecord::decode(&value).map_or(0, |hint| hint.digest);
             let done = RemoveHint { slot, target, hint_digest, delivered: None, drop_with: None };
-            mover.replica.remove_hint(done).await?;
+            base.replica.remove_hint(done).await?;
             redirected += 1;
         }
     }

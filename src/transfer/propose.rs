@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::base::Base;
 use crate::env::Backoff;
 use crate::hash::ClusterHash;
 use crate::layout::{Ballot, Change, ChangeError, Layout, Refusal};
@@ -69,9 +70,9 @@ pub(super) async fn change(
 }
 
 /// Refuses what `plan` finds dangerous, as the command line does before it asks: others may ask, too.
-pub(super) fn judge(mover: &Mover, change: &Change) -> Result<(), ChangeError> {
-    let view = mover.view();
-    let answers = |name: &&NodeName| !mover.peer(ClusterHash::node_id(name)).is_failed();
+pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
+    let view = base.view();
+    let answers = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_failed();
     let new = match change {
         Change::Join { name, .. } | Change::Replace { new: name, .. } => Some(name),
         _ => None,
@@ -250,8 +251,8 @@ pub(super) async fn spread(mover: &Arc<Mover>, before: &Layout, decided: &Layout
     });
 }
 
-async fn tell(mover: &Mover, name: &NodeName, layout: &Layout) {
-    if let Err(error) = ask(mover, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
+async fn tell(base: &Base, name: &NodeName, layout: &Layout) {
+    if let Err(error) = ask(base, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
         tracing::debug!(member = %name, error = error.why, "a member was not told of the layout; it will ask");
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::Base;
 use crate::env::millis;
 use crate::layout::{Change, Layout, Stage};
 use crate::limits;
@@ -57,10 +58,10 @@ impl Tasks {
         self.kept().paused.contains(id)
     }
 
-    async fn write(&self, mover: &Mover) -> Result<(), ServeError> {
+    async fn write(&self, base: &Base) -> Result<(), ServeError> {
         let turn = self.writing.clone().lock_owned().await;
         let kept = self.kept().clone();
-        save(&self.file, &kept, turn, &mover.env).await.map(drop)
+        save(&self.file, &kept, turn, &base.env).await.map(drop)
     }
 
     /// Holds a task, or lets it go on. Durable when this returns.
@@ -90,7 +91,7 @@ impl Tasks {
     }
 
     /// Remembers tasks that have ended.
-    pub(super) async fn end(&self, mover: &Mover, tasks: Vec<Task>) {
+    pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
         {
             let mut kept = self.kept();
             for task in tasks {
@@ -102,7 +103,7 @@ impl Tasks {
             kept.ended.drain(..over);
         }
 
-        if let Err(error) = self.write(mover).await {
+        if let Err(error) = self.write(base).await {
             tracing::warn!(%error, "the tasks that have ended cannot be kept");
         }
     }
@@ -116,7 +117,7 @@ fn copy_id(since: u64, node: &NodeName) -> String {
     format!("copy-{since}-{node}")
 }
 
-fn shed_id(version: u64, node: &NodeName) -> String {
+fn cleanup_id(version: u64, node: &NodeName) -> String {
     format!("shed-{version}-{node}")
 }
 
@@ -129,8 +130,8 @@ impl Tasks {
 }
 
 /// Whether this node's dropping by this version of the layout is held.
-pub(super) fn holds_shedding(mover: &Mover, version: u64) -> bool {
-    mover.ownership.tasks.is_paused(&shed_id(version, &mover.own_name()))
+pub(super) fn holds_cleanup(mover: &Mover, version: u64) -> bool {
+    mover.ownership.tasks.is_paused(&cleanup_id(version, &mover.own_name()))
 }
 
 /// All tasks of this node's part in who owns data.
@@ -156,7 +157,7 @@ pub(crate) fn list(mover: &Mover) -> Vec<Task> {
         tasks.extend(copy);
     }
 
-    tasks.extend(shed_task(mover));
+    tasks.extend(cleanup_task(mover));
     tasks
 }
 
@@ -164,11 +165,11 @@ fn obstacles(mover: &Mover) -> Vec<String> {
     mover.ownership.state().obstacles.iter().map(ToString::to_string).collect()
 }
 
-fn task(mover: &Mover, id: String, kind: TaskKind, change: u64) -> Task {
+fn task(base: &Base, id: String, kind: TaskKind, change: u64) -> Task {
     Task {
         id,
         kind,
-        node: mover.own_name(),
+        node: base.own_name(),
         state: TaskState::Running,
         what: String::new(),
         change,
@@ -241,10 +242,10 @@ pub(crate) fn copies_left(mover: &Mover) -> u64 {
 }
 
 /// This node's dropping, while there is something to drop.
-fn shed_task(mover: &Mover) -> Option<Task> {
-    let progress = mover.ownership.shedding.progress()?;
+fn cleanup_task(mover: &Mover) -> Option<Task> {
+    let progress = mover.ownership.cleanup.progress()?;
     let name = mover.own_name();
-    let id = shed_id(progress.since, &name);
+    let id = cleanup_id(progress.since, &name);
     let state = if mover.ownership.tasks.is_paused(&id) { TaskState::Paused } else { TaskState::Running };
 
     let what = format!("{name} drops what it owns no more");
@@ -288,11 +289,11 @@ pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<T
 }
 
 /// This node's dropping has ended.
-pub(super) async fn shed_ended(mover: &Mover) {
-    let Some(progress) = mover.ownership.shedding.progress() else { return };
+pub(super) async fn cleanup_ended(mover: &Mover) {
+    let Some(progress) = mover.ownership.cleanup.progress() else { return };
     let name = mover.own_name();
     let what = format!("{name} drops what it owns no more");
-    let blank = task(mover, shed_id(progress.since, &name), TaskKind::Shed, progress.since);
+    let blank = task(mover, cleanup_id(progress.since, &name), TaskKind::Shed, progress.since);
     let task = Task { what, state: TaskState::Done, ended_ms: mover.env.wall_ms(), ..progressed(blank, progress) };
     mover.ownership.tasks.end(mover, vec![task]).await;
 }

@@ -33,9 +33,9 @@ labels! {
         SyncRecords => "sync_records",
         Repair => "repair",
         Reap => "reap",
-        Settle => "settle",
+        Drain => "settle",
         Layout => "layout",
-        Landmark => "landmark",
+        Checkpoint => "landmark",
         Dropped => "dropped",
         Tasks => "tasks",
         Backup => "backup",
@@ -54,7 +54,7 @@ pub enum Awaited {
     ByChanges,
 }
 
-/// Who may ask for something. Members of the cluster always may.
+/// Who may ask for something. Members of the cluster may, too, but not change the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Askers {
     /// Everybody with a certificate.
@@ -72,7 +72,6 @@ pub enum Askers {
 pub struct About {
     /// The earliest protocol whose nodes understand it. Nobody else is sent it.
     pub protocol: u8,
-    /// What it is.
     pub kind: Kind,
     /// Who waits for its end.
     pub awaited: Awaited,
@@ -124,8 +123,8 @@ impl Request {
             Self::SyncSums(_) => (1, Kind::SyncSums, ByReaping, Members, 0),
             Self::SyncRecords(_) => (1, Kind::SyncRecords, ByReaping, Members, PAGE),
             Self::Reap(_) => (1, Kind::Reap, ByReaping, Members, 0),
-            Self::Settle => (1, Kind::Settle, ByNobody, Members, 0),
-            Self::Landmark(_) => (1, Kind::Landmark, ByReaping, Members, 0),
+            Self::Drain => (1, Kind::Drain, ByNobody, Members, 0),
+            Self::Checkpoint(_) => (1, Kind::Checkpoint, ByReaping, Members, 0),
             Self::Dropped(_) => (1, Kind::Dropped, ByReaping, Members, 0),
         };
         About { protocol, kind, awaited, askers, work }

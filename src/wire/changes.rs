@@ -15,7 +15,6 @@ use crate::wire::rpc::{GetDone, ScanCursor};
 /// its process, by its clock. So a clock that is set back while a node is down puts nothing before what is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reach {
-    /// The epoch.
     pub epoch: Epoch,
     /// The number of the start, as counts of versions have it.
     pub start: u64,
@@ -34,15 +33,14 @@ impl Reach {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalOffset {
     /// Tells one memory from another, which is begun whenever something may be missing.
-    pub life: u64,
+    pub journal_id: u64,
     /// The number of the change that comes next.
     pub number: u64,
 }
 
 /// How much one node has told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
-    /// The node.
+pub struct NodeCursor {
     pub node: NodeId,
     /// All that it coordinated until then was told, or what has replaced it. `None` while it has not told anything.
     pub reach: Option<Reach>,
@@ -61,12 +59,12 @@ pub struct Moment {
     /// When it began: what was coordinated before is no news.
     pub since: Stamp,
     /// Sorted by node.
-    marks: Vec<Mark>,
+    marks: Vec<NodeCursor>,
 }
 
 impl Moment {
     /// The beginning, at which these nodes have told where they are.
-    pub fn new(since: Stamp, marks: impl IntoIterator<Item = Mark>) -> Self {
+    pub fn new(since: Stamp, marks: impl IntoIterator<Item = NodeCursor>) -> Self {
         let mut moment = Self { since, marks: Vec::new() };
         marks.into_iter().for_each(|mark| moment.note(mark));
         moment
@@ -78,19 +76,19 @@ impl Moment {
     }
 
     /// The mark of a node.
-    pub fn of(&self, node: NodeId) -> Option<&Mark> {
+    pub fn of(&self, node: NodeId) -> Option<&NodeCursor> {
         self.marks.binary_search_by_key(&node, |mark| mark.node).ok().map(|at| &self.marks[at])
     }
 
     /// All marks.
-    pub fn marks(&self) -> &[Mark] {
+    pub fn marks(&self) -> &[NodeCursor] {
         &self.marks
     }
 
     /// Takes what a node has told since. With more nodes than are remembered, further ones count as those without a mark.
-    pub fn note(&mut self, mark: Mark) {
+    pub fn note(&mut self, mark: NodeCursor) {
         match self.marks.binary_search_by_key(&mark.node, |mark| mark.node) {
-            Ok(at) => self.marks[at] = Mark { reach: mark.reach.max(self.marks[at].reach), ..mark },
+            Ok(at) => self.marks[at] = NodeCursor { reach: mark.reach.max(self.marks[at].reach), ..mark },
             Err(at) if self.marks.len() < limits::MEMBERS_REMEMBERED_MAX => self.marks.insert(at, mark),
             Err(_) => {}
         }
@@ -124,7 +122,7 @@ pub struct ChangesRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
     /// What is known once all are read.
-    pub then: Mark,
+    pub then: NodeCursor,
     /// Where it goes on.
     pub cursor: ScanCursor,
 }
@@ -133,7 +131,7 @@ pub struct Reading {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Onward {
     /// Behind this.
-    Told(Mark),
+    Told(NodeCursor),
     /// Among the records.
     Read(Reading),
 }
@@ -156,9 +154,9 @@ mod tests {
     use crate::version::Actor;
     use crate::wire::golden::hex;
 
-    fn mark(node: u64, epoch: u64, start: u64, stamp: u64) -> Mark {
+    fn mark(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
         let reach = Some(Reach { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
-        Mark { node: NodeId(node), reach, place: JournalOffset { life: 1, number: 2 }, unread: false }
+        NodeCursor { node: NodeId(node), reach, place: JournalOffset { journal_id: 1, number: 2 }, unread: false }
     }
 
     fn dot(node: u64, epoch: u64, start: u64) -> Dot {

@@ -24,7 +24,6 @@ pub enum ExamineRequest {
     Key {
         /// Where the key lives.
         namespace: Namespace,
-        /// The key.
         key: Blob,
     },
     /// Do this, and tell who was asked for it.
@@ -59,7 +58,6 @@ pub enum Examined {
     Node(Box<Checkup>),
     /// Oldest first.
     Hour(Vec<Spell>),
-    /// Of the key.
     Key(KeyState),
     /// Of the request.
     Explained(Box<Explained>),
@@ -82,7 +80,6 @@ pub struct Checkup {
     pub wall_ms: u64,
     /// Why it is not ready to serve; empty when it is.
     pub not_ready: Vec<String>,
-    /// Its storage.
     pub storage: StorageState,
     /// The disk with its data directory, where the system says.
     pub disk: Option<DiskSpace>,
@@ -157,7 +154,6 @@ pub struct CertificateEnd {
 /// Another member that is not simply well, as a node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSight {
-    /// Its name.
     pub name: NodeName,
     /// How gossip has it.
     pub state: MemberState,
@@ -176,7 +172,6 @@ pub struct PeerSight {
 /// An address at which nobody answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unreached {
-    /// The address.
     pub address: String,
     /// Why the last attempt failed.
     pub why: String,
@@ -212,7 +207,6 @@ pub struct Crowd {
 pub struct Spell {
     /// Milliseconds since its end: clocks may differ.
     pub ago_ms: u64,
-    /// Its length.
     pub length_ms: u64,
     /// Keys written.
     pub puts: u64,
@@ -242,11 +236,9 @@ pub struct KeyState {
 /// What is stored under a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyContent {
-    /// Nothing.
     Nothing,
     /// Something that cannot be read, with the reason; another replica repairs it.
     Unreadable(String),
-    /// A record.
     Record {
         /// Equal for equal states.
         digest: u64,
@@ -308,7 +300,6 @@ pub struct Explained {
 /// A node that a coordinator asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskedPeer {
-    /// Which.
     pub node: NodeName,
     /// For what, in a word.
     pub verb: String,

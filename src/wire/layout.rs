@@ -23,15 +23,9 @@ pub enum LayoutRequest {
     /// coordinators that work by an earlier one are refused from then on.
     Confirm(u64),
     /// Voters only: a promise for a ballot on this version.
-    Prepare {
-        /// The version.
-        version: u64,
-        /// The ballot.
-        ballot: Ballot,
-    },
+    Prepare { version: u64, ballot: Ballot },
     /// Voters only: a vote for a layout.
     Accept {
-        /// The ballot.
         ballot: Ballot,
         /// What is proposed.
         layout: Box<Layout>,
@@ -43,7 +37,6 @@ pub enum LayoutRequest {
 /// A change that is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeOrder {
-    /// The change.
     pub change: Change,
     /// Despite what it is asked for.
     pub despite: Despite,
@@ -84,7 +77,6 @@ pub enum LayoutReply {
 /// The layout as one node knows it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Shown {
-    /// The layout.
     pub layout: Layout,
     /// How far this node itself has come with it.
     pub report: Report,

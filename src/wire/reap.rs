@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Epoch, NodeId};
 use crate::version::Context;
-use crate::wire::recovery::Landmark;
+use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::SlotRef;
 
 /// A step towards dropping dead records.
@@ -14,20 +14,20 @@ pub struct ReapOrder {
     pub view: u64,
     /// Absent to ask whether the owner holds just this record, on disk, and anybody else nothing. Present to have it
     /// dropped, by the life of the owner that agreed.
-    pub life: Option<Life>,
+    #[serde(rename = "life")]
+    pub process_epoch: Option<ProcessEpoch>,
     /// The records, at most [`crate::limits::REAP_MESSAGE_KEYS_MAX`].
     pub keys: Vec<DeadRecord>,
     /// With an order to drop: how far the members' storages had come when they agreed. Kept before anything is dropped, so
     /// that an older copy of one of them is known for what it is.
-    pub landmarks: Vec<(NodeId, Landmark)>,
+    #[serde(rename = "landmarks")]
+    pub checkpoints: Vec<(NodeId, Checkpoint)>,
 }
 
-/// A dead record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadRecord {
     /// Its place.
     pub slot: SlotRef,
-    /// Its digest.
     pub digest: u64,
     /// What it has seen.
     pub seen: Context,
@@ -35,7 +35,7 @@ pub struct DeadRecord {
 
 /// One life of a node's process and storage: what it agreed to in another means nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct ProcessEpoch {
     /// Drawn when the process started.
     pub process: u64,
     /// The storage's epoch.
@@ -46,9 +46,11 @@ pub struct Life {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReapAnswer {
     /// The life that answers.
-    pub life: Life,
+    #[serde(rename = "life")]
+    pub process_epoch: ProcessEpoch,
     /// For each record, in order, whether it is so, or was dropped.
     pub agreed: Vec<bool>,
     /// How far the answerer's storage has come, on its disk.
-    pub landmark: Landmark,
+    #[serde(rename = "landmark")]
+    pub checkpoint: Checkpoint,
 }

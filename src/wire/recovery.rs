@@ -11,20 +11,22 @@ use crate::wire::rpc::SlotRef;
 /// How far a node's storage had come when it was seen. It only grows, so a storage that is behind what somebody saw of it
 /// was put back to an older copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Landmark {
+pub struct Checkpoint {
     /// How often a node was started on it.
     pub starts: u64,
     /// Drawn at that start: two starts from one and the same copy are told apart by it.
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub start_id: u64,
     /// Raised now and then while it is written to, and before anything is dropped.
-    pub mark: u64,
+    #[serde(rename = "mark")]
+    pub sequence: u64,
 }
 
-impl Landmark {
+impl Checkpoint {
     /// Whether a storage that is here now has seen less than this one had, or something else.
     pub fn is_beyond(&self, now: &Self) -> bool {
-        let other_life = self.starts == now.starts && self.life != now.life;
-        other_life || (self.starts, self.mark) > (now.starts, now.mark)
+        let other_start = self.starts == now.starts && self.start_id != now.start_id;
+        other_start || (self.starts, self.sequence) > (now.starts, now.sequence)
     }
 }
 
@@ -32,7 +34,8 @@ impl Landmark {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sight {
     /// How far it had come, if that was ever told.
-    pub landmark: Option<Landmark>,
+    #[serde(rename = "landmark")]
+    pub checkpoint: Option<Checkpoint>,
     /// Records that were in it since, as far as this life of the node remembers: at most two.
     pub held: Vec<SeenWrite>,
 }
@@ -52,7 +55,6 @@ pub type KeyVersions = (Blob, Vec<(Dot, Stamp)>);
 /// Asks another owner which versions have been dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedRequest {
-    /// The partition.
     pub partition: PartitionId,
     /// The copies of the keys' namespaces, which decide who owns them.
     pub copies: Copies,
@@ -86,12 +88,12 @@ mod tests {
 
     #[test]
     fn messages_are_pinned_because_other_versions_read_them() {
-        assert_eq!(hex(&Landmark { starts: 1, life: 2, mark: 300 }), "0102ac02");
+        assert_eq!(hex(&Checkpoint { starts: 1, start_id: 2, sequence: 300 }), "0102ac02");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
         let slot = SlotRef { bucket: crate::types::Bucket(7), key: Blob::copy(b"k") };
-        let landmark = Some(Landmark { starts: 1, life: 2, mark: 3 });
-        let sight = Sight { landmark, held: vec![SeenWrite { slot, dots: vec![dot] }] };
+        let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
+        let sight = Sight { checkpoint, held: vec![SeenWrite { slot, dots: vec![dot] }] };
         assert_eq!(hex(&sight), "010102030107016b01010203");
         assert_eq!(
             hex(&DroppedRequest { partition: PartitionId(7), copies: Copies::settled(3), keys }),
@@ -103,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_copy_is_behind_when_others_saw_more_or_something_else() {
-        let at = |starts, life, mark| Landmark { starts, life, mark };
+        let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
         let now = at(3, 7, 5);
         for seen in [at(3, 7, 5), at(3, 7, 4), at(2, 9, 8)] {
             assert!(!seen.is_beyond(&now), "{seen:?}");

@@ -10,7 +10,6 @@ use crate::wire::blob::Blob;
 /// Names one hash tree: records of one partition, in namespaces of which there are so many copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TreeId {
-    /// The partition.
     pub partition: PartitionId,
     /// Copies of each record.
     pub copies: Copies,
@@ -19,7 +18,6 @@ pub struct TreeId {
 /// The root of one of the asker's trees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeRoot {
-    /// The tree.
     pub tree: TreeId,
     /// The sum of all that is in it.
     pub root: u128,
@@ -41,7 +39,6 @@ pub enum RootVerdict {
 /// A question for sums inside a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SumsRequest {
-    /// The tree.
     pub tree: TreeId,
     /// The level, counted from the root.
     pub level: u32,
@@ -52,7 +49,6 @@ pub struct SumsRequest {
 /// A question for the records in which two trees differ, within a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordsRequest {
-    /// The tree.
     pub tree: TreeId,
     /// Its leaves that differ; none stands for all.
     pub leaves: Vec<u32>,
@@ -98,7 +94,6 @@ pub struct RepairProgress {
 /// When a tree was last found equal, or made so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeAge {
-    /// The tree.
     pub tree: TreeId,
     /// Other owners.
     pub peers: u32,
@@ -124,7 +119,6 @@ pub struct SyncStatus {
 /// The same with one other owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSync {
-    /// Its name.
     pub name: NodeName,
     /// Trees both own.
     pub trees: u64,

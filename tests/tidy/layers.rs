@@ -84,7 +84,7 @@ pub(crate) const ROOMS: &[Room] = &[
         "transfer",
         &[
             "limits", "types", "hash", "version", "record", "layout", "wire", "swim", "view", "plan", "env", "store",
-            "replica", "members", "repair",
+            "replica", "members", "base", "repair",
         ],
     ),
     worldly(

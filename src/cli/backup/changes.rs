@@ -116,7 +116,8 @@ impl Asker<'_> {
     async fn read(&self, mut keys: Vec<Blob>) -> anyhow::Result<Vec<Option<Blob>>> {
         let mut records = Vec::with_capacity(keys.len());
         while !keys.is_empty() {
-            let (namespace, r) = (self.namespace.clone(), self.r);
+            let namespace = self.namespace.clone();
+            let r = self.r;
             let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
             let found = match self.client.backup(self.turn, &request).await? {
                 BackupReply::Read(found) if !found.is_empty() && found.len() <= keys.len() => found,

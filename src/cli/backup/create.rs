@@ -94,7 +94,8 @@ impl Args {
                 true => Begun { number: None, after: None, known: None, target: Target::stream(&about)?, about },
                 false => begin(&place, about, scope, full)?,
             };
-            let (progress, interrupt) = (Progress::new(context, !streams), signal(SignalKind::interrupt())?);
+            let progress = Progress::new(context, !streams);
+            let interrupt = signal(SignalKind::interrupt())?;
             let mut saving = Saving { client, r: config.r, about, target, known, progress, interrupt };
             saving.run().await?;
             saving.target.finish(context.env.wall_ms())?;
@@ -138,10 +139,13 @@ async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Res
         Scope::All => all.collect(),
         Scope::Namespace(only) => all.filter(|name| name == only).collect(),
     };
-    if let (Scope::Namespace(only), true) = (scope, namespaces.is_empty()) {
+    if namespaces.is_empty()
+        && let Scope::Namespace(only) = scope
+    {
         bail!("there is no namespace {only}");
     }
-    let (cluster, partitions) = (view.info().cluster.clone(), view.info().partitions);
+    let cluster = view.info().cluster.clone();
+    let partitions = view.info().partitions;
     Ok(About { cluster, lineages, partitions, namespaces, begun_ms: context.env.wall_ms() })
 }
 

@@ -74,7 +74,9 @@ async fn lineages(context: &Context, client: &Client) -> anyhow::Result<Vec<Stri
     let number = known(&first).first().copied().unwrap_or_else(|| context.env.rng("backup").random());
     let answers = ask(Some(number)).await;
     let all = known(&answers);
-    if let (true, Some(Err(error))) = (all.is_empty(), answers.into_iter().find(Result::is_err)) {
+    if all.is_empty()
+        && let Some(Err(error)) = answers.into_iter().find(Result::is_err)
+    {
         bail!(error);
     }
     Ok(all.into_iter().map(|number| format!("{number:032x}")).collect())

@@ -35,7 +35,8 @@ pub(super) struct Progress {
 impl Progress {
     /// Begins. `lines` says whether standard output takes them.
     pub(super) fn new(context: &Context, lines: bool) -> Self {
-        let (bar, now) = (std::io::stderr().is_terminal(), Instant::now());
+        let bar = std::io::stderr().is_terminal();
+        let now = Instant::now();
         let lines = lines && context.output.is_json();
         Self { context: context.clone(), lines, bar, began: now, shown: now, first: None }
     }

@@ -109,7 +109,6 @@ impl Blocks {
 
 /// Something that could not be read, and was passed over.
 pub(crate) struct Damage {
-    /// The file.
     pub(crate) file: String,
     /// What is wrong with it.
     pub(crate) why: String,

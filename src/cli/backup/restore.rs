@@ -210,9 +210,12 @@ impl Bringing<'_> {
     }
 
     async fn bring(&mut self, source: &mut Source) -> anyhow::Result<()> {
-        let (client, w, returns) = (self.client, self.w, self.returns);
+        let client = self.client;
+        let w = self.w;
+        let returns = self.returns;
         let about = source.about.clone();
-        let (to, wanted) = (self.to, self.wanted.clone());
+        let to = self.to;
+        let wanted = self.wanted.clone();
         let mut waiting = None;
         let batches = std::iter::from_fn(|| next(source, &wanted, &to, &mut waiting).transpose());
         let sent = stream::iter(batches.enumerate()).map(|(turn, batch)| async move {
@@ -263,7 +266,8 @@ impl Bringing<'_> {
     /// Writes down how far this has come. A folder that cannot be written to is no obstacle.
     fn write_down(&mut self) -> anyhow::Result<()> {
         let (Some(path), Some(last)) = (&self.note, &self.reached) else { return Ok(()) };
-        let (namespace, after) = (Namespace::new(&last.namespace)?, Some(last.key.to_vec()));
+        let namespace = Namespace::new(&last.namespace)?;
+        let after = Some(last.key.to_vec());
         let reached = Place { namespace, bucket: last.bucket.0, after };
         let note = serde_json::to_vec(&Note { wanted: self.wanted.clone(), reached })?;
         if let Err(error) = store::replace_file(path, &note) {

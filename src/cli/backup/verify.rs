@@ -68,7 +68,8 @@ impl Args {
 }
 
 fn folder(place: &Path) -> anyhow::Result<Found> {
-    let (mut found, runs) = (Found::default(), runs(place)?);
+    let mut found = Found::default();
+    let runs = runs(place)?;
     for run in &runs {
         let is_there = |before| runs.iter().any(|run| run.number == before && run.is_complete());
         if let Some(before) = run.manifest.after.filter(|before| !is_there(*before)) {
@@ -93,7 +94,9 @@ fn folder(place: &Path) -> anyhow::Result<Found> {
 fn check(run: &Run, path: &Path, file: &Done) -> anyhow::Result<u64> {
     let about = &run.manifest.about;
     let hash = ClusterHash::new(&about.cluster);
-    let (mut blocks, mut last, mut counted) = (Blocks::open(path)?, None, End::default());
+    let mut blocks = Blocks::open(path)?;
+    let mut last = None;
+    let mut counted = End::default();
     loop {
         match blocks.next()?? {
             (Kind::About, _) => {}
@@ -126,7 +129,8 @@ fn check(run: &Run, path: &Path, file: &Done) -> anyhow::Result<u64> {
 }
 
 fn stream(place: &Path) -> anyhow::Result<Found> {
-    let (mut source, mut keys) = (Source::open(place, None, true)?, 0);
+    let mut source = Source::open(place, None, true)?;
+    let mut keys = 0;
     while source.next_record(|_| true)?.is_some() {
         keys += 1;
     }

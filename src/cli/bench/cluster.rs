@@ -85,7 +85,8 @@ impl ClusterTarget {
         let page = u32::try_from(operation.limit).unwrap_or(u32::MAX);
         let options = ScanOptions { r: self.r, page, ..ScanOptions::default() };
         let mut scan = self.client.scan(operation.key, options);
-        let (mut met, mut answer) = (0, Answer::default());
+        let mut met = 0;
+        let mut answer = Answer::default();
         while met < operation.limit
             && let Some((_, found)) = scan.next().await.map_err(problem)?
         {

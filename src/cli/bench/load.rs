@@ -62,7 +62,8 @@ impl Args {
     /// Fills and reports.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let data = self.data.data()?;
-        let (keys, at_once) = (self.data.keys, usize::from(self.in_flight));
+        let keys = self.data.keys;
+        let at_once = usize::from(self.in_flight);
         let report = self.connect.run(context, async |client, config| {
             let begin = Instant::now();
             let mut report = Report { keys, ..Report::default() };
@@ -97,7 +98,8 @@ async fn fill(
     patience: &Patience,
     range: Range<u64>,
 ) -> Filled {
-    let (mut filled, began) = (Filled::default(), Instant::now());
+    let mut filled = Filled::default();
+    let began = Instant::now();
     let timeout = patience.for_next(config.timeout);
     let keys: Vec<Bytes> = range.clone().map(|number| data.key(number)).collect();
     let found =

@@ -101,7 +101,8 @@ pub(super) async fn measure<T: Target>(
     });
     let mut all_ended = pin!(join_all(ends));
     let mut interrupt = pin!(interrupt);
-    let (warm, every) = (begin + plan.warmup, every(plan.length));
+    let warm = begin + plan.warmup;
+    let every = every(plan.length);
     let mut line = Line { warm, last: None, points: Vec::new(), is_full: false };
     let mut ticks = interval_at(warm, every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

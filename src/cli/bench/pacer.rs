@@ -41,7 +41,8 @@ impl Pacer {
     /// A pacer for moments that lie one `period` apart, from `first` on.
     pub(super) fn beats(env: &Env, first: Instant, period: Duration) -> Self {
         let metronome = Arc::<Metronome>::default();
-        let (own, scope) = (metronome.clone(), env.clone());
+        let own = metronome.clone();
+        let scope = env.clone();
         env.spawn("bench metronome", async move {
             if scope.blocking(move || own.run(first, period)).await.is_none() {
                 tracing::debug!("the metronome of the load broke off");

@@ -90,7 +90,8 @@ fn rates(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
         .collect();
     parts.push(curve(points.iter().map(|point| (x(point.at_s), y(point.per_second))), "#1b9e77"));
     for point in points.iter().filter(|point| point.errors > 0) {
-        let (x, tip) = (x(point.at_s), format!("{} failed", point.errors));
+        let x = x(point.at_s);
+        let tip = format!("{} failed", point.errors);
         parts.push(format!(
             "<circle cx=\"{x:.1}\" cy=\"{}\" r=\"4\" fill=\"#d00000\"><title>{tip}</title></circle>",
             RATE.1

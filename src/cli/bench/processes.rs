@@ -32,7 +32,6 @@ struct NodeEntry {
 pub(super) struct Process {
     /// The node's name.
     pub(super) node: String,
-    /// What program it is.
     pub(super) program: String,
     /// The kernel's number for it.
     pub(super) pid: u32,

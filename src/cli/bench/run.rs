@@ -83,7 +83,8 @@ async fn load(context: &Context, access: &Access, job: &Job) -> anyhow::Result<R
     }
     let nodes = access.file.as_deref().map(processes::of_cluster).unwrap_or_default();
     let own = processes::own();
-    let (mut watched, mut sent) = (Watched::default(), Attempts::default());
+    let mut watched = Watched::default();
+    let mut sent = Attempts::default();
     let shows_progress = std::io::stderr().is_terminal();
     let tell = |news: News<'_>| match news {
         News::Measuring => (watched, sent) = (Watched::begin(&nodes, own.as_ref()), Attempts::of(&clients)),

@@ -169,7 +169,8 @@ impl Args {
         let is_default = Some(self.dir.as_path()) == Path::new(DEV_CLIENT_FILE).parent();
         let client =
             if is_default { String::new() } else { format!(" --config {}", program::word(layout.client_config())) };
-        let (program, pid) = (program::called(), pid.unwrap_or_default());
+        let program = program::called();
+        let pid = pid.unwrap_or_default();
         let mut text = format!("added {id}: pid {pid}, {quic}, {}\n", config.display());
         text.push_str(match (owns, self.approve) {
             (true, _) => "it has its share of the data\n\n",

@@ -34,7 +34,6 @@ pub(super) const REDIS_PATIENCE: Duration = Duration::from_secs(20);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Answer {
-    /// It is started.
     Started(NodeEntry),
     /// Why it is not.
     Refused(String),
@@ -64,7 +63,6 @@ pub(super) fn requested(layout: &Layout) -> Option<Added> {
     })
 }
 
-/// Answers.
 pub(super) fn answer(layout: &Layout, outcome: anyhow::Result<NodeEntry>) {
     let answer = match outcome {
         Ok(entry) => Answer::Started(entry),

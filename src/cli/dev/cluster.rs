@@ -314,7 +314,9 @@ impl Cluster {
             _ = signals.next() => Ok(None),
             Some(ended) = self.running.next() => {
                 self.forget(&ended);
-                let (name, how, tail) = (&ended.name, &ended.how, process::tail_text(&ended.log));
+                let name = &ended.name;
+                let how = &ended.how;
+                let tail = process::tail_text(&ended.log);
                 Err(anyhow!("the {} of {name} ended before the cluster was ready: {how}\n{tail}", word(ended.kind)))
             }
             done = timeout(ready::PATIENCE, work) => match done {
@@ -346,7 +348,8 @@ impl Cluster {
         file.write(&self.layout)?;
         let default_dir = Some(dir) == Path::new(DEV_CLIENT_FILE).parent();
         let ClusterFile { nodes, client_config } = file.clone();
-        let (redis_cli, dir) = (self.redis_cli.clone(), dir.to_owned());
+        let redis_cli = self.redis_cli.clone();
+        let dir = dir.to_owned();
         self.voice.say(&Event::Ready { nodes, client_config, redis_cli, dir, default_dir });
         let mut looks = interval(adopt::PAUSE);
         loop {

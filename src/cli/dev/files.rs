@@ -149,7 +149,8 @@ pub(super) fn client_configuration(layout: &Layout, spec: &Spec, ports: &Ports) 
 }
 
 fn node_table(layout: &Layout, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
-    let (name, NodePorts { quic, gossip, admin, redis }) = (node_name(index), ports.of(index));
+    let name = node_name(index);
+    let NodePorts { quic, gossip, admin, redis } = ports.of(index);
     let mut table = Table::new();
     for (key, number) in suited(spec.total()) {
         set(&mut table, key, integer(number));
@@ -279,7 +280,8 @@ pub(super) struct NodeEntry {
 impl NodeEntry {
     /// The node with this number, which does not run yet.
     pub(super) fn of(layout: &Layout, ports: &Ports, index: u16) -> Self {
-        let (name, NodePorts { quic, gossip, admin, redis }) = (node_name(index), ports.of(index));
+        let name = node_name(index);
+        let NodePorts { quic, gossip, admin, redis } = ports.of(index);
         Self {
             pid: None,
             quic: local(quic),

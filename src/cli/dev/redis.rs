@@ -54,7 +54,8 @@ pub(super) async fn find() -> anyhow::Result<&'static str> {
 /// # Errors
 /// When the folder's path is too long for a socket.
 pub(super) fn configure(layout: &Layout, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
-    let (dir, socket) = (layout.redis(name), layout.redis_socket(name));
+    let dir = layout.redis(name);
+    let socket = layout.redis_socket(name);
     let length = OsStr::as_bytes(socket.as_os_str()).len();
     if length > SOCKET_PATH_MAX {
         let shown = socket.display();

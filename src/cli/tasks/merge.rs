@@ -56,7 +56,8 @@ fn whole(parts: Vec<Task>) -> Whole {
     let of_rate = |task: &Task| task.bytes.saturating_mul(1000) / task.active_ms.max(1);
     let earliest = parts.iter().map(|task| task.began_ms).filter(|at| *at > 0).min();
     let lead = parts.iter().find(|task| !task.waits_for.is_empty()).or(parts.first());
-    let (first, what) = (&parts[0], lead.map_or_else(String::new, |task| task.what.clone()));
+    let first = &parts[0];
+    let what = lead.map_or_else(String::new, |task| task.what.clone());
     let left = parts.iter().filter_map(left).max().filter(|_| state == TaskState::Running);
     Whole {
         id: first.id.clone(),

@@ -16,13 +16,13 @@ use crate::types::{ConflictPolicy, Consistency, NodeName};
 use crate::version::Context;
 use crate::wire::blob::Blob;
 
-/// Asks on until what was found covers the floor. `None` when nobody who answers has what is missing.
+/// Asks on until what was found covers the least context. `None` when nobody who answers has what is missing.
 ///
 /// Where one replica is enough for this reader, the answer of one that has all is taken as it is.
 pub(super) async fn reread(
     client: &Client,
     key: &Bytes,
-    (found, floor): (Found, &Context),
+    (found, min_context): (Found, &Context),
     r: Option<Consistency>,
     deadline: Instant,
 ) -> Option<Found> {
@@ -43,11 +43,11 @@ pub(super) async fn reread(
     let mut joined = found;
     while let Some(answer) = answers.next().await {
         let Ok(answer) = answer else { continue };
-        if one && answer.context.0.context.includes(floor) {
+        if one && answer.context.0.context.includes(min_context) {
             return Some(answer);
         }
         joined = join(joined, answer, last_wins);
-        if joined.context.0.context.includes(floor) {
+        if joined.context.0.context.includes(min_context) {
             return Some(joined);
         }
     }

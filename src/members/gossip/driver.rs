@@ -25,7 +25,7 @@ use crate::members::peers::CallOptions;
 use crate::members::views::settings_hash;
 use crate::net::Datagrams;
 use crate::net::TlsMaterial;
-use crate::net::datagram::KNOCK;
+use crate::net::datagram::PORT_PROBE;
 use crate::net::link;
 use crate::net::newest_protocol;
 use crate::net::tls::TlsError;
@@ -42,7 +42,7 @@ const PING_PATIENCE: Duration = Duration::from_secs(2);
 /// Longest wait for an answer to a synchronisation.
 const SYNC_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a closed port has to say so: about as long as probes wait once they ask the port.
-const KNOCK_PATIENCE: Duration = Duration::from_millis(400);
+const PORT_PROBE_PATIENCE: Duration = Duration::from_millis(400);
 /// Messages older than this are not tried again when a certificate comes.
 const PUT_ASIDE: Duration = Duration::from_secs(3);
 /// How long it is waited for what the others last saw of this node's storage. It is told later, too.
@@ -216,7 +216,7 @@ impl Driver {
             self.swim.handle(now, Input::Timer);
         }
         self.carry_out();
-        self.pass_on();
+        self.apply_events();
 
         let now = Instant::now();
         if now >= self.next_turn {
@@ -238,7 +238,7 @@ impl Driver {
 
     /// Opens a datagram and hands it to the state machine.
     fn take(&mut self, from: SocketAddr, datagram: &[u8]) {
-        if datagram == KNOCK {
+        if datagram == PORT_PROBE {
             return;
         }
 
@@ -345,7 +345,7 @@ impl Driver {
         for effect in self.swim.take_effects() {
             match effect {
                 Effect::Send { to, bytes } => self.send(to, &bytes),
-                Effect::Knock { peer } => self.probe_port(peer),
+                Effect::ProbePort { peer } => self.probe_port(peer),
                 Effect::StreamPing { peer, token, bytes } => {
                     let request = GossipRequest::Ping(Blob(bytes.into()));
                     self.stream(peer, request, PING_PATIENCE, move |reply| Order::Pong(token, reply));
@@ -382,10 +382,10 @@ impl Driver {
         let Some(seen) = self.swim.member(peer) else { return };
         let address = seen.record.gossip;
         let gossip = self.gossip.clone();
-        let closed = self.socket.is_closed(address, KNOCK_PATIENCE);
+        let closed = self.socket.is_closed(address, PORT_PROBE_PATIENCE);
         let Ok(permit) = gossip.streams.clone().try_acquire_owned() else { return };
 
-        self.gossip.env.spawn("gossip/knock", async move {
+        self.gossip.env.spawn("gossip/probe-port", async move {
             if closed.await {
                 gossip.tally.closed_ports.one();
                 gossip.order(Order::Closed(address)).await;
@@ -428,7 +428,7 @@ impl Driver {
     }
 
     /// Tells the log and the rest of the node what happened.
-    fn pass_on(&mut self) {
+    fn apply_events(&mut self) {
         for event in self.swim.take_events() {
             self.unsaved = true;
             match event {
@@ -564,7 +564,7 @@ impl Driver {
 }
 
 fn health(seen: &Seen) -> MemberHealth {
-    MemberHealth { standing: seen.standing, storage: seen.record.storage, instance: seen.record.instance }
+    MemberHealth { standing: seen.standing, storage: seen.record.storage, process_id: seen.record.process_id }
 }
 
 async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(usize, SocketAddr)> {
@@ -606,7 +606,7 @@ fn own_record(
     Record {
         cluster: view.hash().cluster_id(),
         name: gossip.name.clone(),
-        instance: gossip.boot.0,
+        process_id: gossip.boot.0,
         incarnation,
         rival: None,
         left: false,

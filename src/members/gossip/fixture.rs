@@ -7,7 +7,7 @@ pub(crate) fn record(name: &str) -> Record {
     Record {
         cluster: 1,
         name: name.parse().unwrap(),
-        instance: 1,
+        process_id: 1,
         incarnation: 0,
         rival: None,
         left: false,

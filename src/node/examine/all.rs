@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::doctor::{self, Answer, Finding};
 use crate::env::millis;
+use crate::members::peers::Peers;
 use crate::members::peers::unexpected;
 use crate::node::core::Core;
 use crate::node::examine::own;
@@ -102,8 +103,9 @@ async fn examine(core: &Core) -> Examination {
     let view = core.view();
     let others: Vec<(NodeId, NodeName)> = view.others().map(|node| (node, view.name_of(node))).collect();
     let asked = others.into_iter().map(|(node, name)| async move {
-        let (began, sent_ms) = (Instant::now(), core.env.wall_ms());
-        let said = match ask(core, node, ExamineRequest::Node).await {
+        let began = Instant::now();
+        let sent_ms = core.env.wall_ms();
+        let said = match ask(&core.peers, node, ExamineRequest::Node).await {
             Ok(Examined::Node(checkup)) => Ok::<Checkup, String>(*checkup),
             Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
             Err(why) => Err(why),
@@ -120,8 +122,8 @@ async fn examine(core: &Core) -> Examination {
 }
 
 /// Asks a member, without holding it against it when it does not answer in time.
-async fn ask(core: &Core, node: NodeId, request: ExamineRequest) -> Result<Examined, String> {
-    match core.peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
+async fn ask(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<Examined, String> {
+    match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
         Ok((other, _)) => Err(unexpected(other).why),
         Err(error) => Err(error.why),
@@ -136,7 +138,7 @@ pub(crate) async fn activity(core: &Arc<Core>) -> Arc<Activity> {
 async fn add_up(core: &Core) -> Activity {
     let others: Vec<NodeId> = core.view().others().collect();
     let asked = others.into_iter().map(|node| async move {
-        match ask(core, node, ExamineRequest::Hour).await {
+        match ask(&core.peers, node, ExamineRequest::Hour).await {
             Ok(Examined::Hour(spells)) => spells,
             Ok(_) => Vec::new(),
             Err(why) => {

@@ -1,9 +1,10 @@
 //! What this node holds of one key.
 
-use crate::node::core::Core;
+use crate::base::Base;
 use crate::record;
 use crate::replica::hint_record;
 use crate::replica::places::Owners;
+use crate::replica::places::Places;
 use crate::store::Slot;
 use crate::types::Namespace;
 use crate::version::Version;
@@ -12,12 +13,12 @@ use crate::wire::rpc::{self, ServeError};
 use crate::wire::sync::TreeId;
 
 /// Reads it, and looks whether somebody else lacks it as far as this node knows.
-pub(super) async fn state(core: &Core, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
+pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
     rpc::check_key(key)?;
-    let view = core.view();
+    let view = base.view();
     let copies =
         view.copies(namespace).ok_or_else(|| ServeError::Invalid(format!("there is no namespace {namespace}")))?;
-    let slot = core.places.of(namespace, key).slot;
+    let slot = base.places.of(namespace, key).slot;
     let (_, partition) = view.place(namespace, key);
     let owners = Owners::of(&view, TreeId { partition, copies }).all();
 
@@ -26,7 +27,7 @@ pub(super) async fn state(core: &Core, namespace: &Namespace, key: &[u8]) -> Res
     for owner in &owners {
         slots.extend(hint_record::either(*owner, &slot));
     }
-    let mut stored = core.replica.fetch(slots).await?.into_iter();
+    let mut stored = base.replica.fetch(slots).await?.into_iter();
 
     let record = stored.next().flatten();
     let hints: Vec<bool> = stored.map(|hint| hint.is_some()).collect();
@@ -37,12 +38,12 @@ pub(super) async fn state(core: &Core, namespace: &Namespace, key: &[u8]) -> Res
         None => Vec::new(),
     };
 
-    Ok(KeyState { held: held(core, &slot, record), hints, wall_ms: core.env.wall_ms() })
+    Ok(KeyState { held: held(&base.places, &slot, record), hints, wall_ms: base.env.wall_ms() })
 }
 
-fn held(core: &Core, slot: &Slot, record: Option<bytes::Bytes>) -> KeyContent {
+fn held(places: &Places, slot: &Slot, record: Option<bytes::Bytes>) -> KeyContent {
     let Some(record) = record else { return KeyContent::Nothing };
-    match record::decode(core.places.hash(), &slot.key, &record) {
+    match record::decode(places.hash(), &slot.key, &record) {
         Err(error) => KeyContent::Unreadable(error.to_string()),
         Ok(state) => KeyContent::Record {
             digest: record::digest(&record).unwrap_or(0),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::Base;
 use crate::doctor::renewed_by;
 use crate::limits;
 use crate::members::gossip::{Sight, Sights};
@@ -75,8 +76,8 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateEnd> {
 }
 
 /// The settings that must be the same on all nodes, as they are written.
-fn settings(core: &Core) -> Vec<(String, String)> {
-    let view = core.view();
+fn settings(base: &Base) -> Vec<(String, String)> {
+    let view = base.view();
     let mut settings = vec![("cluster.partitions".to_owned(), view.info().partitions.count().to_string())];
     for (name, policy) in views::agreed(&view).into_iter().take(limits::SETTINGS_TOLD_MAX) {
         let told = [
@@ -92,11 +93,11 @@ fn settings(core: &Core) -> Vec<(String, String)> {
 }
 
 /// The others that are not simply well. Without gossip, connections say how they are.
-fn peers(core: &Core, sights: Vec<Sight>) -> Vec<PeerSight> {
-    let view = core.view();
+fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerSight> {
+    let view = base.view();
     let sights: BTreeMap<NodeId, Sight> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
     let sight = |node: NodeId| {
-        let unreached = core.peers.unreached(node);
+        let unreached = base.peers.unreached(node);
         let by_connection = || Sight {
             node,
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
@@ -107,7 +108,7 @@ fn peers(core: &Core, sights: Vec<Sight>) -> Vec<PeerSight> {
 
         let Sight { state, since_ms, detours, silent_ms, .. } =
             sights.get(&node).cloned().unwrap_or_else(by_connection);
-        let losses = core.peers.losses(node);
+        let losses = base.peers.losses(node);
         let well = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < DETOURS;
         let name = view.name_of(node);
         (!well).then_some(PeerSight { name, state, since_ms, unreached, losses, detours, silent_ms })

@@ -15,8 +15,8 @@ use crate::replica::places::Owners;
 use crate::store::Slot;
 use crate::types::NodeId;
 use crate::view::ClusterView;
-use crate::wire::reap::{DeadRecord, Life, ReapAnswer, ReapOrder};
-use crate::wire::recovery::Landmark;
+use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
+use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::{Reply, Request};
 
 /// How long a member may take for one message of records.
@@ -77,12 +77,12 @@ impl Members for Cluster<'_> {
     async fn order(
         &self,
         member: NodeId,
-        life: Option<Life>,
+        process_epoch: Option<ProcessEpoch>,
         keys: &[DeadRecord],
-        landmarks: &[(NodeId, Landmark)],
+        checkpoints: &[(NodeId, Checkpoint)],
     ) -> Result<ReapAnswer, String> {
         let view = self.repairer.view().digest();
-        let order = ReapOrder { view, life, keys: keys.to_vec(), landmarks: landmarks.to_vec() };
+        let order = ReapOrder { view, process_epoch, keys: keys.to_vec(), checkpoints: checkpoints.to_vec() };
         let answer = if member == self.repairer.id {
             obey(self.repairer, order).await.map_err(PeerError::from)
         } else {
@@ -101,14 +101,14 @@ impl Members for Cluster<'_> {
         }
     }
 
-    async fn settle(&self, member: NodeId) -> Result<(), String> {
+    async fn drain(&self, member: NodeId) -> Result<(), String> {
         if member == self.repairer.id {
-            let settled = timeout(limits::REAP_SETTLING_MAX, self.repairer.in_flight.settled()).await;
-            return settled.map_err(|_| "this node does not finish its work".to_owned());
+            let drained = timeout(limits::REAP_DRAIN_MAX, self.repairer.in_flight.drained()).await;
+            return drained.map_err(|_| "this node does not finish its work".to_owned());
         }
 
-        let by = CallOptions::itself(limits::REAP_SETTLING_MAX);
-        match self.repairer.peers.request(member, Request::Settle, by).await {
+        let by = CallOptions::itself(limits::REAP_DRAIN_MAX);
+        match self.repairer.peers.request(member, Request::Drain, by).await {
             Ok(Reply::Done) => Ok(()),
             Ok(other) => Err(unexpected(other).why),
             Err(error) => Err(format!("{}: {}", self.name(member), error.why)),

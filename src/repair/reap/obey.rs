@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
+use crate::base::Base;
 use crate::env::millis;
 use crate::limits;
 use crate::record;
@@ -13,7 +14,7 @@ use crate::replica::places::Owners;
 use crate::replica::{Reap, Step, storage_error};
 use crate::store::{Health, Slot};
 use crate::version::Context;
-use crate::wire::reap::{DeadRecord, Life, ReapAnswer, ReapOrder};
+use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::rpc::ServeError;
 
 /// A record that is dead.
@@ -23,9 +24,9 @@ pub(crate) struct Dead {
 }
 
 /// What is dead here for long enough to be dropped.
-pub(crate) fn dead(repairer: &Repairer, slot: &Slot, record: &bytes::Bytes) -> Option<Dead> {
-    let since = repairer.env.wall_ms().checked_sub(millis(repairer.reap_after?))?;
-    let state = record::decode(repairer.places.hash(), &slot.key, record).ok()?;
+pub(crate) fn dead(base: &Base, slot: &Slot, record: &bytes::Bytes) -> Option<Dead> {
+    let since = base.env.wall_ms().checked_sub(millis(base.reap_after?))?;
+    let state = record::decode(base.places.hash(), &slot.key, record).ok()?;
     state
         .is_dead(since)
         .then(|| record::digest(record))
@@ -34,8 +35,8 @@ pub(crate) fn dead(repairer: &Repairer, slot: &Slot, record: &bytes::Bytes) -> O
 }
 
 /// This life of the node.
-fn life(repairer: &Repairer) -> Life {
-    Life { process: repairer.process_id, epoch: repairer.replica.epoch() }
+fn process_epoch(repairer: &Repairer) -> ProcessEpoch {
+    ProcessEpoch { process: repairer.process_id, epoch: repairer.replica.epoch() }
 }
 
 /// Takes a step that the first owner of some dead records asks for.
@@ -48,16 +49,18 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
         return Err(ServeError::Unavailable("this node has not caught up".to_owned()));
     }
 
-    let before = life(repairer);
-    if order.view != repairer.view().digest() || order.life.is_some_and(|life| life != before) {
+    let before = process_epoch(repairer);
+    if order.view != repairer.view().digest()
+        || order.process_epoch.is_some_and(|process_epoch| process_epoch != before)
+    {
         return Err(ServeError::Unavailable("this node knows another cluster, or has begun another life".to_owned()));
     }
 
-    let dropping = order.life.is_some();
+    let dropping = order.process_epoch.is_some();
     // What was seen of these records is no evidence from here on; the marks that are raised below are.
-    repairer.replica.witness().clear();
+    repairer.replica.last_seen_writes().clear();
     if dropping {
-        recovery::keep(repairer, &order.landmarks).await.map_err(|error| storage_error(&error))?;
+        recovery::keep(repairer, &order.checkpoints).await.map_err(|error| storage_error(&error))?;
     }
 
     let agreed = join_all(order.keys.into_iter().map(|key| step(repairer, key, dropping))).await;
@@ -70,39 +73,39 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
     }
 
     // From here on a copy from before is known for what it is.
-    let landmark = if dropping { Ok(repairer.replica.gate().own()) } else { recovery::advance(repairer).await };
-    let landmark = landmark.map_err(|error| storage_error(&error))?;
-    if life(repairer) != before {
+    let checkpoint = if dropping { Ok(repairer.replica.gate().own()) } else { recovery::advance(repairer).await };
+    let checkpoint = checkpoint.map_err(|error| storage_error(&error))?;
+    if process_epoch(repairer) != before {
         return Err(ServeError::Unavailable("the storage has begun another epoch".to_owned()));
     }
-    Ok(ReapAnswer { life: before, agreed, landmark })
+    Ok(ReapAnswer { process_epoch: before, agreed, checkpoint })
 }
 
-async fn step(repairer: &Arc<Repairer>, key: DeadRecord, dropping: bool) -> Result<bool, ServeError> {
-    let slot = repairer.places.slot_of(key.slot)?;
-    let view = repairer.view();
-    let tree = repairer.places.tree_of(&view, &slot);
-    let Some(tree) = tree.filter(|_| key.seen.is_valid() && repairer.places.is_in_place(&slot)) else {
+async fn step(base: &Base, key: DeadRecord, dropping: bool) -> Result<bool, ServeError> {
+    let slot = base.places.slot_of(key.slot)?;
+    let view = base.view();
+    let tree = base.places.tree_of(&view, &slot);
+    let Some(tree) = tree.filter(|_| key.seen.is_valid() && base.places.is_in_place(&slot)) else {
         return Ok(false);
     };
 
     let owners = Owners::of(&view, tree).read.to_vec();
-    let owner = owners.contains(&repairer.id);
-    let Some(after) = repairer.reap_after.filter(|_| !owner || keeps(repairer)) else { return Ok(false) };
+    let owner = owners.contains(&base.id);
+    let Some(after) = base.reap_after.filter(|_| !owner || keeps(base)) else { return Ok(false) };
 
     let digest = key.digest;
     let dead_ms = millis(after);
     let step = match (owner, dropping) {
         (true, true) => Step::Drop { digest, dead_ms },
         (true, false) => Step::Confirm { digest, dead_ms },
-        (false, false) => Step::Bury,
+        (false, false) => Step::RememberDropped,
         (false, true) => return Ok(false),
     };
-    repairer.replica.reap(Reap { slot, partition: tree.partition, owners, step, seen: key.seen }).await
+    base.replica.reap(Reap { slot, partition: tree.partition, owners, step, seen: key.seen }).await
 }
 
 /// Whether the storage is well. It need not keep what it has flushed, as Redis does not, which syncs by rules of its own: one
 /// that comes back with less is noticed, and catches up.
-pub(super) fn keeps(repairer: &Repairer) -> bool {
-    matches!(repairer.replica.health(), Health::Ok | Health::Slow { .. })
+pub(super) fn keeps(base: &Base) -> bool {
+    matches!(base.replica.health(), Health::Ok | Health::Slow { .. })
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::limits;
 use crate::repair::Repairer;
 use crate::repair::reap::cluster::round;
@@ -53,11 +54,11 @@ fn agree(repairer: &Repairer, tree: TreeId) -> bool {
     repairer.sync.agreed_since(tree, since)
 }
 
-fn is_first_somewhere(repairer: &Repairer, partition: PartitionId) -> bool {
-    let view = repairer.view();
-    view.all_copies().any(|copies| is_first(repairer, &view, TreeId { partition, copies }))
+fn is_first_somewhere(base: &Base, partition: PartitionId) -> bool {
+    let view = base.view();
+    view.all_copies().any(|copies| is_first(base, &view, TreeId { partition, copies }))
 }
 
-fn is_first(repairer: &Repairer, view: &ClusterView, tree: TreeId) -> bool {
-    Owners::of(view, tree).read.first() == Some(&repairer.id)
+fn is_first(base: &Base, view: &ClusterView, tree: TreeId) -> bool {
+    Owners::of(view, tree).read.first() == Some(&base.id)
 }

@@ -26,8 +26,8 @@ use crate::store::Slot;
 use crate::types::{Epoch, NodeId};
 use crate::version::{Dot, Version};
 use crate::wire::blob::Blob;
-use crate::wire::reap::{DeadRecord, Life, ReapAnswer};
-use crate::wire::recovery::Landmark;
+use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer};
+use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::SlotRef;
 
 /// The owners, by place; the last node owns nothing, and stands in for them.
@@ -396,30 +396,35 @@ impl World {
     /// How long somebody works is not bounded by any time.
     fn lapse(&mut self) {
         self.pieces.retain(|piece| piece.open);
-        (0..self.nodes.len()).for_each(|at| self.forget_graves(at));
+        (0..self.nodes.len()).for_each(|at| self.forget_dropped_keys(at));
     }
 
-    fn forget_graves(&mut self, at: usize) {
+    fn forget_dropped_keys(&mut self, at: usize) {
         let floor = self.nodes[at].forgotten.floor;
         self.nodes[at].forgotten = Forgotten::default();
         self.nodes[at].forgotten.floor = floor;
     }
 
-    fn ask(&mut self, member: usize, life: Option<Life>, key: &DeadRecord) -> Result<ReapAnswer, String> {
+    fn ask(
+        &mut self,
+        member: usize,
+        process_epoch: Option<ProcessEpoch>,
+        key: &DeadRecord,
+    ) -> Result<ReapAnswer, String> {
         let process = if self.plant == Plant::SecondQuestion { 0 } else { self.lives[member] };
-        let own = Life { process, epoch: Epoch(1) };
-        if life.is_some_and(|life| life != own) {
+        let own = ProcessEpoch { process, epoch: Epoch(1) };
+        if process_epoch.is_some_and(|process_epoch| process_epoch != own) {
             return Err("another life".to_owned());
         }
         let digest = key.digest;
-        let step = match (OWNERS.contains(&member), life) {
+        let step = match (OWNERS.contains(&member), process_epoch) {
             (true, Some(_)) => Step::Drop { digest, dead_ms: 0 },
             (true, None) => Step::Confirm { digest, dead_ms: 0 },
-            (false, _) => Step::Bury,
+            (false, _) => Step::RememberDropped,
         };
         let reap =
             Reap { slot: slot(), owners: OWNERS.map(id).collect(), partition: PARTITION, step, seen: key.seen.clone() };
-        let leaves_out = life.is_none()
+        let leaves_out = process_epoch.is_none()
             && match self.plant {
                 Plant::FirstQuestion => self.questions <= STRANGER,
                 Plant::SecondQuestion => self.questions > STRANGER,
@@ -433,13 +438,13 @@ impl World {
             self.nodes[member].agreed
         };
         if self.plant == Plant::Graves {
-            self.forget_graves(member);
+            self.forget_dropped_keys(member);
         }
-        Ok(ReapAnswer { life: own, agreed: vec![agreed], landmark: Landmark::default() })
+        Ok(ReapAnswer { process_epoch: own, agreed: vec![agreed], checkpoint: Checkpoint::default() })
     }
 
     /// All that a node had begun ends: it has arrived, or is on its way.
-    fn settle(&mut self, member: usize) {
+    fn drain(&mut self, member: usize) {
         while let Some(which) = self.pieces.iter().position(|piece| piece.from == member && piece.open) {
             if self.rng.random_bool(0.5) {
                 self.arrive(which);
@@ -501,22 +506,22 @@ impl Members for Model {
     async fn order(
         &self,
         member: NodeId,
-        life: Option<Life>,
+        process_epoch: Option<ProcessEpoch>,
         keys: &[DeadRecord],
-        _: &[(NodeId, Landmark)],
+        _: &[(NodeId, Checkpoint)],
     ) -> Result<ReapAnswer, String> {
         let mut world = self.0.borrow_mut();
         let busy = world.busy;
         world.pass(busy);
-        world.ask(place(member), life, &keys[0])
+        world.ask(place(member), process_epoch, &keys[0])
     }
 
-    async fn settle(&self, member: NodeId) -> Result<(), String> {
+    async fn drain(&self, member: NodeId) -> Result<(), String> {
         let mut world = self.0.borrow_mut();
         let busy = world.busy;
         world.pass(busy);
         if world.plant != Plant::Settling {
-            world.settle(place(member));
+            world.drain(place(member));
         }
         Ok(())
     }

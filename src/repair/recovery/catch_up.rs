@@ -17,15 +17,18 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::env::{at_once, pause, resting};
 use crate::limits;
 use crate::members::peers::CallOptions;
+use crate::members::peers::Peers;
 use crate::merkle::Leaves;
 use crate::record;
 use crate::repair::Repairer;
 use crate::repair::recovery::{TICK, decide};
 use crate::repair::sync::records::{Found, Range, walk};
 use crate::repair::sync::{self, Descended, descend, fill};
+use crate::replica::Replica;
 use crate::replica::places::Owners;
 use crate::types::NodeId;
 use crate::version::Stamp;
@@ -53,42 +56,42 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     loop {
         resting(repairer.replica.gate().until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
-        let life = repairer.replica.gate().own().life;
-        if let Err(why) = catch_up(repairer, began, life).await {
+        let start_id = repairer.replica.gate().own().start_id;
+        if let Err(why) = catch_up(repairer, began, start_id).await {
             tracing::debug!(why, "catching up begins anew");
         }
         pause(TICK).await;
     }
 }
 
-async fn catch_up(repairer: &Arc<Repairer>, began: Instant, life: u64) -> Result<(), String> {
+async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
-        check_all(repairer, began, life).await?;
-        fill_all(repairer, began, life).await?;
+        check_all(repairer, began, start_id).await?;
+        fill_all(repairer, began, start_id).await?;
         // Owners may have changed meanwhile.
-        if unchecked(repairer, life).await?.is_empty() {
+        if unchecked(repairer, start_id).await?.is_empty() {
             break;
         }
     }
 
-    if decide::caught_up(repairer, life).await.map_err(|error| error.to_string())? {
+    if decide::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "this node has caught up and answers reads");
     }
     Ok(())
 }
 
 /// Refuses to go on with what was begun before the storage was lost once more.
-fn same_life(repairer: &Repairer, life: u64) -> Result<(), String> {
-    if repairer.replica.gate().own().life == life { Ok(()) } else { Err("the storage was lost once more".to_owned()) }
+fn check_same_start(replica: &Replica, start_id: u64) -> Result<(), String> {
+    if replica.gate().own().start_id == start_id { Ok(()) } else { Err("the storage was lost once more".to_owned()) }
 }
 
 /// Has each tree checked against what each other owner has dropped.
-async fn check_all(repairer: &Arc<Repairer>, began: Instant, life: u64) -> Result<(), String> {
+async fn check_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut done: BTreeSet<Pair> = BTreeSet::new();
     let walks = Semaphore::new(WALKED_AT_ONCE);
     loop {
-        same_life(repairer, life)?;
-        let trees = unchecked(repairer, life).await?;
+        check_same_start(&repairer.replica, start_id)?;
+        let trees = unchecked(repairer, start_id).await?;
         if trees.is_empty() {
             return Ok(());
         }
@@ -104,7 +107,7 @@ async fn check_all(repairer: &Arc<Repairer>, began: Instant, life: u64) -> Resul
         while let Some((tree, checked, left)) = checks.next().await {
             done.extend(checked.into_iter().map(|peer| (tree, peer)));
             if !left {
-                repairer.replica.gate().note_checked(life, [tree]);
+                repairer.replica.gate().note_checked(start_id, [tree]);
             }
         }
         pause(TICK / 5).await;
@@ -141,11 +144,11 @@ async fn check_tree(
 
 /// Brings each tree that this node owns together with each other owner's, as far as those are waited for; with one of
 /// them at least, if there are any.
-async fn fill_all(repairer: &Arc<Repairer>, began: Instant, life: u64) -> Result<(), String> {
+async fn fill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut filled: BTreeSet<Pair> = BTreeSet::new();
     let mut is_first = true;
     loop {
-        same_life(repairer, life)?;
+        check_same_start(&repairer.replica, start_id)?;
         let pairs = pairs(repairer);
         // Where partitions were cut or copies changed meanwhile, there are other trees. They are given to nobody until they are checked.
         if !repairer.replica.gate().unchecked(pairs.iter().map(|(tree, _)| *tree).collect()).is_empty() {
@@ -192,39 +195,38 @@ async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
 
 /// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of them
 /// share the work.
-fn pairs(repairer: &Repairer) -> Vec<Pair> {
-    let view = repairer.view();
+fn pairs(base: &Base) -> Vec<Pair> {
+    let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
-    let trees =
-        rings.flat_map(|(copies, ring)| ring.owned(repairer.id).map(move |partition| TreeId { partition, copies }));
+    let trees = rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies }));
 
-    let pairs = trees.flat_map(|tree| co_owners(repairer, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
+    let pairs = trees.flat_map(|tree| co_owners(base, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
     let mut pairs: Vec<((usize, NodeId), TreeId)> = pairs.collect();
     pairs.sort_unstable_by_key(|((rank, _), tree)| (*rank, *tree));
     pairs.into_iter().map(|((_, peer), tree)| (tree, peer)).collect()
 }
 
 /// The owners of a tree beside this node.
-fn co_owners(repairer: &Repairer, tree: TreeId) -> Vec<NodeId> {
-    let view = repairer.view();
-    Owners::of(&view, tree).read.iter().copied().filter(|node| *node != repairer.id).collect()
+fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
+    let view = base.view();
+    Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
 }
 
 /// The trees that are not checked yet: those that this node owns, and those it holds something of for others.
-async fn unchecked(repairer: &Repairer, life: u64) -> Result<Vec<TreeId>, String> {
-    let view = repairer.view();
+async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
+    let view = base.view();
     let mut trees = Vec::new();
     for partition in view.partitions().iter() {
         let wanted: Vec<TreeId> = view.all_copies().map(|copies| TreeId { partition, copies }).collect();
-        let wanted = repairer.replica.gate().unchecked(wanted);
-        let owns = |tree: &TreeId| Owners::of(&view, *tree).read.contains(&repairer.id);
+        let wanted = base.replica.gate().unchecked(wanted);
+        let owns = |tree: &TreeId| Owners::of(&view, *tree).read.contains(&base.id);
         let (owned, others): (Vec<TreeId>, Vec<TreeId>) = wanted.into_iter().partition(owns);
         trees.extend(owned);
 
         if !others.is_empty() {
-            let page = repairer.replica.scan(partition, &[], None, (1, 1)).await.map_err(|error| error.to_string())?;
+            let page = base.replica.scan(partition, &[], None, (1, 1)).await.map_err(|error| error.to_string())?;
             if page.items.is_empty() {
-                repairer.replica.gate().note_checked(life, others);
+                base.replica.gate().note_checked(start_id, others);
             } else {
                 trees.extend(others);
             }
@@ -235,7 +237,7 @@ async fn unchecked(repairer: &Repairer, life: u64) -> Result<Vec<TreeId>, String
 
 /// Asks one owner what it has dropped of what this node holds, and forgets that.
 async fn check(repairer: &Arc<Repairer>, (tree, peer): Pair, patient: bool, walks: &Semaphore) -> Result<(), String> {
-    let frontier = ask(repairer, tree, peer, Vec::new()).await?.frontier;
+    let frontier = ask(&repairer.peers, tree, peer, Vec::new()).await?.frontier;
     if frontier == Stamp::default() {
         return Ok(());
     }
@@ -271,24 +273,24 @@ async fn check(repairer: &Arc<Repairer>, (tree, peer): Pair, patient: bool, walk
     }
 }
 
-async fn forget(repairer: &Repairer, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<(), String> {
+async fn forget(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<(), String> {
     if keys.is_empty() {
         return Ok(());
     }
 
-    let answer = ask(repairer, tree, peer, keys.clone()).await?;
+    let answer = ask(&base.peers, tree, peer, keys.clone()).await?;
     for ((key, _), dots) in keys.into_iter().zip(answer.dropped) {
         if dots.is_empty() {
             continue;
         }
-        let Some(slot) = repairer.places.slot_in(tree.partition, key.0) else { continue };
-        let forgotten = repairer.replica.forget(slot, dots).await.map_err(|error| error.to_string())?;
-        repairer.meters.went_back_dropped.count(usize::from(forgotten));
+        let Some(slot) = base.places.slot_in(tree.partition, key.0) else { continue };
+        let forgotten = base.replica.forget(slot, dots).await.map_err(|error| error.to_string())?;
+        base.meters.went_back_dropped.count(usize::from(forgotten));
     }
     Ok(())
 }
 
-async fn ask(repairer: &Repairer, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<DroppedAnswer, String> {
+async fn ask(peers: &Peers, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<DroppedAnswer, String> {
     let asked = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
-    repairer.peers.dropped(peer, asked, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why)
+    peers.dropped(peer, asked, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why)
 }

@@ -8,19 +8,21 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
+use crate::base::Base;
 use crate::env::{pause, resting};
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::members::peers::CallOptions;
+use crate::members::peers::Peers;
 use crate::net::Identity;
 use crate::repair::Repairer;
-use crate::repair::recovery::{TICK, witness};
+use crate::repair::recovery::{TICK, last_seen_writes};
 use crate::replica::read_gate::{Known, Phase};
 use crate::replica::storage_error;
 use crate::replica::system::Own;
 use crate::store::StoreError;
 use crate::types::NodeId;
-use crate::wire::recovery::{Landmark, SeenWrite, Sight};
+use crate::wire::recovery::{Checkpoint, SeenWrite, Sight};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// How long the others are asked at the start, when not all of them can be reached.
@@ -54,14 +56,14 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     };
     resting(is_known).await;
 
-    let mut told: BTreeMap<NodeId, Landmark> = BTreeMap::new();
+    let mut told: BTreeMap<NodeId, Checkpoint> = BTreeMap::new();
     let mut mark_at = Instant::now() + MARK;
     loop {
         notice_loss(repairer).await;
         if Instant::now() >= mark_at {
             mark_at = Instant::now() + MARK;
             if let Err(error) = advance(repairer).await {
-                tracing::debug!(%error, "the storage's mark cannot be raised now");
+                tracing::debug!(%error, "cannot write a checkpoint now");
             }
         }
 
@@ -72,9 +74,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 }
 
 /// What one member last saw of this node, before it is told `now`.
-async fn ask(repairer: &Repairer, peer: NodeId, now: Option<Landmark>) -> Option<Sight> {
-    match repairer.peers.request(peer, Request::Landmark(now), CallOptions::itself(PATIENCE)).await {
-        Ok(Reply::Landmark(seen)) => Some(seen),
+async fn ask(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<Sight> {
+    match peers.request(peer, Request::Checkpoint(now), CallOptions::itself(PATIENCE)).await {
+        Ok(Reply::Checkpoint(seen)) => Some(seen),
         Ok(_) => None,
         Err(error) => {
             tracing::debug!(%peer, why = error.why, "a member does not say what it saw of this node's storage");
@@ -86,7 +88,7 @@ async fn ask(repairer: &Repairer, peer: NodeId, now: Option<Landmark>) -> Option
 /// What others saw of this storage.
 #[derive(Default)]
 struct Seen {
-    landmarks: Vec<Landmark>,
+    checkpoints: Vec<Checkpoint>,
     held: Vec<SeenWrite>,
 }
 
@@ -94,7 +96,7 @@ impl Seen {
     fn of(sights: impl Iterator<Item = Sight>) -> Self {
         let mut seen = Self::default();
         for sight in sights {
-            seen.landmarks.extend(sight.landmark);
+            seen.checkpoints.extend(sight.checkpoint);
             seen.held.extend(sight.held);
         }
         seen
@@ -108,7 +110,7 @@ async fn ask_all(repairer: &Repairer) -> (Seen, bool) {
     loop {
         let others: Vec<NodeId> = repairer.view().others().collect();
         let left = others.iter().filter(|peer| !answers.contains_key(peer) && repairer.peer(**peer).is_connected());
-        let asked = join_all(left.map(|peer| async { (*peer, ask(repairer, *peer, None).await) })).await;
+        let asked = join_all(left.map(|peer| async { (*peer, ask(&repairer.peers, *peer, None).await) })).await;
         answers.extend(asked.into_iter().filter_map(|(peer, answer)| Some((peer, answer?))));
 
         let half = !answers.is_empty() && 2 * answers.len() >= others.len() && began.elapsed() >= HALF;
@@ -123,11 +125,11 @@ async fn ask_all(repairer: &Repairer) -> (Seen, bool) {
 
 /// Why a storage cannot be trusted to hold what this node has seen of it; `None` when it can.
 /// `lacks` says that a record is missing that was seen in it.
-fn judge(stored: Option<&Own>, epoch_kept: bool, known: &[Landmark], lacks: bool) -> Option<&'static str> {
+fn judge(stored: Option<&Own>, epoch_kept: bool, known: &[Checkpoint], lacks: bool) -> Option<&'static str> {
     match stored {
         // Of a node that nobody has seen, this is the first start. It may have taken writes before it told anybody of itself.
         None => (lacks || !known.is_empty()).then_some("its storage was lost"),
-        Some(stored) if lacks || known.iter().any(|known| known.is_beyond(&stored.landmark)) => Some(PUT_BACK),
+        Some(stored) if lacks || known.iter().any(|known| known.is_beyond(&stored.checkpoint)) => Some(PUT_BACK),
         Some(_) if !epoch_kept => Some("its storage may have lost writes"),
         Some(stored) => (!stored.served).then_some("it had not caught up when it was stopped"),
     }
@@ -146,41 +148,48 @@ async fn decide(repairer: &Repairer) {
     }
 }
 
-async fn try_decide(repairer: &Repairer, seen: &Seen, is_complete: bool) -> Result<(), StoreError> {
-    let mut epoch = repairer.replica.epoch();
-    let stored = repairer.replica.own_landmark().await?;
-    let lacks = witness::lacks(repairer, &seen.held).await?;
-    let reason = judge(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.landmarks, lacks);
+async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), StoreError> {
+    let mut epoch = base.replica.epoch();
+    let stored = base.replica.own_checkpoint().await?;
+    let lacks = last_seen_writes::lacks(base, &seen.held).await?;
+    let reason = judge(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks);
 
     // An older copy may have named versions since, and have acknowledged others. Who has seen a later version of the same epoch
     // counts them as seen, so that this node would remove them wherever they are. Whoever does not answer may be the one that knows.
     let in_doubt = reason.is_some() || !is_complete;
     if in_doubt && stored.is_some_and(|stored| stored.epoch == epoch && stored.served) {
         let why = reason.unwrap_or("not everybody could say how far this storage had come");
-        epoch = repairer.replica.renew(epoch, why).await?;
+        epoch = base.replica.renew(epoch, why).await?;
     }
 
-    let starts =
-        stored.map(|stored| stored.landmark).iter().chain(&seen.landmarks).map(|landmark| landmark.starts).max();
-    let own =
-        Landmark { starts: starts.unwrap_or(0).saturating_add(1), life: repairer.env.rng("life").next_u64(), mark: 0 };
+    let starts = stored
+        .map(|stored| stored.checkpoint)
+        .iter()
+        .chain(&seen.checkpoints)
+        .map(|checkpoint| checkpoint.starts)
+        .max();
+    let own = Checkpoint {
+        starts: starts.unwrap_or(0).saturating_add(1),
+        start_id: base.env.rng("life").next_u64(),
+        sequence: 0,
+    };
 
-    if let Err(error) = repairer.replica.keep_own_landmark(Own { landmark: own, epoch, served: reason.is_none() }).await
+    if let Err(error) = base.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: reason.is_none() }).await
     {
         let has_no_room = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
-        if reason.is_none() && has_no_room && !repairer.replica.gate().lacks_room() {
+        if reason.is_none() && has_no_room && !base.replica.gate().lacks_room() {
             tracing::warn!(%error, "this node answers reads, and takes writes once its storage does");
-            repairer.replica.gate().enter(Phase::Unnoted, epoch, Landmark::default());
+            base.replica.gate().enter(Phase::Unnoted, epoch, Checkpoint::default());
         }
         return Err(error);
     }
 
     match reason {
-        None => repairer.replica.gate().enter(Phase::Serving, epoch, own),
+        None => base.replica.gate().enter(Phase::Serving, epoch, own),
         Some(reason) => {
             tracing::warn!(reason, "this node takes writes and answers no reads until it has caught up");
-            repairer.meters.catch_ups.one();
-            repairer.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
+            base.meters.catch_ups.one();
+            base.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
         }
     }
     Ok(())
@@ -199,34 +208,35 @@ async fn fall(repairer: &Repairer, reason: &'static str, starts: u64) {
     repairer.replica.gate().stop_answering(reason);
     let _keeping = repairer.recovery.keeping.lock().await;
     let epoch = repairer.replica.epoch();
-    let own = Landmark { starts: starts.saturating_add(1), life: repairer.env.rng("life").next_u64(), mark: 0 };
+    let own =
+        Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    match repairer.replica.keep_own_landmark(Own { landmark: own, epoch, served: false }).await {
+    match repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: false }).await {
         Ok(()) => {
             tracing::warn!(reason, "this node takes writes and answers no reads until it has caught up");
             repairer.meters.catch_ups.one();
             repairer.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
         }
-        Err(error) => tracing::debug!(%error, "that this node catches up cannot be stored yet"),
+        Err(error) => tracing::debug!(%error, "cannot save the catching-up state yet"),
     }
 }
 
 /// This node has caught up: stores that, and answers reads again. False when there is something new to catch up with.
-pub(super) async fn caught_up(repairer: &Repairer, life: u64) -> Result<bool, StoreError> {
+pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool, StoreError> {
     let _keeping = repairer.recovery.keeping.lock().await;
     let Known { epoch, own, .. } = repairer.replica.gate().known();
-    if own.life != life || repairer.replica.epoch() != epoch {
+    if own.start_id != start_id || repairer.replica.epoch() != epoch {
         return Ok(false);
     }
 
-    repairer.replica.keep_own_landmark(Own { landmark: own, epoch, served: true }).await?;
+    repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: true }).await?;
     repairer.replica.gate().enter(Phase::Serving, epoch, own);
     Ok(true)
 }
 
 /// Tells everybody how far the storage has come who does not know it; they say what they knew before. A process that is not
 /// the member, or not yet, tells nothing: the storage that the others have seen is another one's.
-async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Landmark>) {
+async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
     if !repairer.gossip.is_the_member() {
         return;
     }
@@ -234,13 +244,13 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Landmark>) {
     let own = repairer.replica.gate().own();
     let view = repairer.view();
     let left = view.others().filter(|peer| told.get(peer) != Some(&own) && repairer.peer(*peer).is_connected());
-    let answers = join_all(left.map(|peer| async move { (peer, ask(repairer, peer, Some(own)).await) })).await;
+    let answers = join_all(left.map(|peer| async move { (peer, ask(&repairer.peers, peer, Some(own)).await) })).await;
 
     for (peer, seen) in answers {
         let Some(seen) = seen else { continue };
         let was_heard = !repairer.recovery.heard().insert(peer);
-        if let Some(known) = seen.landmark.filter(|known| known.is_beyond(&own)) {
-            if was_heard && known.mark != MISSED {
+        if let Some(known) = seen.checkpoint.filter(|known| known.is_beyond(&own)) {
+            if was_heard && known.sequence != MISSED {
                 return outdo(repairer, &own, &known).await;
             }
 
@@ -259,27 +269,27 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Landmark>) {
 
 /// Goes beyond what a member was told since it last said what it saw of this node: that was another process under this node's
 /// name, and this storage has not changed.
-async fn outdo(repairer: &Repairer, own: &Landmark, known: &Landmark) {
+async fn outdo(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _keeping = repairer.recovery.keeping.lock().await;
     let Known { epoch, serves: served, marked_at, .. } = repairer.replica.gate().known();
-    let landmark = Landmark { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
-    match repairer.replica.keep_own_landmark(Own { landmark, epoch, served }).await {
-        Ok(()) => repairer.replica.gate().advance(landmark, marked_at),
-        Err(error) => tracing::debug!(%error, "that another process had this node's name cannot be stored yet"),
+    let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
+    match repairer.replica.keep_own_checkpoint(Own { checkpoint, epoch, served }).await {
+        Ok(()) => repairer.replica.gate().advance(checkpoint, marked_at),
+        Err(error) => tracing::debug!(%error, "cannot save yet that another process had this node's name"),
     }
 }
 
 /// Raises the mark, if anything was written since it was last raised; on disk when this returns.
-pub(crate) async fn advance(repairer: &Repairer) -> Result<Landmark, StoreError> {
+pub(crate) async fn advance(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _keeping = repairer.recovery.keeping.lock().await;
     let Known { mut own, epoch, serves: served, marked_at, .. } = repairer.replica.gate().known();
     let batches = repairer.meters.store_batches.get();
-    if batches == marked_at && own.mark > 0 {
+    if batches == marked_at && own.sequence > 0 {
         return Ok(own);
     }
 
-    own.mark += 1;
-    repairer.replica.keep_own_landmark(Own { landmark: own, epoch, served }).await?;
+    own.sequence += 1;
+    repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served }).await?;
     repairer.replica.gate().advance(own, batches);
     Ok(own)
 }
@@ -301,7 +311,7 @@ pub(crate) async fn last_word(repairer: &Repairer, patience: Duration) {
 }
 
 /// Says what this node last saw of another one's storage, and keeps what it is told.
-pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Landmark>) -> Result<Sight, ServeError> {
+pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Checkpoint>) -> Result<Sight, ServeError> {
     let Identity::Node(name) = from else {
         return Err(ServeError::Forbidden("only nodes have storages that are seen".to_owned()));
     };
@@ -310,30 +320,30 @@ pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Lan
     let answered = async {
         let _keeping = repairer.recovery.keeping.lock().await;
         let epoch = repairer.replica.epoch();
-        let known = repairer.replica.landmark_of(peer).await?;
+        let known = repairer.replica.checkpoint_of(peer).await?;
         if let Some(now) = now.filter(|now| known.is_none_or(|known| now.is_beyond(&known) && !known.is_beyond(now))) {
-            repairer.replica.keep_landmarks(epoch, &[(peer, now)]).await?;
+            repairer.replica.keep_checkpoints(epoch, &[(peer, now)]).await?;
         }
-        Ok(Sight { landmark: known, held: witness::held_by(repairer, peer).await? })
+        Ok(Sight { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })
     };
     answered.await.map_err(|error: StoreError| storage_error(&error))
 }
 
 /// Keeps how far the members' storages had come when something was dropped, before it is dropped here. A node that was seen
 /// but is no member has missed it: that is kept, too.
-pub(crate) async fn keep(repairer: &Repairer, landmarks: &[(NodeId, Landmark)]) -> Result<(), StoreError> {
+pub(crate) async fn keep(repairer: &Repairer, checkpoints: &[(NodeId, Checkpoint)]) -> Result<(), StoreError> {
     let _keeping = repairer.recovery.keeping.lock().await;
     let epoch = repairer.replica.epoch();
     let members: BTreeSet<NodeId> = repairer.view().members().keys().copied().collect();
-    let known = repairer.replica.landmarks().await?;
+    let known = repairer.replica.checkpoints().await?;
 
-    let beyond = |node: &NodeId, now: &Landmark| known.get(node).is_none_or(|known| now.is_beyond(known));
-    let told = landmarks.iter().filter(|(node, _)| *node != repairer.id && members.contains(node));
-    let mut changed: Vec<(NodeId, Landmark)> = told.filter(|(node, now)| beyond(node, now)).copied().collect();
+    let beyond = |node: &NodeId, now: &Checkpoint| known.get(node).is_none_or(|known| now.is_beyond(known));
+    let told = checkpoints.iter().filter(|(node, _)| *node != repairer.id && members.contains(node));
+    let mut changed: Vec<(NodeId, Checkpoint)> = told.filter(|(node, now)| beyond(node, now)).copied().collect();
 
-    let gone = known.iter().filter(|(node, landmark)| !members.contains(node) && landmark.mark != MISSED);
-    changed.extend(gone.map(|(node, landmark)| (*node, Landmark { mark: MISSED, ..*landmark })));
-    repairer.replica.keep_landmarks(epoch, &changed).await
+    let gone = known.iter().filter(|(node, checkpoint)| !members.contains(node) && checkpoint.sequence != MISSED);
+    changed.extend(gone.map(|(node, checkpoint)| (*node, Checkpoint { sequence: MISSED, ..*checkpoint })));
+    repairer.replica.keep_checkpoints(epoch, &changed).await
 }
 
 #[cfg(test)]
@@ -343,8 +353,8 @@ mod tests {
 
     #[test]
     fn only_a_storage_that_surely_holds_what_was_seen_of_it_is_trusted() {
-        let at = |starts, life, mark| Landmark { starts, life, mark };
-        let own = |served| Own { landmark: at(3, 7, 5), epoch: Epoch(1), served };
+        let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
+        let own = |served| Own { checkpoint: at(3, 7, 5), epoch: Epoch(1), served };
         let trusted = [
             judge(None, false, &[], false),
             judge(Some(&own(true)), true, &[], false),
@@ -358,7 +368,7 @@ mod tests {
             judge(Some(&own(true)), true, &[at(2, 1, 9), at(4, 1, 0)], false),
             judge(Some(&own(true)), true, &[at(3, 7, 6)], false),
             judge(Some(&own(true)), true, &[at(3, 8, 0)], false),
-            judge(Some(&own(true)), true, &[at(1, 7, 0), Landmark { mark: MISSED, ..at(3, 7, 0) }], false),
+            judge(Some(&own(true)), true, &[at(1, 7, 0), Checkpoint { sequence: MISSED, ..at(3, 7, 0) }], false),
             judge(Some(&own(true)), false, &[], false),
             judge(Some(&own(false)), true, &[], false),
         ];

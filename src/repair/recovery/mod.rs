@@ -1,8 +1,8 @@
-//! Whether this node's storage went back in time, and what follows from that: it takes writes and answers no reads until it
-//! has caught up with the other owners.
+//! A disk may be put back to an older copy. A node that went on with it would serve old values, bring deleted keys back, and give
+//! new writes the names of lost ones.
 //!
-//! A storage that was put back to an older copy, whole, cannot tell by itself. So each node tells the others how far its
-//! storage has come ([`Landmark`]), they keep it on their disks, and remember what they saw in it since ([`witness`]); a
+//! Checking the files does not help: an older copy is intact. So each node tells the others how far its
+//! storage has come ([`Checkpoint`]), they keep it on their disks, and remember what they saw in it since ([`last_seen_writes`]); a
 //! node that starts asks what they last saw of it before it answers reads and names versions ([`decide`]). One that is
 //! behind, or that knows by itself that it may have lost writes, takes a new epoch and *catches up* ([`catch_up`]): what
 //! the others have dropped since leaves it, what they lack stays, and once its trees were brought together with theirs it
@@ -10,7 +10,7 @@
 
 pub(super) mod catch_up;
 pub(super) mod decide;
-mod witness;
+mod last_seen_writes;
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ const TICK: Duration = Duration::from_millis(500);
 pub(crate) struct Recovery {
     /// Members that have said, since this process started, what they last saw of this node.
     heard: Mutex<BTreeSet<NodeId>>,
-    /// Held while what is kept of landmarks is read and written.
+    /// Held while what is kept of checkpoints is read and written.
     keeping: tokio::sync::Mutex<()>,
 }
 

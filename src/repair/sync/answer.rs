@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::merkle::{Leaves, PeerDigests};
@@ -34,7 +35,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
         return RootVerdict::NotOwner;
     }
 
-    match repairer.replica.root(tree) {
+    match repairer.replica.current_root(tree) {
         Some(own) if own == root.root => {
             let spread = repairer.sync.random(|rng| rng.random_range(super::SPREAD));
             repairer.sync.schedule().verified(peer, tree, Some(own), Instant::now(), spread);
@@ -55,7 +56,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
 pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) -> Result<Vec<u128>, ServeError> {
     begin(repairer, node(from)?, request.tree)?;
     bounded(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
-    if repairer.replica.root(request.tree).is_none() {
+    if repairer.replica.current_root(request.tree).is_none() {
         return Err(ServeError::Unavailable("this node does not know yet what it holds of the partition".to_owned()));
     }
 
@@ -106,7 +107,7 @@ pub(crate) async fn records(
     }
 
     drop(turn);
-    repairer.pace.rest_in(super::haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+    repairer.pace.throttle_with(super::haste(repairer, peer), &repairer.meters, began.elapsed()).await;
     Ok(RecordsPage { records, covered: covered.map(Blob), wanted: held.wanted() })
 }
 
@@ -121,9 +122,9 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
 }
 
 /// Refuses a tree that this node does not own. The peer need not: it may be about to own it, or have owned it.
-fn check_owned(repairer: &Repairer, tree: TreeId) -> Result<(), ServeError> {
-    repairer.places.check_partition(tree.partition)?;
-    if Owners::of(&repairer.view(), tree).contains(repairer.id) {
+fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
+    base.places.check_partition(tree.partition)?;
+    if Owners::of(&base.view(), tree).contains(base.id) {
         return Ok(());
     }
     let TreeId { partition, copies } = tree;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::env;
 use crate::limits;
 use crate::merkle::{Item, Page, Window};
@@ -93,7 +94,7 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
         let worked = began.elapsed();
         // What is not known cannot be compared.
         let haste = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
-        repairer.pace.rest_in(haste, &repairer.meters, worked).await;
+        repairer.pace.throttle_with(haste, &repairer.meters, worked).await;
         env::pause(worked * pause).await;
 
         match page {
@@ -107,15 +108,15 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
     }
 }
 
-async fn page(repairer: &Repairer, window: &Window) -> Result<(Vec<Item>, bool, u64), StoreError> {
+async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), StoreError> {
     let (most, bytes) = (limits::TREE_PAGE_MAX, limits::TREE_PAGE_BYTES);
-    let page = repairer.replica.scan(window.partition, &[], window.after.as_deref(), (most, bytes)).await?;
-    let copies = repairer.replica.trees().copies();
+    let page = base.replica.scan(window.partition, &[], window.after.as_deref(), (most, bytes)).await?;
+    let copies = base.replica.trees().copies();
     let mut items = Vec::with_capacity(page.items.len());
 
     let mut unreadable = page.damaged;
     if page.damaged > 0 {
-        repairer.meters.records_damaged.one();
+        base.meters.records_damaged.one();
         tracing::warn!(
             partition = %window.partition,
             places = page.damaged,
@@ -124,10 +125,10 @@ async fn page(repairer: &Repairer, window: &Window) -> Result<(Vec<Item>, bool, 
     }
 
     for (key, record) in &page.items {
-        let Some((item, error)) = repairer.replica.trees().item(&copies, key, record) else { continue };
+        let Some((item, error)) = base.replica.trees().item(&copies, key, record) else { continue };
         if let Some(error) = error {
             unreadable += 1;
-            repairer.meters.records_damaged.one();
+            base.meters.records_damaged.one();
             tracing::warn!(partition = %window.partition, %error, "a record cannot be read; the other owners repair it");
         }
         items.push(item);

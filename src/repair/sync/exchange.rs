@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::base::Base;
 use crate::limits;
 use crate::members::peers::{PeerError, unexpected};
 use crate::merkle::{Descent, Leaves, Step};
@@ -19,6 +20,7 @@ use crate::repair::Repairer;
 use crate::repair::packing::pack;
 use crate::repair::sync::records::{Range, walk};
 use crate::replica::Apply;
+use crate::replica::pace::Haste;
 use crate::replica::places::slot_ref;
 use crate::store::{Slot, StoreError};
 use crate::types::NodeId;
@@ -68,10 +70,24 @@ pub(crate) struct Moved {
 pub(crate) struct Exchange<'a> {
     pub(crate) repairer: &'a Arc<Repairer>,
     pub(crate) peer: NodeId,
-    /// Whether what this node lacks is taken over.
-    pub(crate) takes: bool,
-    /// Whether this is part of fetching what the node is to own, which may be held between two pages.
-    pub(crate) gains: bool,
+    pub(crate) purpose: Purpose,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Each side gets what it lacks.
+    Repair,
+    /// The same for what this node is to own, which an administrator may hold between two pages.
+    Copy,
+    /// Only the peer gets what it lacks.
+    HandOver,
+}
+
+/// How soon what this node and a peer exchange is to be there. A copy is missing while one of them catches up, and while
+/// others are to own what a member had that was given up.
+pub(super) fn haste(base: &Base, peer: NodeId) -> Haste {
+    let catches_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
+    Haste::urgent_if(catches_up || base.view().layout().dead().next().is_some())
 }
 
 /// A record of this node in a page: what it takes to send it.
@@ -93,6 +109,27 @@ impl Exchange<'_> {
         }
     }
 
+    /// Compares the root of one tree as it is now.
+    pub(crate) async fn compare_root(&self, tree: TreeId) -> Result<RootVerdict, SyncError> {
+        let Some(root) = self.repairer.replica.current_root(tree) else { return Ok(RootVerdict::Later) };
+        let verdicts = self.roots(vec![TreeRoot { tree, root }]).await?;
+        Ok(verdicts.first().copied().unwrap_or(RootVerdict::Later))
+    }
+
+    /// Compares a tree outside the schedule, and brings it together if it differs.
+    pub(crate) async fn once(&self, tree: TreeId) -> Result<Moved, SyncError> {
+        let busy = || SyncError::Here("another exchange of the partition is under way".to_owned());
+        let _hold = self.repairer.sync.busy.hold(tree.partition).ok_or_else(busy)?;
+        let _work = self.repairer.in_flight.begin();
+
+        match self.compare_root(tree).await? {
+            RootVerdict::Equal => Ok(Moved::default()),
+            RootVerdict::Differs => self.run(tree).await,
+            RootVerdict::NotOwner => Err(SyncError::Peer("owns no such records".to_owned())),
+            RootVerdict::Later => Err(SyncError::Peer("one of the two has to read the partition first".to_owned())),
+        }
+    }
+
     /// Brings a tree together whose roots differ.
     pub(crate) async fn run(&self, tree: TreeId) -> Result<Moved, SyncError> {
         let mut began = Instant::now();
@@ -110,15 +147,15 @@ impl Exchange<'_> {
             // What the peer worked it rests for itself.
             let worked = Instant::now();
             let covered = page.covered.as_ref().map(|key| key.0.clone()).or_else(|| range.until.clone());
-            if self.takes {
-                let received = self.take(tree, &page, &mut failed).await;
+            if self.purpose != Purpose::HandOver {
+                let received = self.merge_received(tree, &page, &mut failed).await;
                 moved.received += received;
                 self.note_copied(received, &page);
             }
             moved.sent += self.send(tree, &page, own, &covered, &mut failed).await?;
 
-            let haste = super::haste(self.repairer, self.peer);
-            self.repairer.pace.rest_in(haste, &self.repairer.meters, read + worked.elapsed()).await;
+            let haste = haste(self.repairer, self.peer);
+            self.repairer.pace.throttle_with(haste, &self.repairer.meters, read + worked.elapsed()).await;
             began = Instant::now();
 
             match covered {
@@ -130,7 +167,7 @@ impl Exchange<'_> {
             }
             range.until = None;
 
-            if self.gains && self.repairer.owner_changes.holds_copying(&self.repairer.view()) {
+            if self.purpose == Purpose::Copy && self.repairer.owner_changes.holds_copying(&self.repairer.view()) {
                 return Err(SyncError::Here("fetching is held by an administrator".to_owned()));
             }
         }
@@ -145,7 +182,7 @@ impl Exchange<'_> {
 
     /// Counts a page of what the node is to own.
     fn note_copied(&self, records: u64, page: &RecordsPage) {
-        if self.gains {
+        if self.purpose == Purpose::Copy {
             let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.len()).sum();
             self.repairer.owner_changes.copied(records, bytes as u64);
             self.repairer.meters.copied.add(records);
@@ -205,10 +242,10 @@ impl Exchange<'_> {
     }
 
     /// Merges what came into this replica.
-    async fn take(&self, tree: TreeId, page: &RecordsPage, failed: &mut (usize, String)) -> u64 {
+    async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut (usize, String)) -> u64 {
         let repairer = self.repairer;
         // Before a node says that it has caught up, or has what it is to own, it flushes its storage.
-        let unsynced = self.gains || repairer.replica.gate().catching_up().is_some();
+        let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
         let apply = async |(key, record): &(Blob, Blob)| {
             let slot = repairer.places.slot_in(tree.partition, key.0.clone());
             let slot = slot.ok_or_else(|| ServeError::Invalid("it does not belong to its partition".to_owned()))?;
@@ -218,7 +255,7 @@ impl Exchange<'_> {
         let mut received = 0;
         // Requests get their turn between pieces.
         for piece in page.records.chunks(limits::PIECE_RECORDS) {
-            received += note(join_all(piece.iter().map(apply)).await, failed);
+            received += count_outcomes(join_all(piece.iter().map(apply)).await, failed);
         }
         received
     }
@@ -283,7 +320,7 @@ impl Exchange<'_> {
             return Ok(0);
         }
         match self.ask(Request::Apply(writes), PATIENCE).await? {
-            Reply::Apply(outcomes) => Ok(note(outcomes, failed)),
+            Reply::Apply(outcomes) => Ok(count_outcomes(outcomes, failed)),
             other => Err(unexpected(other).into()),
         }
     }
@@ -300,7 +337,7 @@ impl Exchange<'_> {
 }
 
 /// Counts what was taken over, and keeps the first reason where it was not.
-fn note(outcomes: Vec<Result<(), ServeError>>, failed: &mut (usize, String)) -> u64 {
+fn count_outcomes(outcomes: Vec<Result<(), ServeError>>, failed: &mut (usize, String)) -> u64 {
     let mut done = 0;
     for outcome in outcomes {
         match outcome {

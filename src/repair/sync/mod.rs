@@ -28,10 +28,9 @@ use crate::limits;
 use crate::merkle::Leaves;
 use crate::repair::Repairer;
 use crate::repair::sync::busy::Busy;
-use crate::repair::sync::exchange::{Exchange, Moved, SyncError};
+use crate::repair::sync::exchange::{Exchange, Moved, Purpose, SyncError, haste};
 use crate::repair::sync::report::Asked;
 use crate::repair::sync::schedule::Schedule;
-use crate::replica::pace::Haste;
 use crate::replica::places::Owners;
 use crate::types::{NodeId, PartitionId};
 use crate::view::ClusterView;
@@ -194,7 +193,7 @@ pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId
     if !Owners::of(&repairer.view(), tree).read.contains(&repairer.id) {
         return Descended::NotComparable;
     }
-    match (Exchange { repairer, peer, takes: true, gains: false }).descend(tree).await {
+    match (Exchange { repairer, peer, purpose: Purpose::Repair }).descend(tree).await {
         Ok(None) => Descended::Equal,
         Ok(Some(leaves)) => Descended::Differ(leaves),
         Err(error) => Descended::Unknown(error.to_string()),
@@ -236,7 +235,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         trees.retain(|tree| {
             !repairer
                 .replica
-                .root(*tree)
+                .current_root(*tree)
                 .is_some_and(|root| repairer.sync.schedule().pass_over(peer, *tree, root, began))
         });
         if trees.is_empty() {
@@ -244,7 +243,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         if round(repairer, peer, trees).await {
-            repairer.pace.rest_in(haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+            repairer.pace.throttle_with(haste(repairer, peer), &repairer.meters, began.elapsed()).await;
         } else {
             pause((began.elapsed() * PAUSE_EQUAL).min(PAUSE_MAX)).await;
         }
@@ -264,9 +263,10 @@ fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTr
 
 /// Compares some trees with a peer and brings together those that differ. Returns whether any did.
 async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bool {
-    let exchange = Exchange { repairer, peer, takes: true, gains: false };
+    let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let spread = || repairer.sync.random(|rng| rng.random_range(SPREAD_SHORT));
-    let offered = |tree: TreeId| repairer.replica.root(tree).filter(|_| repairer.replica.offers(tree).is_some());
+    let offered =
+        |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.offers(tree).is_some());
     let root = |tree: TreeId| offered(tree).map(|root| TreeRoot { tree, root });
 
     let (known, unknown): (Vec<TreeId>, Vec<TreeId>) = trees.into_iter().partition(|tree| root(*tree).is_some());
@@ -286,7 +286,7 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
     for (TreeRoot { tree, root }, verdict) in roots.into_iter().zip(verdicts) {
         match verdict {
             RootVerdict::Differs => differ.push(tree),
-            verdict => settle(repairer, peer, tree, Some(root), verdict),
+            verdict => reschedule(&repairer.sync, peer, tree, Some(root), verdict),
         }
     }
 
@@ -299,13 +299,13 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
 
 /// Fetches what a peer has of a tree and this node lacks, and sends what it has that the peer lacks.
 pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
-    once(&Exchange { repairer, peer, takes: true, gains: true }, tree).await
+    (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
 }
 
 /// Brings a tree of this node together with a peer's, since this node lost what it held. True once all that the peer had is
 /// here; records that cannot be taken over are left to later comparisons.
 pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
-    match once(&Exchange { repairer, peer, takes: true, gains: false }, tree).await {
+    match (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
         Err(error) => {
             tracing::debug!(%peer, partition = %tree.partition, %error, "a lost copy is not filled yet");
@@ -316,8 +316,9 @@ pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -
 
 /// Those of some trees that are the same at a peer as here. One message tells it of hundreds.
 pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeId]) -> Vec<TreeId> {
-    let exchange = Exchange { repairer, peer, takes: true, gains: false };
-    let known = trees.iter().filter_map(|tree| Some(TreeRoot { tree: *tree, root: repairer.replica.root(*tree)? }));
+    let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
+    let known =
+        trees.iter().filter_map(|tree| Some(TreeRoot { tree: *tree, root: repairer.replica.current_root(*tree)? }));
     let known: Vec<TreeRoot> = known.collect();
 
     let mut equal = Vec::new();
@@ -329,42 +330,18 @@ pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeI
     equal
 }
 
-/// How soon what this node and a peer exchange is to be there. A copy is missing while one of them catches up, and while
-/// others are to own what a member had that was given up.
-fn haste(repairer: &Repairer, peer: NodeId) -> Haste {
-    let catches_up = repairer.replica.gate().catching_up().is_some() || repairer.peer(peer).is_catching_up();
-    Haste::urgent_if(catches_up || repairer.view().layout().dead().next().is_some())
-}
-
 /// Sends what this node has of a tree and a peer lacks: after this, the peer has it all.
 pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
-    once(&Exchange { repairer, peer, takes: false, gains: false }, tree).await
-}
-
-/// One exchange that is not scheduled.
-async fn once(exchange: &Exchange<'_>, tree: TreeId) -> Result<Moved, SyncError> {
-    let repairer = exchange.repairer;
-    let busy = || SyncError::Here("another exchange of the partition is under way".to_owned());
-    let _hold = repairer.sync.busy.hold(tree.partition).ok_or_else(busy)?;
-    let _work = repairer.in_flight.begin();
-
-    let unknown = || SyncError::Here("the partition has to be read again first".to_owned());
-    let root = repairer.replica.root(tree).ok_or_else(unknown)?;
-    match exchange.roots(vec![TreeRoot { tree, root }]).await?.first() {
-        Some(RootVerdict::Equal) => Ok(Moved::default()),
-        Some(RootVerdict::Differs) => exchange.run(tree).await,
-        Some(RootVerdict::NotOwner) => Err(SyncError::Peer("owns no such records".to_owned())),
-        Some(RootVerdict::Later) | None => Err(SyncError::Peer("is not ready to compare".to_owned())),
-    }
+    (Exchange { repairer, peer, purpose: Purpose::HandOver }).once(tree).await
 }
 
 /// Notes what became of a comparison that ends here, of this root if that is known.
-fn settle(repairer: &Repairer, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
+fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
     let now = Instant::now();
-    let long = repairer.sync.random(|rng| rng.random_range(SPREAD));
-    let short = repairer.sync.random(|rng| rng.random_range(SPREAD_SHORT));
+    let long = sync.random(|rng| rng.random_range(SPREAD));
+    let short = sync.random(|rng| rng.random_range(SPREAD_SHORT));
 
-    let mut schedule = repairer.sync.schedule();
+    let mut schedule = sync.schedule();
     match verdict {
         RootVerdict::Equal => schedule.verified(peer, tree, root, now, long),
         RootVerdict::Later => schedule.later(peer, tree, now, short),
@@ -377,7 +354,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
     let Some(hold) = repairer.sync.busy.hold(tree.partition) else {
-        return settle(repairer, peer, tree, None, RootVerdict::Later);
+        return reschedule(&repairer.sync, peer, tree, None, RootVerdict::Later);
     };
     let began = Instant::now();
     let work = repairer.in_flight.begin();
@@ -387,7 +364,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
             let TreeId { partition, copies } = tree;
             tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "records brought together");
             repairer.sync.schedule().taken(peer, tree, began);
-            verify(exchange, tree).await
+            exchange.compare_root(tree).await
         }
         Err(error) => Err(error),
     };
@@ -401,7 +378,7 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     if verdict == RootVerdict::Equal {
         repairer.sync.note_refused(peer, tree, false);
     }
-    settle(repairer, peer, tree, None, verdict);
+    reschedule(&repairer.sync, peer, tree, None, verdict);
 
     if verdict != RootVerdict::Equal {
         // Whatever was in the way, the next tree must not follow at once.
@@ -420,12 +397,6 @@ fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncErr
         }
     }
     tracing::debug!(%peer, %partition, %copies, %error, "trees were not brought together");
-}
-
-async fn verify(exchange: &Exchange<'_>, tree: TreeId) -> Result<RootVerdict, SyncError> {
-    let Some(root) = exchange.repairer.replica.root(tree) else { return Ok(RootVerdict::Later) };
-    let verdicts = exchange.roots(vec![TreeRoot { tree, root }]).await?;
-    Ok(verdicts.first().copied().unwrap_or(RootVerdict::Later))
 }
 
 #[cfg(test)]

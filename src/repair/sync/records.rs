@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
+use crate::base::Base;
 use crate::limits;
 use crate::merkle::Leaves;
-use crate::repair::Repairer;
 use crate::store::StoreError;
 use crate::wire::sync::TreeId;
 
@@ -36,15 +36,15 @@ pub(crate) struct Found {
 /// Walks a range and hands over each record that is found; `take` says whether to go on. Returns the last key that was
 /// looked at when that is not the end of the range.
 pub(crate) async fn walk(
-    repairer: &Repairer,
+    base: &Base,
     range: &Range,
     mut take: impl FnMut(Found) -> bool,
 ) -> Result<Option<Bytes>, StoreError> {
-    let shape = repairer.replica.trees().shape();
-    let copies = repairer.replica.trees().copies();
+    let shape = base.replica.trees().shape();
+    let copies = base.replica.trees().copies();
     // No more than goes into a message, where most of what is read goes into it.
     let page = (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES);
-    let mut pages = repairer.replica.walk(range.tree.partition, page).behind(range.after.clone());
+    let mut pages = base.replica.walk(range.tree.partition, page).behind(range.after.clone());
     let mut scanned = 0;
 
     while let Some(records) = pages.next().await? {
@@ -54,16 +54,13 @@ pub(crate) async fn walk(
                 return Ok(None);
             }
 
-            let tree_key = repairer.places.hash().tree_key(&key);
+            let tree_key = base.places.hash().tree_key(&key);
             if !range.leaves.contains(shape.leaf(tree_key)) {
                 continue;
             }
 
-            let item = repairer
-                .replica
-                .trees()
-                .item(&copies, &key, &record)
-                .filter(|(item, _)| item.copies == range.tree.copies);
+            let item =
+                base.replica.trees().item(&copies, &key, &record).filter(|(item, _)| item.copies == range.tree.copies);
             let Some(digest) = item.and_then(|(item, _)| item.digest) else { continue };
 
             if !take(Found { key: key.clone(), tree_key, digest, record }) {

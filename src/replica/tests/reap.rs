@@ -62,7 +62,7 @@ fn only_a_record_that_is_dead_for_long_just_as_told_and_without_hints_is_dropped
     assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 1 }, seen.clone()), "it died just now");
     assert!(!bench.reap(&slot, Step::Drop { digest: digest + 1, dead_ms: 0 }, seen.clone()), "it is another");
     assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 0 }, Context::new()), "it has seen something else");
-    assert!(!bench.reap(&slot, Step::Bury, seen.clone()), "it is here");
+    assert!(!bench.reap(&slot, Step::RememberDropped, seen.clone()), "it is here");
     bench.run(&[Op::Hint(slot.clone(), bench.places(&slot, &OWNERS[1..]), oneshot::channel().0)]);
     assert!(!bench.drop_dead(&slot), "an owner is to be given it");
     bench.stored.remove(&hint_record::slot(OWNERS[1], &slot));
@@ -110,7 +110,7 @@ fn what_is_on_its_way_when_a_record_is_dropped_comes_back_dead() {
     let old = owner.mint(&slot, &[]).record;
     owner.delete(&slot, None);
     let seen = owner.state(&slot).context().clone();
-    assert!(stranger.reap(&slot, Step::Bury, seen));
+    assert!(stranger.reap(&slot, Step::RememberDropped, seen));
     assert!(owner.drop_dead(&slot));
     stranger.apply(&slot, &old, &[OWNERS[0]]).unwrap();
     let handed_over = stranger.stored[&slot].clone();

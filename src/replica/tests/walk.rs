@@ -68,7 +68,7 @@ async fn beside_requests_a_paced_walk_rests_for_each_page_once() {
     let work = Duration::from_millis(10);
     tokio::time::advance(work).await;
     let began = Instant::now();
-    walk.rest().await;
+    walk.throttle().await;
     assert!(began.elapsed() > work, "the page was not rested for");
     let began = Instant::now();
     assert_eq!(walk.next().await.unwrap(), None);

@@ -15,6 +15,7 @@ use crate::limits;
 use crate::merkle::{Shape, Tree};
 use crate::replica::trees::Trees;
 use crate::store;
+use crate::store::envelope;
 use crate::types::{Copies, Epoch, Namespace, PartitionId};
 
 const MAGIC: &[u8; 8] = b"DMTREE02";
@@ -51,8 +52,7 @@ pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
     });
 
     let body = postcard::to_stdvec(&kept).map_err(io::Error::other)?;
-    let checksum = hash.checksum(DOMAIN, &body).to_le_bytes();
-    store::replace_file(path, &[MAGIC.as_slice(), &checksum, &body].concat())
+    store::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
 /// Reads what was kept, if anything, and removes it. Returns the number of partitions that are known now.
@@ -83,7 +83,9 @@ pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
         let mut known = 0;
         for (partition, trees) in kept.partitions {
             let whole = trees.into_iter().map(|tree| restore(forest.shape(), tree)).collect::<Option<_>>();
-            if let (true, Some(trees)) = (kept.epoch == forest.epoch(), whole) {
+            if kept.epoch == forest.epoch()
+                && let Some(trees) = whole
+            {
                 forest.restore(partition, trees);
                 known += 1;
             }
@@ -114,11 +116,11 @@ fn restore(shape: Shape, kept: SavedTree) -> Option<(Copies, Tree)> {
 }
 
 fn decode(bytes: &[u8], hash: &ClusterHash) -> Option<SavedTrees> {
-    let (checksum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<8>()?;
-    if hash.checksum(DOMAIN, body) != u64::from_le_bytes(*checksum) {
-        return None;
-    }
-    postcard::from_bytes(body).ok()
+    postcard::from_bytes(envelope::body(MAGIC, bytes, checksum(hash))?).ok()
+}
+
+fn checksum(hash: &ClusterHash) -> impl Fn(&[u8]) -> [u8; 8] {
+    |body| hash.checksum(DOMAIN, body).to_le_bytes()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 
 use crate::collection::Value;
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Write;
 use crate::resp::commands::strings::part;
 use crate::resp::commands::strings::string;
@@ -26,13 +26,13 @@ fn place(word: &Bytes) -> Result<(usize, u8), Refusal> {
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 
-pub(in crate::resp) async fn getbit(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn getbit(ask: CommandScope, words: Words) -> Answer {
     let (at, bit) = place(&words[2])?;
     let bytes = string(ask.read(&words[1]).await?.value)?.unwrap_or_default();
     Ok(Reply::yes(bytes.get(at).is_some_and(|byte| byte & bit != 0)))
 }
 
-pub(in crate::resp) async fn setbit(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn setbit(ask: CommandScope, words: Words) -> Answer {
     let (at, bit) = place(&words[2])?;
     let set = match &words[3][..] {
         b"0" => false,
@@ -51,7 +51,7 @@ pub(in crate::resp) async fn setbit(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn bitcount(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn bitcount(ask: CommandScope, words: Words) -> Answer {
     let Some(bytes) = string(ask.read(&words[1]).await?.value)? else { return Ok(Reply::Integer(0)) };
     let (ends, by_bit) = match &words[2..] {
         [] => ((0, -1), false),

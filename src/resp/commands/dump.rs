@@ -3,7 +3,7 @@
 use ring::digest;
 
 use crate::collection::Value;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Life;
 use crate::resp::commands::expiry::Span;
 use crate::resp::parse::Words;
@@ -20,13 +20,13 @@ fn seal(stored: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, stored).as_ref()[..SEAL].to_vec()
 }
 
-pub(in crate::resp) async fn dump(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn dump(ask: CommandScope, words: Words) -> Answer {
     let Some(value) = ask.read(&words[1]).await?.value else { return Ok(Reply::Null) };
     let stored = value.read().encode()?;
     Ok(Reply::Bulk([&stored[..], &seal(&stored)].concat().into()))
 }
 
-pub(in crate::resp) async fn restore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn restore(ask: CommandScope, words: Words) -> Answer {
     let mut replaces = false;
     let mut span = Span::Millis;
     let mut rest = &words[4..];

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Life;
 use crate::resp::ask::Write;
@@ -34,14 +34,14 @@ impl Span {
     }
 
     /// The moment in milliseconds since the Unix epoch, which may be past.
-    fn moment(self, ask: &Ask, amount: i64) -> Option<i64> {
+    fn moment(self, ask: &CommandScope, amount: i64) -> Option<i64> {
         let now = i64::try_from(ask.now_ms()).ok()?;
         let millis = if matches!(self, Self::Seconds | Self::SecondsAt) { amount.checked_mul(1_000)? } else { amount };
         if matches!(self, Self::Seconds | Self::Millis) { millis.checked_add(now) } else { Some(millis) }
     }
 
     /// The life of a value that is written now.
-    pub(in crate::resp) fn life(self, ask: &Ask, amount: &Bytes, command: &str) -> Result<Life, Refusal> {
+    pub(in crate::resp) fn life(self, ask: &CommandScope, amount: &Bytes, command: &str) -> Result<Life, Refusal> {
         let invalid = || Refusal::err(format!("invalid expire time in '{command}' command"));
         let amount = integer(amount)?;
         let moment = self.moment(ask, amount).filter(|_| amount > 0).ok_or_else(invalid)?;
@@ -94,23 +94,23 @@ impl Only {
     }
 }
 
-pub(in crate::resp) async fn expire(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn expire(ask: CommandScope, words: Words) -> Answer {
     change(&ask, &words, Span::Seconds, "expire").await
 }
 
-pub(in crate::resp) async fn pexpire(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn pexpire(ask: CommandScope, words: Words) -> Answer {
     change(&ask, &words, Span::Millis, "pexpire").await
 }
 
-pub(in crate::resp) async fn expireat(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn expireat(ask: CommandScope, words: Words) -> Answer {
     change(&ask, &words, Span::SecondsAt, "expireat").await
 }
 
-pub(in crate::resp) async fn pexpireat(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn pexpireat(ask: CommandScope, words: Words) -> Answer {
     change(&ask, &words, Span::MillisAt, "pexpireat").await
 }
 
-async fn change(ask: &Ask, words: &Words, span: Span, name: &str) -> Answer {
+async fn change(ask: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
     let only = Only::read(&words[3..])?;
     let amount = integer(&words[2])?;
     let invalid = || Refusal::err(format!("invalid expire time in '{name}' command"));
@@ -128,7 +128,7 @@ async fn change(ask: &Ask, words: &Words, span: Span, name: &str) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn persist(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn persist(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| match (held.value, held.expires_at) {
         (Some(_), Some(_)) => Ok((Write::Same(Life::Endless), Reply::yes(true))),
         _ => Ok((Write::Nothing, Reply::yes(false))),
@@ -136,24 +136,24 @@ pub(in crate::resp) async fn persist(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn ttl(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn ttl(ask: CommandScope, words: Words) -> Answer {
     left(&ask, &words[1], |end, now| (end - now).saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pttl(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn pttl(ask: CommandScope, words: Words) -> Answer {
     left(&ask, &words[1], |end, now| end - now).await
 }
 
-pub(in crate::resp) async fn expiretime(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn expiretime(ask: CommandScope, words: Words) -> Answer {
     left(&ask, &words[1], |end, _| end.saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pexpiretime(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn pexpiretime(ask: CommandScope, words: Words) -> Answer {
     left(&ask, &words[1], |end, _| end).await
 }
 
 /// What is left of a key's life; -1 when it has no end, -2 when there is no such key.
-async fn left(ask: &Ask, key: &Bytes, show: fn(i64, i64) -> i64) -> Answer {
+async fn left(ask: &CommandScope, key: &Bytes, show: fn(i64, i64) -> i64) -> Answer {
     let held = ask.read(key).await?;
     let number = |millis: u64| i64::try_from(millis).unwrap_or(i64::MAX);
     Ok(Reply::Integer(match (held.value, held.expires_at) {

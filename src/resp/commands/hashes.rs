@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Write;
 use crate::resp::commands::members::Members;
@@ -35,12 +35,12 @@ fn name(field: &Field) -> &Bytes {
     &field.0
 }
 
-async fn read(ask: &Ask, key: &Bytes) -> Result<Vec<Field>, Refusal> {
+async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Field>, Refusal> {
     fields(ask.read(key).await?.value)
 }
 
 /// What one field holds.
-async fn field(ask: &Ask, words: &Words) -> Result<Option<Bytes>, Refusal> {
+async fn field(ask: &CommandScope, words: &Words) -> Result<Option<Bytes>, Refusal> {
     let Some(all) = ask.find(&words[1], Kind::Hash).await? else { return Ok(None) };
     Ok(all.member(&words[2]).map(|field| all.part(field.value)))
 }
@@ -49,16 +49,16 @@ fn value_of(fields: &[Field], name: &[u8]) -> Option<Bytes> {
     fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.clone())
 }
 
-pub(in crate::resp) async fn hset(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hset(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(set(&ask, &words, "hset").await?))
 }
 
-pub(in crate::resp) async fn hmset(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hmset(ask: CommandScope, words: Words) -> Answer {
     set(&ask, &words, "hmset").await.map(|_| Reply::OK)
 }
 
 /// Sets fields. Returns how many were not there.
-async fn set(ask: &Ask, words: &Words, command: &str) -> Result<usize, Refusal> {
+async fn set(ask: &CommandScope, words: &Words, command: &str) -> Result<usize, Refusal> {
     let pairs = &words[2..];
     if pairs.len() % 2 == 1 {
         return Err(Refusal::err(format!("wrong number of arguments for '{command}' command")));
@@ -81,7 +81,7 @@ async fn set(ask: &Ask, words: &Words, command: &str) -> Result<usize, Refusal> 
     added.await
 }
 
-pub(in crate::resp) async fn hsetnx(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hsetnx(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let mut fields = fields(held.value)?;
         if value_of(&fields, &words[2]).is_some() {
@@ -93,11 +93,11 @@ pub(in crate::resp) async fn hsetnx(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn hget(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hget(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::maybe(field(&ask, &words).await?))
 }
 
-pub(in crate::resp) async fn hmget(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hmget(ask: CommandScope, words: Words) -> Answer {
     let wanted = &words[2..];
     let mut fields = Members::new(read(&ask, &words[1]).await?, wanted.len(), name);
     Ok(Reply::Array(
@@ -105,32 +105,32 @@ pub(in crate::resp) async fn hmget(ask: Ask, words: Words) -> Answer {
     ))
 }
 
-pub(in crate::resp) async fn hgetall(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hgetall(ask: CommandScope, words: Words) -> Answer {
     let fields = read(&ask, &words[1]).await?;
     Ok(Reply::Map(fields.into_iter().map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value))).collect()))
 }
 
-pub(in crate::resp) async fn hkeys(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hkeys(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::all(read(&ask, &words[1]).await?.into_iter().map(|(field, _)| field)))
 }
 
-pub(in crate::resp) async fn hvals(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hvals(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::all(read(&ask, &words[1]).await?.into_iter().map(|(_, value)| value)))
 }
 
-pub(in crate::resp) async fn hlen(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hlen(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(ask.find(&words[1], Kind::Hash).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn hexists(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hexists(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::yes(field(&ask, &words).await?.is_some()))
 }
 
-pub(in crate::resp) async fn hstrlen(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hstrlen(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(field(&ask, &words).await?.map_or(0, |value| value.len())))
 }
 
-pub(in crate::resp) async fn hdel(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hdel(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let mut fields = fields(held.value)?;
         let removed = remove(&mut fields, &words[2..], name);
@@ -140,7 +140,7 @@ pub(in crate::resp) async fn hdel(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn hincrby(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hincrby(ask: CommandScope, words: Words) -> Answer {
     let by = integer(&words[3])?;
     let answer = ask.change(&words[1], |held: Held| {
         let fields = fields(held.value)?;
@@ -154,7 +154,7 @@ pub(in crate::resp) async fn hincrby(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn hincrbyfloat(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hincrbyfloat(ask: CommandScope, words: Words) -> Answer {
     if float(&words[3]).ok_or(Refusal::NOT_A_FLOAT)?.is_infinite() {
         return Err(Refusal::of("ERR value is NaN or Infinity"));
     }
@@ -178,7 +178,7 @@ fn with(fields: Vec<Field>, field: &Bytes, value: Bytes) -> Write {
     Write::Value(Value::Hash(fields.into_all()))
 }
 
-pub(in crate::resp) async fn hrandfield(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hrandfield(ask: CommandScope, words: Words) -> Answer {
     let (count, with_values) = wanted(&words[2..], "withvalues")?;
     let fields = read(&ask, &words[1]).await?;
     let drawn = draw(&ask, fields.len(), count.unwrap_or(1))?;
@@ -192,7 +192,7 @@ pub(in crate::resp) async fn hrandfield(ask: Ask, words: Words) -> Answer {
 }
 
 /// A collection is one value, so a page holds all of it.
-pub(in crate::resp) async fn hscan(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn hscan(ask: CommandScope, words: Words) -> Answer {
     let fields = read(&ask, &words[1]).await?;
     let options = scan_options(&words, !fields.is_empty())?;
     let fields = fields.into_iter().filter(|(field, _)| options.fits(field));

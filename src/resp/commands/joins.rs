@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Value;
 use crate::collection::by_score;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Write;
 use crate::resp::commands::lists;
@@ -75,7 +75,7 @@ fn keys<'a>(words: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a [Byte
 }
 
 /// What keys hold, with scores. The members of a set count once.
-async fn read(ask: &Ask, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, Refusal> {
+async fn read(ask: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, Refusal> {
     let held = ask.read_all(keys).await?;
     let members = held.into_iter().map(|held| match held.value {
         Some(set) if set.kind() == Kind::Set => Ok(set.members().map(|member| (1.0, set.part(member.name))).collect()),
@@ -151,7 +151,7 @@ impl Wanted {
 
 /// Joins the keys among these words, and says whether scores are wanted. What keys hold is judged before the words behind them.
 async fn joined(
-    ask: &Ask,
+    ask: &CommandScope,
     words: &[Bytes],
     join: Join,
     stores: bool,
@@ -163,41 +163,41 @@ async fn joined(
     Ok((wanted.join(all, join), wanted.with_scores))
 }
 
-async fn show(ask: &Ask, words: &Words, join: Join, command: &str) -> Answer {
+async fn show(ask: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
     let (found, with_scores) = joined(ask, &words[1..], join, false, command).await?;
     Ok(members(found.into_iter(), with_scores))
 }
 
-async fn write(ask: &Ask, words: &Words, join: Join, command: &str) -> Answer {
+async fn write(ask: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
     let (found, _) = joined(ask, &words[2..], join, true, command).await?;
     store(ask, &words[1], found).await
 }
 
-pub(in crate::resp) async fn zunion(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zunion(ask: CommandScope, words: Words) -> Answer {
     show(&ask, &words, Join::Union, "zunion").await
 }
 
-pub(in crate::resp) async fn zinter(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zinter(ask: CommandScope, words: Words) -> Answer {
     show(&ask, &words, Join::Inter, "zinter").await
 }
 
-pub(in crate::resp) async fn zdiff(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zdiff(ask: CommandScope, words: Words) -> Answer {
     show(&ask, &words, Join::Diff, "zdiff").await
 }
 
-pub(in crate::resp) async fn zunionstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zunionstore(ask: CommandScope, words: Words) -> Answer {
     write(&ask, &words, Join::Union, "zunionstore").await
 }
 
-pub(in crate::resp) async fn zinterstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zinterstore(ask: CommandScope, words: Words) -> Answer {
     write(&ask, &words, Join::Inter, "zinterstore").await
 }
 
-pub(in crate::resp) async fn zdiffstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zdiffstore(ask: CommandScope, words: Words) -> Answer {
     write(&ask, &words, Join::Diff, "zdiffstore").await
 }
 
-pub(in crate::resp) async fn zintercard(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zintercard(ask: CommandScope, words: Words) -> Answer {
     let (keys, rest) = keys(&words[1..], "zintercard")?;
     let all = read(&ask, keys).await?;
     let limit = limit(rest)?;
@@ -224,7 +224,7 @@ fn taken<'a>(words: &'a Words, ends: [&str; 2]) -> Result<(&'a [Bytes], bool, us
     Ok((keys, at == 1, wanted))
 }
 
-pub(in crate::resp) async fn lmpop(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lmpop(ask: CommandScope, words: Words) -> Answer {
     let (keys, right, wanted) = taken(&words, ["left", "right"])?;
     let end = if right { End::Right } else { End::Left };
     for key in keys {
@@ -243,7 +243,7 @@ pub(in crate::resp) async fn lmpop(ask: Ask, words: Words) -> Answer {
     Ok(Reply::NullArray)
 }
 
-pub(in crate::resp) async fn zmpop(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zmpop(ask: CommandScope, words: Words) -> Answer {
     let (keys, greatest, wanted) = taken(&words, ["min", "max"])?;
     for key in keys {
         let popped = ask.change(key, |held: Held| {

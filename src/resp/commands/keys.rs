@@ -8,7 +8,7 @@ use rand::RngExt;
 
 use crate::collection::Value;
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Write;
 use crate::resp::commands::pages::Pages;
@@ -30,7 +30,7 @@ const COUNTED: usize = 20_000;
 /// Fewest keys, if there are as many, of which `RANDOMKEY` draws one.
 const DRAWN_FROM: usize = 64;
 
-pub(in crate::resp) async fn del(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn del(ask: CommandScope, words: Words) -> Answer {
     // A key that is named twice is deleted once.
     let mut keys = words[1..].to_vec();
     keys.sort_unstable();
@@ -46,7 +46,7 @@ pub(in crate::resp) async fn del(ask: Ask, words: Words) -> Answer {
 }
 
 /// Deletes a key. Returns whether it was there.
-async fn delete(ask: &Ask, key: &Bytes) -> Result<bool, Refusal> {
+async fn delete(ask: &CommandScope, key: &Bytes) -> Result<bool, Refusal> {
     let answer = ask.change(key, |held: Held| match held.value {
         Some(_) => Ok((Write::Delete, true)),
         None => Ok((Write::Nothing, false)),
@@ -54,17 +54,17 @@ async fn delete(ask: &Ask, key: &Bytes) -> Result<bool, Refusal> {
     answer.await
 }
 
-pub(in crate::resp) async fn exists(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn exists(ask: CommandScope, words: Words) -> Answer {
     let held = ask.read_all(&words[1..]).await?;
     Ok(Reply::count(held.iter().filter(|held| held.value.is_some()).count()))
 }
 
-pub(in crate::resp) async fn kind(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn kind(ask: CommandScope, words: Words) -> Answer {
     let held = ask.read(&words[1]).await?;
     Ok(Reply::Simple(held.value.map_or("none", |value| value.kind().name())))
 }
 
-pub(in crate::resp) async fn copy(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn copy(ask: CommandScope, words: Words) -> Answer {
     let (from, to) = (&words[1], &words[2]);
     let mut replaces = false;
     let mut target = ask.clone();
@@ -105,7 +105,7 @@ pub(in crate::resp) async fn copy(ask: Ask, words: Words) -> Answer {
     }
 }
 
-pub(in crate::resp) async fn keys(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn keys(ask: CommandScope, words: Words) -> Answer {
     let pattern = &words[1];
     if prefix(pattern).len() == pattern.len() && (1..=limits::KEY_MAX).contains(&pattern.len()) {
         // It is the name of one key.
@@ -125,7 +125,7 @@ pub(in crate::resp) async fn keys(ask: Ask, words: Words) -> Answer {
 }
 
 /// A cursor is the part of the hash space to go on with, so it is good at every node; a page ends with such a part.
-pub(in crate::resp) async fn scan(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn scan(ask: CommandScope, words: Words) -> Answer {
     let cursor = std::str::from_utf8(&words[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
     let cursor = cursor.ok_or(Refusal::of("ERR invalid cursor"))?;
     let options = ScanOptions::read(&words[2..], true)?;
@@ -153,7 +153,7 @@ pub(in crate::resp) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
 }
 
 /// Counts the keys. Of more than [`COUNTED`], those in the rest of the hash space are taken to be as dense.
-pub(in crate::resp) async fn dbsize(ask: Ask, _: Words) -> Answer {
+pub(in crate::resp) async fn dbsize(ask: CommandScope, _: Words) -> Answer {
     let (counted, next) = Pages::of(&ask, &[], None).up_to_a_boundary(COUNTED).await?;
     let parts = ask.server.local.buckets();
     let seen = next.unwrap_or(0);
@@ -167,7 +167,7 @@ fn whole(found: usize, seen: u32, parts: u32) -> usize {
 }
 
 /// One of the keys in a part of the hash space that is drawn, or where it has few, in those behind it.
-pub(in crate::resp) async fn randomkey(ask: Ask, _: Words) -> Answer {
+pub(in crate::resp) async fn randomkey(ask: CommandScope, _: Words) -> Answer {
     let mut rng = ask.server.env.rng("randomkey");
     let start = rng.random_range(0..ask.server.local.buckets());
 
@@ -185,18 +185,18 @@ pub(in crate::resp) async fn randomkey(ask: Ask, _: Words) -> Answer {
     Ok(Reply::Null)
 }
 
-pub(in crate::resp) async fn flushdb(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn flushdb(ask: CommandScope, words: Words) -> Answer {
     flush(&ask, &words, [ask.server.database(ask.standing.database)].into()).await
 }
 
-pub(in crate::resp) async fn flushall(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn flushall(ask: CommandScope, words: Words) -> Answer {
     let settings = &ask.server.settings;
     let all = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, of)| of)).collect();
     flush(&ask, &words, all).await
 }
 
 /// Deletes all keys of namespaces, one after the other: keys that are written meanwhile may stay.
-async fn flush(ask: &Ask, words: &Words, namespaces: BTreeSet<&Namespace>) -> Answer {
+async fn flush(ask: &CommandScope, words: &Words, namespaces: BTreeSet<&Namespace>) -> Answer {
     if !matches!(&words[1..], [] | [_]) || words.get(1).is_some_and(|word| !is(word, "sync") && !is(word, "async")) {
         return Err(Refusal::SYNTAX);
     }
@@ -210,7 +210,7 @@ async fn flush(ask: &Ask, words: &Words, namespaces: BTreeSet<&Namespace>) -> An
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn object(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn object(ask: CommandScope, words: Words) -> Answer {
     let [_, what, key] = &words[..] else {
         return Err(Refusal::of("ERR Unknown subcommand or wrong number of arguments for 'object'. Try OBJECT HELP."));
     };
@@ -225,7 +225,7 @@ pub(in crate::resp) async fn object(ask: Ask, words: Words) -> Answer {
 }
 
 /// What a key takes in the storage of one of its owners, roughly.
-pub(in crate::resp) async fn memory(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn memory(ask: CommandScope, words: Words) -> Answer {
     /// Bytes of a record beside its key and value.
     const RECORD: usize = 64;
     match &words[1..] {
@@ -248,7 +248,7 @@ fn encoding(value: &Value) -> &'static str {
 }
 
 /// Every write that was answered is at W owners already.
-pub(in crate::resp) async fn wait(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn wait(ask: CommandScope, words: Words) -> Answer {
     if integer(&words[1])? < 0 || integer(&words[2])? < 0 {
         return Err(Refusal::of("ERR timeout is negative"));
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
@@ -91,12 +91,12 @@ fn runs(one: &[u8], other: &[u8]) -> Result<Vec<Run>, Refusal> {
     Ok(runs)
 }
 
-async fn read(ask: &Ask, key: &Bytes) -> Result<Bytes, Refusal> {
+async fn read(ask: &CommandScope, key: &Bytes) -> Result<Bytes, Refusal> {
     let found = string(ask.read(key).await?.value);
     found.map(Option::unwrap_or_default).map_err(|_| Refusal::of("ERR The specified keys must contain string values"))
 }
 
-pub(in crate::resp) async fn lcs(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lcs(ask: CommandScope, words: Words) -> Answer {
     let (one, other) = (read(&ask, &words[1]).await?, read(&ask, &words[2]).await?);
     let wanted = Wanted::read(&words[3..])?;
     let runs = runs(&one, &other)?;

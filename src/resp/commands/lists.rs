@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Write;
 use crate::resp::parse::Words;
@@ -28,7 +28,7 @@ pub(super) fn elements(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {
     }
 }
 
-async fn read(ask: &Ask, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
+async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
     elements(ask.read(key).await?.value)
 }
 
@@ -55,23 +55,23 @@ fn place(at: i64, length: usize) -> Option<usize> {
     usize::try_from(at).ok().filter(|_| at < length)
 }
 
-pub(in crate::resp) async fn lpush(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lpush(ask: CommandScope, words: Words) -> Answer {
     push(&ask, &words, End::Left, true).await
 }
 
-pub(in crate::resp) async fn rpush(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn rpush(ask: CommandScope, words: Words) -> Answer {
     push(&ask, &words, End::Right, true).await
 }
 
-pub(in crate::resp) async fn lpushx(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lpushx(ask: CommandScope, words: Words) -> Answer {
     push(&ask, &words, End::Left, false).await
 }
 
-pub(in crate::resp) async fn rpushx(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn rpushx(ask: CommandScope, words: Words) -> Answer {
     push(&ask, &words, End::Right, false).await
 }
 
-async fn push(ask: &Ask, words: &Words, end: End, creates: bool) -> Answer {
+async fn push(ask: &CommandScope, words: &Words, end: End, creates: bool) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         if held.value.is_none() && !creates {
             return Ok((Write::Nothing, Reply::Integer(0)));
@@ -90,15 +90,15 @@ async fn push(ask: &Ask, words: &Words, end: End, creates: bool) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn lpop(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lpop(ask: CommandScope, words: Words) -> Answer {
     pop(&ask, &words, End::Left, "lpop").await
 }
 
-pub(in crate::resp) async fn rpop(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn rpop(ask: CommandScope, words: Words) -> Answer {
     pop(&ask, &words, End::Right, "rpop").await
 }
 
-async fn pop(ask: &Ask, words: &Words, end: End, name: &str) -> Answer {
+async fn pop(ask: &CommandScope, words: &Words, end: End, name: &str) -> Answer {
     let count = match &words[2..] {
         [] => None,
         [count] => Some(amount(count)?),
@@ -119,11 +119,11 @@ async fn pop(ask: &Ask, words: &Words, end: End, name: &str) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn rpoplpush(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn rpoplpush(ask: CommandScope, words: Words) -> Answer {
     carry(&ask, &words, End::Right, End::Left).await
 }
 
-pub(in crate::resp) async fn lmove(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lmove(ask: CommandScope, words: Words) -> Answer {
     let end = |word: &Bytes| match () {
         () if is(word, "left") => Ok(End::Left),
         () if is(word, "right") => Ok(End::Right),
@@ -133,7 +133,7 @@ pub(in crate::resp) async fn lmove(ask: Ask, words: Words) -> Answer {
 }
 
 /// Carries an element from one end of a list to the other. To another list it would take two writes.
-async fn carry(ask: &Ask, words: &Words, from: End, to: End) -> Answer {
+async fn carry(ask: &CommandScope, words: &Words, from: End, to: End) -> Answer {
     if words[1] != words[2] {
         return Err(refusals::refuse(&words[0]));
     }
@@ -150,24 +150,24 @@ async fn carry(ask: &Ask, words: &Words, from: End, to: End) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn llen(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn llen(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(ask.find(&words[1], Kind::List).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn lrange(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lrange(ask: CommandScope, words: Words) -> Answer {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
     let mut all = read(&ask, &words[1]).await?;
     let range = span(first, last, all.len());
     Ok(Reply::all(all.drain(range)))
 }
 
-pub(in crate::resp) async fn lindex(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lindex(ask: CommandScope, words: Words) -> Answer {
     let Some(all) = ask.find(&words[1], Kind::List).await? else { return Ok(Reply::Null) };
     let at = place(integer(&words[2])?, all.len());
     Ok(Reply::maybe(at.and_then(|at| all.members().nth(at)).map(|element| all.part(element.name))))
 }
 
-pub(in crate::resp) async fn lset(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lset(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         if held.value.is_none() {
             return Err(Refusal::NO_SUCH_KEY);
@@ -181,7 +181,7 @@ pub(in crate::resp) async fn lset(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn lrem(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lrem(ask: CommandScope, words: Words) -> Answer {
     let count = integer(&words[2])?;
     let answer = ask.change(&words[1], |held: Held| {
         let mut all = elements(held.value)?;
@@ -207,7 +207,7 @@ pub(in crate::resp) async fn lrem(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn ltrim(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn ltrim(ask: CommandScope, words: Words) -> Answer {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
     let answer = ask.change(&words[1], |held: Held| {
         if held.value.is_none() {
@@ -222,7 +222,7 @@ pub(in crate::resp) async fn ltrim(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn linsert(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn linsert(ask: CommandScope, words: Words) -> Answer {
     let after = match () {
         () if is(&words[2], "before") => 0,
         () if is(&words[2], "after") => 1,
@@ -282,7 +282,7 @@ impl Wanted {
     }
 }
 
-pub(in crate::resp) async fn lpos(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn lpos(ask: CommandScope, words: Words) -> Answer {
     let Wanted { rank, count, most } = Wanted::read(&words[3..])?;
     let all = read(&ask, &words[1]).await?;
 

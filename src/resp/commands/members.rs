@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::index;
 
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::reply::Refusal;
 use crate::resp::words::integer;
 use crate::resp::words::is;
@@ -84,7 +84,7 @@ pub(super) fn wanted(words: &[Bytes], with: &str) -> Result<(Option<i64>, bool),
 }
 
 /// Places drawn by chance: so many different ones, or, below zero, so many of which some may be the same.
-pub(super) fn draw(ask: &Ask, length: usize, count: i64) -> Result<Vec<usize>, Refusal> {
+pub(super) fn draw(ask: &CommandScope, length: usize, count: i64) -> Result<Vec<usize>, Refusal> {
     let mut rng = ask.server.env.rng("draw");
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if length == 0 {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::reply::Refusal;
 use crate::types::Bucket;
 use crate::types::Namespace;
@@ -17,7 +17,7 @@ const PAGE: usize = 100;
 
 /// A walk over the keys that begin with some bytes.
 pub(super) struct Pages<'a> {
-    ask: &'a Ask,
+    ask: &'a CommandScope,
     namespace: Namespace,
     begins: Blob,
     /// Where to go on; `None` at the end.
@@ -27,7 +27,7 @@ pub(super) struct Pages<'a> {
 
 impl<'a> Pages<'a> {
     /// All of them, or those from a part on.
-    pub(super) fn of(ask: &'a Ask, begins: &[u8], from: Option<u32>) -> Self {
+    pub(super) fn of(ask: &'a CommandScope, begins: &[u8], from: Option<u32>) -> Self {
         // A prefix that has a namespace of its own has all its keys there.
         let namespace = ask.namespace(begins).clone();
         // No key is as long as some prefixes are.
@@ -37,7 +37,7 @@ impl<'a> Pages<'a> {
     }
 
     /// All keys of a namespace.
-    pub(super) fn all(ask: &'a Ask, namespace: &Namespace) -> Self {
+    pub(super) fn all(ask: &'a CommandScope, namespace: &Namespace) -> Self {
         Self { namespace: namespace.clone(), ..Self::of(ask, &[], None) }
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::collection::Value;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Write;
 use crate::resp::commands::scores::Scored;
@@ -24,7 +24,7 @@ use crate::resp::words::span;
 
 /// By what a range is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum By {
+enum RangeKind {
     Rank,
     Score,
     Member,
@@ -49,11 +49,11 @@ enum Edge {
 }
 
 impl Bounds {
-    fn read(by: By, first: &Bytes, last: &Bytes) -> Result<Self, Refusal> {
+    fn read(by: RangeKind, first: &Bytes, last: &Bytes) -> Result<Self, Refusal> {
         Ok(match by {
-            By::Rank => Self::Rank(integer(first)?, integer(last)?),
-            By::Score => Self::Score([score(first)?, score(last)?]),
-            By::Member => Self::Member([edge(first)?, edge(last)?]),
+            RangeKind::Rank => Self::Rank(integer(first)?, integer(last)?),
+            RangeKind::Score => Self::Score([score(first)?, score(last)?]),
+            RangeKind::Member => Self::Member([edge(first)?, edge(last)?]),
         })
     }
 
@@ -102,7 +102,7 @@ fn edge(word: &Bytes) -> Result<Edge, Refusal> {
 /// What is asked of a range.
 #[derive(Debug)]
 struct Wanted {
-    by: By,
+    by: RangeKind,
     reversed: bool,
     with_scores: bool,
     /// How many are left out first, and the most that are taken.
@@ -110,10 +110,10 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn read(by: Option<By>, reversed: bool, mut words: &[Bytes]) -> Result<Self, Refusal> {
+    fn read(by: Option<RangeKind>, reversed: bool, mut words: &[Bytes]) -> Result<Self, Refusal> {
         // Only `ZRANGE` has all of them.
         let free = by.is_none();
-        let mut wanted = Self { by: by.unwrap_or(By::Rank), reversed, with_scores: false, limit: None };
+        let mut wanted = Self { by: by.unwrap_or(RangeKind::Rank), reversed, with_scores: false, limit: None };
 
         while let [word, rest @ ..] = words {
             words = match rest {
@@ -130,44 +130,44 @@ impl Wanted {
                     rest
                 }
                 rest if free && is(word, "byscore") => {
-                    wanted.by = By::Score;
+                    wanted.by = RangeKind::Score;
                     rest
                 }
                 rest if free && is(word, "bylex") => {
-                    wanted.by = By::Member;
+                    wanted.by = RangeKind::Member;
                     rest
                 }
                 _ => return Err(Refusal::SYNTAX),
             };
         }
 
-        if wanted.limit.is_some_and(|(_, most)| most != -1) && wanted.by == By::Rank {
+        if wanted.limit.is_some_and(|(_, most)| most != -1) && wanted.by == RangeKind::Rank {
             return Err(Refusal::of(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
             ));
         }
-        if wanted.with_scores && wanted.by == By::Member {
+        if wanted.with_scores && wanted.by == RangeKind::Member {
             return Err(Refusal::of("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
         }
         Ok(wanted)
     }
 }
 
-async fn range(ask: &Ask, words: &Words, wanted: Wanted) -> Answer {
+async fn range(ask: &CommandScope, words: &Words, wanted: Wanted) -> Answer {
     let with_scores = wanted.with_scores;
     Ok(members(select(ask, &words[1..4], wanted).await?.into_iter(), with_scores))
 }
 
 /// The members in a range; `words` are the key and the two ends.
-async fn select(ask: &Ask, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored>, Refusal> {
+async fn select(ask: &CommandScope, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored>, Refusal> {
     let Wanted { by, reversed, limit, .. } = wanted;
     // Backwards the greater edge comes first, but ranks count from the end that is begun at.
-    let swapped = reversed && by != By::Rank;
+    let swapped = reversed && by != RangeKind::Rank;
     let (first, last) = if swapped { (&words[2], &words[1]) } else { (&words[1], &words[2]) };
     let bounds = Bounds::read(by, first, last)?;
 
     let mut all = read(ask, &words[0]).await?;
-    if reversed && by == By::Rank {
+    if reversed && by == RangeKind::Rank {
         all.reverse();
     }
     let mut found: Vec<Scored> = all.drain(bounds.places(&all)).collect();
@@ -181,7 +181,7 @@ async fn select(ask: &Ask, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored
     Ok(found.into_iter().skip(skipped).take(most).collect())
 }
 
-pub(in crate::resp) async fn zrangestore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrangestore(ask: CommandScope, words: Words) -> Answer {
     let wanted = Wanted::read(None, false, &words[5..])?;
     if wanted.with_scores {
         return Err(Refusal::SYNTAX);
@@ -189,56 +189,56 @@ pub(in crate::resp) async fn zrangestore(ask: Ask, words: Words) -> Answer {
     store(&ask, &words[1], select(&ask, &words[2..5], wanted).await?).await
 }
 
-pub(in crate::resp) async fn zrange(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrange(ask: CommandScope, words: Words) -> Answer {
     range(&ask, &words, Wanted::read(None, false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrange(ask: Ask, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(By::Rank), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrange(ask: CommandScope, words: Words) -> Answer {
+    range(&ask, &words, Wanted::read(Some(RangeKind::Rank), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebyscore(ask: Ask, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(By::Score), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebyscore(ask: CommandScope, words: Words) -> Answer {
+    range(&ask, &words, Wanted::read(Some(RangeKind::Score), false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebyscore(ask: Ask, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(By::Score), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebyscore(ask: CommandScope, words: Words) -> Answer {
+    range(&ask, &words, Wanted::read(Some(RangeKind::Score), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebylex(ask: Ask, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(By::Member), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebylex(ask: CommandScope, words: Words) -> Answer {
+    range(&ask, &words, Wanted::read(Some(RangeKind::Member), false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebylex(ask: Ask, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(By::Member), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebylex(ask: CommandScope, words: Words) -> Answer {
+    range(&ask, &words, Wanted::read(Some(RangeKind::Member), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zcount(ask: Ask, words: Words) -> Answer {
-    count(&ask, &words, By::Score).await
+pub(in crate::resp) async fn zcount(ask: CommandScope, words: Words) -> Answer {
+    count(&ask, &words, RangeKind::Score).await
 }
 
-pub(in crate::resp) async fn zlexcount(ask: Ask, words: Words) -> Answer {
-    count(&ask, &words, By::Member).await
+pub(in crate::resp) async fn zlexcount(ask: CommandScope, words: Words) -> Answer {
+    count(&ask, &words, RangeKind::Member).await
 }
 
-async fn count(ask: &Ask, words: &Words, by: By) -> Answer {
+async fn count(ask: &CommandScope, words: &Words, by: RangeKind) -> Answer {
     let bounds = Bounds::read(by, &words[2], &words[3])?;
     Ok(Reply::count(bounds.places(&read(ask, &words[1]).await?).len()))
 }
 
-pub(in crate::resp) async fn zremrangebyrank(ask: Ask, words: Words) -> Answer {
-    remove(&ask, &words, By::Rank).await
+pub(in crate::resp) async fn zremrangebyrank(ask: CommandScope, words: Words) -> Answer {
+    remove(&ask, &words, RangeKind::Rank).await
 }
 
-pub(in crate::resp) async fn zremrangebyscore(ask: Ask, words: Words) -> Answer {
-    remove(&ask, &words, By::Score).await
+pub(in crate::resp) async fn zremrangebyscore(ask: CommandScope, words: Words) -> Answer {
+    remove(&ask, &words, RangeKind::Score).await
 }
 
-pub(in crate::resp) async fn zremrangebylex(ask: Ask, words: Words) -> Answer {
-    remove(&ask, &words, By::Member).await
+pub(in crate::resp) async fn zremrangebylex(ask: CommandScope, words: Words) -> Answer {
+    remove(&ask, &words, RangeKind::Member).await
 }
 
-async fn remove(ask: &Ask, words: &Words, by: By) -> Answer {
+async fn remove(ask: &CommandScope, words: &Words, by: RangeKind) -> Answer {
     let bounds = Bounds::read(by, &words[2], &words[3])?;
     let answer = ask.change(&words[1], |held: Held| {
         let mut all = scored(held.value)?;

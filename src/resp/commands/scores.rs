@@ -6,7 +6,7 @@ use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
 use crate::collection::by_score;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Life;
 use crate::resp::ask::Write;
@@ -40,7 +40,7 @@ fn name(member: &Scored) -> &Bytes {
     &member.1
 }
 
-pub(super) async fn read(ask: &Ask, key: &Bytes) -> Result<Vec<Scored>, Refusal> {
+pub(super) async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, Refusal> {
     scored(ask.read(key).await?.value)
 }
 
@@ -103,16 +103,16 @@ impl AddOptions {
     }
 }
 
-pub(in crate::resp) async fn zadd(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zadd(ask: CommandScope, words: Words) -> Answer {
     let (options, pairs) = AddOptions::read(&words[2..])?;
     add(&ask, &words[1], options, pairs).await
 }
 
-pub(in crate::resp) async fn zincrby(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zincrby(ask: CommandScope, words: Words) -> Answer {
     add(&ask, &words[1], AddOptions { adds_up: true, ..AddOptions::default() }, &words[2..]).await
 }
 
-async fn add(ask: &Ask, key: &Bytes, options: AddOptions, pairs: &[Bytes]) -> Answer {
+async fn add(ask: &CommandScope, key: &Bytes, options: AddOptions, pairs: &[Bytes]) -> Answer {
     let given = pairs.chunks(2).map(|pair| Ok((float(&pair[0]).ok_or(Refusal::NOT_A_FLOAT)?, &pair[1])));
     let given: Vec<(f64, &Bytes)> = given.collect::<Result<_, Refusal>>()?;
 
@@ -148,7 +148,7 @@ async fn add(ask: &Ask, key: &Bytes, options: AddOptions, pairs: &[Bytes]) -> An
     answer.await
 }
 
-pub(in crate::resp) async fn zrem(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrem(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let mut all = scored(held.value)?;
         let removed = remove(&mut all, &words[2..], name);
@@ -158,44 +158,44 @@ pub(in crate::resp) async fn zrem(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn zcard(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zcard(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(ask.find(&words[1], Kind::SortedSet).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn zscore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zscore(ask: CommandScope, words: Words) -> Answer {
     let all = ask.find(&words[1], Kind::SortedSet).await?;
     let member = all.as_ref().and_then(|all| all.member(&words[2]));
     Ok(member.map_or(Reply::Null, |member| Reply::Double(member.score)))
 }
 
-pub(in crate::resp) async fn zmscore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zmscore(ask: CommandScope, words: Words) -> Answer {
     let mut members = Members::new(read(&ask, &words[1]).await?, words.len() - 2, name);
     let mut score = |word: &Bytes| members.find(word).map_or(Reply::Null, |member| Reply::Double(member.0));
     Ok(Reply::Array(words[2..].iter().map(&mut score).collect()))
 }
 
-pub(in crate::resp) async fn zrank(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrank(ask: CommandScope, words: Words) -> Answer {
     let rank = rank(&ask, &words).await?;
     Ok(rank.map_or(Reply::Null, |(rank, _)| Reply::count(rank)))
 }
 
-pub(in crate::resp) async fn zrevrank(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrevrank(ask: CommandScope, words: Words) -> Answer {
     let rank = rank(&ask, &words).await?;
     Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members - 1 - rank)))
 }
 
 /// How many members stand before one, and how many there are.
-async fn rank(ask: &Ask, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
+async fn rank(ask: &CommandScope, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
     let Some(all) = ask.find(&words[1], Kind::SortedSet).await? else { return Ok(None) };
     let rank = all.members().position(|member| member.name == words[2]);
     Ok(rank.map(|rank| (rank, all.len())))
 }
 
-pub(in crate::resp) async fn zpopmin(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zpopmin(ask: CommandScope, words: Words) -> Answer {
     pop(&ask, &words, false).await
 }
 
-pub(in crate::resp) async fn zpopmax(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zpopmax(ask: CommandScope, words: Words) -> Answer {
     pop(&ask, &words, true).await
 }
 
@@ -205,7 +205,7 @@ pub(super) fn take(all: &mut Vec<Scored>, from_end: bool, wanted: usize) -> Vec<
     if from_end { all.drain(all.len() - wanted..).rev().collect() } else { all.drain(..wanted).collect() }
 }
 
-async fn pop(ask: &Ask, words: &Words, from_end: bool) -> Answer {
+async fn pop(ask: &CommandScope, words: &Words, from_end: bool) -> Answer {
     let count = match &words[2..] {
         [] => None,
         [count] => Some(amount(count)?),
@@ -227,7 +227,7 @@ async fn pop(ask: &Ask, words: &Words, from_end: bool) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn zrandmember(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zrandmember(ask: CommandScope, words: Words) -> Answer {
     let (count, with_scores) = wanted(&words[2..], "withscores")?;
     let all = read(&ask, &words[1]).await?;
     let drawn = draw(&ask, all.len(), count.unwrap_or(1))?;
@@ -239,7 +239,7 @@ pub(in crate::resp) async fn zrandmember(ask: Ask, words: Words) -> Answer {
 }
 
 /// Writes members in place of whatever a key holds. Answers with their number.
-pub(super) async fn store(ask: &Ask, key: &Bytes, mut members: Vec<Scored>) -> Answer {
+pub(super) async fn store(ask: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> Answer {
     members.sort_by(by_score);
     let count = Reply::count(members.len());
     ask.set(key, Value::SortedSet(members), Life::Usual).await?;
@@ -254,7 +254,7 @@ pub(super) fn members(members: impl Iterator<Item = Scored>, with_scores: bool) 
     Reply::all(members.map(|(_, member)| member))
 }
 
-pub(in crate::resp) async fn zscan(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn zscan(ask: CommandScope, words: Words) -> Answer {
     let all = read(&ask, &words[1]).await?;
     let options = scan_options(&words, !all.is_empty())?;
     let all = all.into_iter().filter(|(_, member)| options.fits(member));

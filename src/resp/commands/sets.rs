@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Life;
 use crate::resp::ask::Write;
@@ -37,11 +37,11 @@ fn name(member: &Bytes) -> &Bytes {
     member
 }
 
-async fn read(ask: &Ask, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
+async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
     members(ask.read(key).await?.value)
 }
 
-pub(in crate::resp) async fn sadd(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sadd(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let mut members = Members::new(members(held.value)?, words.len() - 2, name);
         let mut added = 0;
@@ -58,7 +58,7 @@ pub(in crate::resp) async fn sadd(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn srem(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn srem(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let mut members = members(held.value)?;
         let removed = remove(&mut members, &words[2..], name);
@@ -68,25 +68,25 @@ pub(in crate::resp) async fn srem(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn smembers(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn smembers(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::Set(read(&ask, &words[1]).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(in crate::resp) async fn scard(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn scard(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(ask.find(&words[1], Kind::Set).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn sismember(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sismember(ask: CommandScope, words: Words) -> Answer {
     let all = ask.find(&words[1], Kind::Set).await?;
     Ok(Reply::yes(all.is_some_and(|all| all.member(&words[2]).is_some())))
 }
 
-pub(in crate::resp) async fn smismember(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn smismember(ask: CommandScope, words: Words) -> Answer {
     let mut members = Members::new(read(&ask, &words[1]).await?, words.len() - 2, name);
     Ok(Reply::Array(words[2..].iter().map(|member| Reply::yes(members.find(member).is_some())).collect()))
 }
 
-pub(in crate::resp) async fn spop(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn spop(ask: CommandScope, words: Words) -> Answer {
     let count = match &words[2..] {
         [] => None,
         [count] => Some(amount(count)?),
@@ -109,7 +109,7 @@ pub(in crate::resp) async fn spop(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn srandmember(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn srandmember(ask: CommandScope, words: Words) -> Answer {
     if words.len() > 3 {
         return Err(Refusal::SYNTAX);
     }
@@ -120,7 +120,7 @@ pub(in crate::resp) async fn srandmember(ask: Ask, words: Words) -> Answer {
     Ok(if count.is_some() { Reply::all(drawn) } else { Reply::maybe(drawn.next()) })
 }
 
-pub(in crate::resp) async fn sscan(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sscan(ask: CommandScope, words: Words) -> Answer {
     let members = read(&ask, &words[1]).await?;
     let options = scan_options(&words, !members.is_empty())?;
     Ok(whole(members.into_iter().filter(|member| options.fits(member))))
@@ -134,38 +134,38 @@ enum Join {
     Diff,
 }
 
-pub(in crate::resp) async fn sinter(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sinter(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::Set(join(&ask, &words[1..], Join::Inter).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(in crate::resp) async fn sunion(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sunion(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::Set(join(&ask, &words[1..], Join::Union).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(in crate::resp) async fn sdiff(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sdiff(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::Set(join(&ask, &words[1..], Join::Diff).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(in crate::resp) async fn sinterstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sinterstore(ask: CommandScope, words: Words) -> Answer {
     store(&ask, &words, Join::Inter).await
 }
 
-pub(in crate::resp) async fn sunionstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sunionstore(ask: CommandScope, words: Words) -> Answer {
     store(&ask, &words, Join::Union).await
 }
 
-pub(in crate::resp) async fn sdiffstore(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sdiffstore(ask: CommandScope, words: Words) -> Answer {
     store(&ask, &words, Join::Diff).await
 }
 
-async fn store(ask: &Ask, words: &Words, how: Join) -> Answer {
+async fn store(ask: &CommandScope, words: &Words, how: Join) -> Answer {
     let joined = join(ask, &words[2..], how).await?;
     let count = Reply::count(joined.len());
     ask.set(&words[1], Value::Set(joined), Life::Usual).await?;
     Ok(count)
 }
 
-pub(in crate::resp) async fn sintercard(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn sintercard(ask: CommandScope, words: Words) -> Answer {
     let count = usize::try_from(integer(&words[1]).unwrap_or(0)).ok().filter(|count| *count > 0);
     let count = count.ok_or(Refusal::of("ERR numkeys should be greater than 0"))?;
     if words.len() < 2 + count {
@@ -177,7 +177,7 @@ pub(in crate::resp) async fn sintercard(ask: Ask, words: Words) -> Answer {
 }
 
 /// Each set is as it was when it was read: they are not read as one.
-async fn join(ask: &Ask, keys: &[Bytes], how: Join) -> Result<Vec<Bytes>, Refusal> {
+async fn join(ask: &CommandScope, keys: &[Bytes], how: Join) -> Result<Vec<Bytes>, Refusal> {
     let sets = ask.read_all(keys).await?.into_iter().map(|held| members(held.value));
     let mut sets = sets.collect::<Result<Vec<_>, _>>()?.into_iter();
     let mut joined = sets.next().unwrap_or_default();

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use crate::collection::Stored;
 use crate::collection::Value;
 use crate::limits;
-use crate::resp::ask::Ask;
+use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
 use crate::resp::ask::Life;
 use crate::resp::ask::Write;
@@ -31,15 +31,15 @@ pub(super) fn string(value: Option<Stored>) -> Result<Option<Bytes>, Refusal> {
     value.map(|value| value.into_string().ok_or(Refusal::WRONG_TYPE)).transpose()
 }
 
-pub(in crate::resp) async fn get(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn get(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::maybe(string(ask.read(&words[1]).await?.value)?))
 }
 
-pub(in crate::resp) async fn strlen(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn strlen(ask: CommandScope, words: Words) -> Answer {
     Ok(Reply::count(string(ask.read(&words[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
 }
 
-pub(in crate::resp) async fn getrange(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn getrange(ask: CommandScope, words: Words) -> Answer {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
     let bytes = string(ask.read(&words[1]).await?.value)?.unwrap_or_default();
     let part = part(first, last, bytes.len());
@@ -53,7 +53,7 @@ pub(super) fn part(first: i64, last: i64, length: usize) -> Range<usize> {
     if first < 0 && last < 0 && first > last { 0..0 } else { span(first, if is_before { 0 } else { last }, length) }
 }
 
-pub(in crate::resp) async fn mget(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn mget(ask: CommandScope, words: Words) -> Answer {
     let held = ask.read_all(&words[1..]).await?;
     // What is no string is as good as missing.
     Ok(Reply::Array(held.into_iter().map(|held| Reply::maybe(string(held.value).unwrap_or(None))).collect()))
@@ -104,7 +104,7 @@ impl SetOptions {
     }
 }
 
-pub(in crate::resp) async fn set(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn set(ask: CommandScope, words: Words) -> Answer {
     let (key, value) = (&words[1], &words[2]);
     let options = SetOptions::read(&words[3..])?;
     let life = options.life.as_ref().map(|(span, amount)| span.life(&ask, amount, "set"));
@@ -124,7 +124,7 @@ pub(in crate::resp) async fn set(ask: Ask, words: Words) -> Answer {
 }
 
 /// A `SET` that depends on what the key holds.
-async fn change_to(ask: &Ask, key: &Bytes, value: &Bytes, life: Life, options: &SetOptions) -> Answer {
+async fn change_to(ask: &CommandScope, key: &Bytes, value: &Bytes, life: Life, options: &SetOptions) -> Answer {
     let answer = ask.change(key, |held| {
         let done = match options.only_if {
             None => true,
@@ -145,26 +145,26 @@ async fn change_to(ask: &Ask, key: &Bytes, value: &Bytes, life: Life, options: &
     answer.await
 }
 
-pub(in crate::resp) async fn setnx(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn setnx(ask: CommandScope, words: Words) -> Answer {
     let created = ask.create(&words[1], Value::String(words[2].clone()), Life::Usual).await?;
     Ok(Reply::yes(created))
 }
 
-pub(in crate::resp) async fn setex(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn setex(ask: CommandScope, words: Words) -> Answer {
     set_for(&ask, &words, Span::Seconds, "setex").await
 }
 
-pub(in crate::resp) async fn psetex(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn psetex(ask: CommandScope, words: Words) -> Answer {
     set_for(&ask, &words, Span::Millis, "psetex").await
 }
 
-async fn set_for(ask: &Ask, words: &Words, span: Span, name: &str) -> Answer {
+async fn set_for(ask: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
     let life = span.life(ask, &words[2], name)?;
     ask.set(&words[1], Value::String(words[3].clone()), life).await?;
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn mset(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn mset(ask: CommandScope, words: Words) -> Answer {
     if words.len().is_multiple_of(2) {
         return Err(Refusal::of("ERR wrong number of arguments for 'mset' command"));
     }
@@ -178,7 +178,7 @@ pub(in crate::resp) async fn mset(ask: Ask, words: Words) -> Answer {
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn msetnx(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn msetnx(ask: CommandScope, words: Words) -> Answer {
     if words.len().is_multiple_of(2) {
         return Err(Refusal::of("ERR wrong number of arguments for 'msetnx' command"));
     }
@@ -193,12 +193,12 @@ pub(in crate::resp) async fn msetnx(ask: Ask, words: Words) -> Answer {
     Ok(Reply::yes(ask.create(&words[1], Value::String(value), Life::Usual).await?))
 }
 
-pub(in crate::resp) async fn getset(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn getset(ask: CommandScope, words: Words) -> Answer {
     let options = SetOptions { answers_old: true, ..SetOptions::default() };
     change_to(&ask, &words[1], &words[2], Life::Usual, &options).await
 }
 
-pub(in crate::resp) async fn getdel(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn getdel(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held| match string(held.value)? {
         Some(bytes) => Ok((Write::Delete, Reply::Bulk(bytes))),
         None => Ok((Write::Nothing, Reply::Null)),
@@ -206,7 +206,7 @@ pub(in crate::resp) async fn getdel(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn getex(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn getex(ask: CommandScope, words: Words) -> Answer {
     let span = match &words[2..] {
         [] => return get(ask, words).await,
         [word] if is(word, "persist") => None,
@@ -222,7 +222,7 @@ pub(in crate::resp) async fn getex(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn append(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn append(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held| {
         let old = string(held.value)?.unwrap_or_default();
         if old.len() + words[2].len() > limits::VALUE_MAX {
@@ -237,7 +237,7 @@ pub(in crate::resp) async fn append(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn setrange(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn setrange(ask: CommandScope, words: Words) -> Answer {
     let offset = usize::try_from(integer(&words[2])?).map_err(|_| Refusal::of("ERR offset is out of range"))?;
     let part = &words[3];
 
@@ -258,24 +258,24 @@ pub(in crate::resp) async fn setrange(ask: Ask, words: Words) -> Answer {
     answer.await
 }
 
-pub(in crate::resp) async fn incr(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn incr(ask: CommandScope, words: Words) -> Answer {
     add(&ask, &words[1], 1).await
 }
 
-pub(in crate::resp) async fn decr(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn decr(ask: CommandScope, words: Words) -> Answer {
     add(&ask, &words[1], -1).await
 }
 
-pub(in crate::resp) async fn incrby(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn incrby(ask: CommandScope, words: Words) -> Answer {
     add(&ask, &words[1], integer(&words[2])?).await
 }
 
-pub(in crate::resp) async fn decrby(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn decrby(ask: CommandScope, words: Words) -> Answer {
     let by = integer(&words[2])?.checked_neg().ok_or(Refusal::of("ERR decrement would overflow"))?;
     add(&ask, &words[1], by).await
 }
 
-async fn add(ask: &Ask, key: &Bytes, by: i64) -> Answer {
+async fn add(ask: &CommandScope, key: &Bytes, by: i64) -> Answer {
     let answer = ask.change(key, |held: Held| {
         let sum = sum(string(held.value)?.as_deref(), by)?;
         Ok((Write::Value(Value::String(sum.to_string().into())), Reply::Integer(sum)))
@@ -289,7 +289,7 @@ pub(in crate::resp) fn sum(old: Option<&[u8]>, by: i64) -> Result<i64, Refusal> 
     old.checked_add(by).ok_or(Refusal::of("ERR increment or decrement would overflow"))
 }
 
-pub(in crate::resp) async fn incrbyfloat(ask: Ask, words: Words) -> Answer {
+pub(in crate::resp) async fn incrbyfloat(ask: CommandScope, words: Words) -> Answer {
     let answer = ask.change(&words[1], |held: Held| {
         let sum = float_sum(string(held.value)?.as_deref(), &words[2], Refusal::NOT_A_FLOAT)?;
         Ok((Write::Value(Value::String(sum.clone())), Reply::Bulk(sum)))

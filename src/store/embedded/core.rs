@@ -42,23 +42,23 @@ use crate::store::embedded::log::Need;
 use crate::store::embedded::log::Shared;
 use crate::store::epoch;
 use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::Memo;
+use crate::store::epoch::SavedPosition;
 use crate::store::epoch::StoragePosition;
 use crate::store::health::Pulse;
 use crate::store::health::Trouble;
-use crate::store::memo;
+use crate::store::position_file;
 use crate::types::Bucket;
 use crate::types::Epoch;
 use crate::types::Partitions;
 
-pub(crate) struct Core {
+pub(crate) struct EngineCore {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) durability: Durability,
     pub(super) hash: ClusterHash,
     pub(super) buckets: Partitions,
     pub(super) env: Env,
     pub(super) pulse: Pulse,
-    pub(super) boot: u64,
+    pub(super) opens: u64,
     /// The machine's run, see [`epoch::succeed_on_disk`].
     pub(super) run: String,
     pub(super) epoch: AtomicU64,
@@ -72,13 +72,13 @@ pub(crate) struct Core {
     pub(super) begun: Arc<Notify>,
     pub(super) shared: Shared,
     pub(super) log: Mutex<Log>,
-    /// Held while the memo is written, so that an older one does not come last.
+    /// Held while the position file is written, so that an older one does not come last.
     pub(super) noting: Mutex<()>,
     /// Keeps other processes out; `None` after closing, and where the disk is a process's own.
     pub(super) lock: Mutex<Option<File>>,
 }
 
-impl Core {
+impl EngineCore {
     pub(super) fn epoch(&self) -> Epoch {
         Epoch(self.epoch.load(Ordering::Acquire))
     }
@@ -195,7 +195,7 @@ impl Core {
         self.commit(&mut log, &[], Terms::SYNCED)?;
 
         drop(log);
-        self.save_memo(false).map_err(|error| unavailable(&error))?;
+        self.save_position(false).map_err(|error| unavailable(&error))?;
         Ok(epoch)
     }
 
@@ -237,17 +237,17 @@ impl Core {
         terms: Terms,
         need: Need,
     ) -> Result<(), StoreError> {
-        let seal = self.next_seal(false);
+        let trailer = self.next_trailer(false);
         let files = log.number;
         // What is new comes last, so that it holds.
         let entries = moved.iter().map(Moved::entry).chain(mutations.iter().map(entry));
-        let written = log.append(&self.shared, &seal, entries, (terms, need));
+        let written = log.append(&self.shared, &trailer, entries, (terms, need));
 
         if log.number != files {
             self.begun.notify_one();
         }
         written.map_err(|error| self.failed(&error))?;
-        self.commits.store(seal.position.commits, Ordering::Release);
+        self.commits.store(trailer.position.commits, Ordering::Release);
         Ok(())
     }
 
@@ -287,9 +287,9 @@ impl Core {
         let recovered = self.prepare().and_then(|()| {
             let mut log = self.writer();
             log.begin(&self.shared, 0, Need::Upkeep)?;
-            let seal = self.next_seal(false);
-            log.append(&self.shared, &seal, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
-            self.commits.store(seal.position.commits, Ordering::Release);
+            let trailer = self.next_trailer(false);
+            log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
+            self.commits.store(trailer.position.commits, Ordering::Release);
             Ok(())
         });
 
@@ -304,10 +304,10 @@ impl Core {
     }
 
     /// Writes down how far the storage has come.
-    pub(super) fn save_memo(&self, clean: bool) -> io::Result<()> {
+    pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
         let _noting = self.noting.lock().unwrap_or_else(PoisonError::into_inner);
-        let memo = Memo { position: self.position(), clean, synced: self.synced(), run: self.run.clone() };
-        self.disk.write_note(&memo::encode(&memo, &self.hash)?)
+        let saved = SavedPosition { position: self.position(), clean, synced: self.synced(), run: self.run.clone() };
+        self.disk.write_note(&position_file::encode(&saved, &self.hash)?)
     }
 
     /// Closes the storage in order.
@@ -317,11 +317,11 @@ impl Core {
             return Err(StoreError::Unavailable("it was closed before".to_owned()));
         }
 
-        let seal = self.next_seal(true);
-        let written = log.append(&self.shared, &seal, std::iter::empty(), (Terms::SYNCED, Need::Upkeep));
+        let trailer = self.next_trailer(true);
+        let written = log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep));
         let closed = written.and_then(|()| {
-            self.commits.store(seal.position.commits, Ordering::Release);
-            self.save_memo(true)
+            self.commits.store(trailer.position.commits, Ordering::Release);
+            self.save_position(true)
         });
 
         self.shared.write().clear();
@@ -363,10 +363,10 @@ impl Core {
     }
 
     pub(super) fn position(&self) -> StoragePosition {
-        StoragePosition { epoch: self.epoch(), boot: self.boot, commits: self.commits.load(Ordering::Acquire) }
+        StoragePosition { epoch: self.epoch(), opens: self.opens, commits: self.commits.load(Ordering::Acquire) }
     }
 
-    pub(super) fn next_seal(&self, clean: bool) -> BatchTrailer {
+    pub(super) fn next_trailer(&self, clean: bool) -> BatchTrailer {
         let position = self.position();
         BatchTrailer {
             position: StoragePosition { commits: position.commits + 1, ..position },

@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::store::files::create_directory;
 use crate::store::files::remove_file;
 use crate::store::files::replace_file;
-use crate::store::memo::MemoFile;
+use crate::store::position_file::PositionFile;
 
 /// A folder on a disk, with a small note beside it.
 pub(crate) trait Disk: Send + Sync + 'static {
@@ -53,12 +53,12 @@ pub(crate) trait DiskFile: Send + Sync {
 /// A folder of the system's.
 pub(crate) struct Folder {
     path: PathBuf,
-    note: MemoFile,
+    note: PositionFile,
 }
 
 impl Folder {
     /// The folder at this path, which is made when it is not there, and the note at the other one.
-    pub(crate) fn open(path: PathBuf, note: MemoFile) -> io::Result<Self> {
+    pub(crate) fn open(path: PathBuf, note: PositionFile) -> io::Result<Self> {
         create_directory(&path)?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;

@@ -165,11 +165,11 @@ fn gap(bytes: &[u8]) -> Option<Gap> {
     Some((u64::from_le_bytes(array(bytes, 0)?), u64::from_le_bytes(array(bytes, 8)?)))
 }
 
-/// What a frame says of itself. It is the batch with the number `seal.position.commits`.
+/// What a frame says of itself. It is the batch with the number `trailer.position.commits`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameHead {
     /// How far the storage had come.
-    pub(crate) seal: BatchTrailer,
+    pub(crate) trailer: BatchTrailer,
     /// The number of the frame before it.
     pub(crate) previous: u64,
     /// The last frame that was surely on disk when this one was written.
@@ -183,7 +183,7 @@ pub(crate) struct FrameHead {
 impl FrameHead {
     /// The number of the frame.
     pub(crate) fn number(&self) -> u64 {
-        self.seal.position.commits
+        self.trailer.position.commits
     }
 
     /// Bytes up to where the next frame may begin.
@@ -199,10 +199,10 @@ impl FrameHead {
 
         let number = |at| Some(u64::from_le_bytes(array(bytes, at)?));
         let flags = u32::from_le_bytes(array(bytes, 60)?);
-        let position = StoragePosition { epoch: Epoch(number(40)?), boot: number(48)?, commits: number(16)? };
+        let position = StoragePosition { epoch: Epoch(number(40)?), opens: number(48)?, commits: number(16)? };
 
         Some(Self {
-            seal: BatchTrailer { position, clean: flags & CLEAN != 0, synced: flags & SYNCED != 0 },
+            trailer: BatchTrailer { position, clean: flags & CLEAN != 0, synced: flags & SYNCED != 0 },
             previous: number(24)?,
             durable: number(32)?,
             entries: u32::from_le_bytes(array(bytes, 12)?),
@@ -220,7 +220,6 @@ pub(crate) fn is_whole(head_and_entries: &[u8]) -> bool {
 /// What a frame says of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content<'a> {
-    /// Its value.
     Value(&'a [u8]),
     /// That there is none any more.
     Deleted,
@@ -273,7 +272,7 @@ pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
 
 /// Writes a frame: head, entries, values. The caller has seen to it that it is no longer than [`FRAME_MAX`].
 pub(crate) fn frame<'a>(
-    seal: &BatchTrailer,
+    trailer: &BatchTrailer,
     previous: u64,
     durable: u64,
     entries: impl Iterator<Item = Entry<'a>> + Clone,
@@ -302,12 +301,12 @@ pub(crate) fn frame<'a>(
         }
     }
 
-    let flags = if seal.clean { CLEAN } else { 0 } | if seal.synced { SYNCED } else { 0 };
-    let position = seal.position;
+    let flags = if trailer.clean { CLEAN } else { 0 } | if trailer.synced { SYNCED } else { 0 };
+    let position = trailer.position;
     frame[8..12].copy_from_slice(FRAME_MAGIC);
     frame[12..16].copy_from_slice(&narrow(listed - HEAD).to_le_bytes());
     for (at, number) in
-        [(16, position.commits), (24, previous), (32, durable), (40, position.epoch.0), (48, position.boot)]
+        [(16, position.commits), (24, previous), (32, durable), (40, position.epoch.0), (48, position.opens)]
     {
         frame[at..at + 8].copy_from_slice(&number.to_le_bytes());
     }
@@ -381,7 +380,7 @@ mod tests {
     use proptest::prelude::proptest;
 
     const SEAL: BatchTrailer = BatchTrailer {
-        position: StoragePosition { epoch: Epoch(0x0102), boot: 3, commits: 0x0405 },
+        position: StoragePosition { epoch: Epoch(0x0102), opens: 3, commits: 0x0405 },
         clean: false,
         synced: true,
     };
@@ -427,7 +426,7 @@ mod tests {
     fn what_is_written_is_read_and_each_damaged_byte_is_noticed() {
         let whole = frame(&SEAL, 1, 0, entries().into_iter());
         let head = FrameHead::decode(&whole).unwrap();
-        assert_eq!((head.seal, head.previous, head.durable, head.length()), (SEAL, 1, 0, whole.len() as u64));
+        assert_eq!((head.trailer, head.previous, head.durable, head.length()), (SEAL, 1, 0, whole.len() as u64));
         let listed = &whole[..HEAD + usize::try_from(head.entries).unwrap()];
         assert!(is_whole(listed));
         let (mut reading, mut found) = (Entries::new(&head), Vec::new());

@@ -37,7 +37,7 @@ pub(crate) struct Loaded {
     pub(crate) log: Log,
     pub(crate) shared: Shared,
     /// How far the storage had come; `None` when it is empty.
-    pub(crate) seal: Option<BatchTrailer>,
+    pub(crate) trailer: Option<BatchTrailer>,
     /// Places in which something is missing since the last start.
     pub(crate) lost: usize,
 }
@@ -80,7 +80,7 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
     let Files { known, spares, name, gaps } = look(&*disk, &owner)?;
     let newest = known.values().next_back().map(|known| known.head.clone());
     let mut index = Index::new(buckets, cache_bytes);
-    let mut loading = Loading { index: &mut index, seal: None, gaps };
+    let mut loading = Loading { index: &mut index, trailer: None, gaps };
 
     let mut follows = known.values().map(|known| known.head.follows).skip(1).map(Some).chain([None]);
     for (number, Known { name, file, head }) in &known {
@@ -89,10 +89,10 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         loading.file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
     }
 
-    let Loading { seal, gaps, .. } = loading;
+    let Loading { trailer, gaps, .. } = loading;
     let before = newest.as_ref().map_or(&[][..], |newest| &newest.gaps);
     let lost = gaps.iter().filter(|gap| !before.contains(gap)).count();
-    let last = seal.map_or(0, |seal| seal.position.commits);
+    let last = trailer.map_or(0, |trailer| trailer.position.commits);
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
 
     let log = Log {
@@ -109,7 +109,7 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         name,
         cleaner: Cleaner::default(),
     };
-    Ok(Loaded { log, shared: Shared::new(index), seal, lost })
+    Ok(Loaded { log, shared: Shared::new(index), trailer, lost })
 }
 
 /// What the beginnings of the files tell.
@@ -173,7 +173,7 @@ fn look(disk: &dyn Disk, owner: &str) -> Result<Files, Refusal> {
 
 struct Loading<'a> {
     index: &'a mut Index,
-    seal: Option<BatchTrailer>,
+    trailer: Option<BatchTrailer>,
     gaps: Vec<Gap>,
 }
 
@@ -183,7 +183,7 @@ impl Loading<'_> {
         let listed = chain.last.is_some()
             && keys::read(disk, name, chain, |at, head, listed| {
                 self.index.learn(number, at, head, listed, false);
-                self.seal = Some(head.seal);
+                self.trailer = Some(head.trailer);
             })
             .unwrap_or(false);
 
@@ -218,7 +218,7 @@ impl Loading<'_> {
                 let listed = reader.bytes(at, listed)?.unwrap_or_default();
                 self.index.learn(number, at, head, listed, false);
             }
-            self.seal = Some(head.seal);
+            self.trailer = Some(head.trailer);
             Ok(true)
         })?;
 

@@ -115,7 +115,7 @@ impl Log {
     pub(super) fn append<'a>(
         &mut self,
         shared: &Shared,
-        seal: &BatchTrailer,
+        trailer: &BatchTrailer,
         entries: impl Iterator<Item = Entry<'a>> + Clone,
         (terms, need): (Terms, Need),
     ) -> io::Result<()> {
@@ -130,7 +130,7 @@ impl Log {
             self.begin(shared, room, need)?;
         }
 
-        let frame = format::frame(seal, self.last, self.durable, entries);
+        let frame = format::frame(trailer, self.last, self.durable, entries);
         if let Err(error) = self.write(&frame, synced) {
             tracing::warn!(%error, "a write to the storage failed: it goes on in another file");
             self.current = None;
@@ -138,7 +138,7 @@ impl Log {
             self.write(&frame, synced).inspect_err(|_| self.current = None)?;
         }
 
-        self.tell(shared, seal, frame, Terms { synced, ..terms });
+        self.tell(shared, trailer, frame, Terms { synced, ..terms });
         Ok(())
     }
 
@@ -149,11 +149,11 @@ impl Log {
     }
 
     /// The frame is written: now it counts.
-    fn tell(&mut self, shared: &Shared, seal: &BatchTrailer, frame: Vec<u8>, terms: Terms) {
+    fn tell(&mut self, shared: &Shared, trailer: &BatchTrailer, frame: Vec<u8>, terms: Terms) {
         let Some((current, head)) = self.current.as_mut().zip(FrameHead::decode(&frame)) else { return };
         let (file, at) = (current.number, current.end);
         current.end += frame.len() as u64;
-        self.last = seal.position.commits;
+        self.last = trailer.position.commits;
 
         let index = &mut *shared.write();
         index.learn(file, at, &head, &frame, terms.is_checked);
@@ -167,11 +167,11 @@ impl Log {
 
     /// Makes all frames durable.
     pub(super) fn sync(&mut self, shared: &Shared) -> io::Result<()> {
-        if self.settle(shared) { Ok(()) } else { self.begin(shared, 0, Need::Upkeep) }
+        if self.sync_newest(shared) { Ok(()) } else { self.begin(shared, 0, Need::Upkeep) }
     }
 
     /// Syncs the newest file, which is done with when that fails. Returns whether all is durable.
-    fn settle(&mut self, shared: &Shared) -> bool {
+    fn sync_newest(&mut self, shared: &Shared) -> bool {
         if shared.read().unsynced.is_empty() {
             return true;
         }
@@ -191,7 +191,7 @@ impl Log {
     /// Begins the next file, with room for this many bytes behind what is not surely on disk yet.
     pub(super) fn begin(&mut self, shared: &Shared, room: u64, need: Need) -> io::Result<()> {
         // So that only the newest file can have anything that a power cut takes.
-        self.settle(shared);
+        self.sync_newest(shared);
         let unsynced = shared.read().unsynced.clone();
         let length: u64 = unsynced.iter().map(|unsynced| unsynced.frame.len() as u64).sum();
         let spare = self.take(shared, DATA + length + room, need)?;

@@ -57,11 +57,11 @@ use crate::store::StoreIdentity;
 use crate::store::StoreSize;
 use crate::store::Terms;
 use crate::store::Warning;
-use crate::store::embedded::core::Core;
+use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::disk::Folder;
 use crate::store::embedded::open::Opening;
 use crate::store::files::create_directory;
-use crate::store::memo::MemoFile;
+use crate::store::position_file::PositionFile;
 use crate::types::Bucket;
 use crate::types::Epoch;
 use crate::types::Partitions;
@@ -83,7 +83,7 @@ pub struct EmbeddedOptions {
 /// counts as crashed.
 #[derive(Clone)]
 pub struct Embedded {
-    core: Arc<Core>,
+    core: Arc<EngineCore>,
     /// Ends the keeper with the engine.
     scope: Arc<StopOnDrop>,
 }
@@ -117,7 +117,7 @@ impl Embedded {
     }
 
     /// Has the storage looked after, in this scope.
-    pub(crate) fn start(core: Core, scope: Env) -> Self {
+    pub(crate) fn start(core: EngineCore, scope: Env) -> Self {
         let core = Arc::new(core);
         // The next files.
         core.begun.notify_one();
@@ -174,7 +174,7 @@ impl Embedded {
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
-        self.run(Core::flush).await
+        self.run(EngineCore::flush).await
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
@@ -190,12 +190,12 @@ impl Embedded {
         if left > 0 {
             tracing::warn!("the storage's keeper did not end in time");
         }
-        self.run(Core::close).await
+        self.run(EngineCore::close).await
     }
 
     async fn run<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&Core) -> Result<T, StoreError> + Send + 'static,
+        job: impl FnOnce(&EngineCore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let core = self.core.clone();
         let delay = self.core.disk.delay();
@@ -214,16 +214,16 @@ fn open_folder(
     options: EmbeddedOptions,
     identity: StoreIdentity,
     env: Env,
-) -> Result<(Core, Vec<Warning>), OpenError> {
+) -> Result<(EngineCore, Vec<Warning>), OpenError> {
     let failed = |error| OpenError::File { path: directory.to_owned(), error };
     create_directory(directory).map_err(failed)?;
-    // Locked before anything is looked at, so that two processes share neither the files nor the memo.
+    // Locked before anything is looked at, so that two processes share neither the files nor the position file.
     let lock = Some(open::lock(directory)?);
     let taken_over = takeover::take_over(directory, &identity)?;
 
     let folder = directory.join("log");
-    let memo = MemoFile::at(directory.join("store.memo"));
-    let disk = Arc::new(Folder::open(folder.clone(), memo).map_err(failed)?);
+    let position_file = PositionFile::at(directory.join("store.memo"));
+    let disk = Arc::new(Folder::open(folder.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
     let run = open::machine_run();
@@ -233,7 +233,7 @@ fn open_folder(
 }
 
 /// Syncs the storage as often as its durability says, whatever else is done for it.
-async fn sync(core: Weak<Core>, env: Env) {
+async fn sync(core: Weak<EngineCore>, env: Env) {
     let Some(durability) = core.upgrade().map(|core| core.durability) else { return };
     let mut tick = timer(
         &env,
@@ -255,13 +255,13 @@ async fn sync(core: Weak<Core>, env: Env) {
 }
 
 /// Looks after the storage until it is dropped or told to stop.
-async fn keep(core: Weak<Core>, env: Env) {
+async fn keep(core: Weak<EngineCore>, env: Env) {
     let Some(begun) = core.upgrade().map(|core| core.begun.clone()) else { return };
-    let mut memo = timer(&env, limits::STORE_MEMO_INTERVAL);
+    let mut saving = timer(&env, limits::STORE_POSITION_FILE_INTERVAL);
     let mut looked_at = None;
 
     loop {
-        let job: fn(&Core) = tokio::select! {
+        let job: fn(&EngineCore) = tokio::select! {
             biased;
             () = env.stopped() => return,
             () = env.tick(limits::STORE_UPKEEP) => {
@@ -273,7 +273,7 @@ async fn keep(core: Weak<Core>, env: Env) {
                 }
                 look_after
             }
-            _ = memo.tick() => remember,
+            _ = saving.tick() => remember,
             () = begun.notified() => prepare,
         };
 
@@ -288,14 +288,14 @@ fn timer(env: &Env, period: Duration) -> Interval {
     timer
 }
 
-async fn run_job(core: Arc<Core>, job: fn(&Core)) {
+async fn run_job(core: Arc<EngineCore>, job: fn(&EngineCore)) {
     let env = core.env.clone();
     if env.blocking(move || job(&core)).await.is_none() && !env.is_stopping() {
         tracing::error!("the storage's upkeep ended in a panic");
     }
 }
 
-fn sync_now(core: &Core) {
+fn sync_now(core: &EngineCore) {
     // A failure is reported to the health by the call itself.
     if core.pulse.trouble().is_none()
         && let Err(error) = core.flush()
@@ -304,7 +304,7 @@ fn sync_now(core: &Core) {
     }
 }
 
-fn look_after(core: &Core) {
+fn look_after(core: &EngineCore) {
     core.recover();
     for _ in 0..limits::STORE_CLEAN_PIECES {
         match core.make_room() {
@@ -318,7 +318,7 @@ fn look_after(core: &Core) {
     }
 }
 
-fn prepare(core: &Core) {
+fn prepare(core: &EngineCore) {
     // So that it is noticed if the file that has just begun gets lost.
     remember(core);
     if let Err(error) = core.prepare().and_then(|()| core.list_keys()) {
@@ -326,9 +326,9 @@ fn prepare(core: &Core) {
     }
 }
 
-fn remember(core: &Core) {
-    if let Err(error) = core.save_memo(false) {
-        tracing::warn!(%error, "writing the storage's memo");
+fn remember(core: &EngineCore) {
+    if let Err(error) = core.save_position(false) {
+        tracing::warn!(%error, "writing the storage's position file");
     }
 }
 

@@ -20,7 +20,7 @@ use crate::store::StoreIdentity;
 use crate::store::Terms;
 use crate::store::Warning;
 use crate::store::embedded::EmbeddedOptions;
-use crate::store::embedded::core::Core;
+use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::core::is_full;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::format::VERSION;
@@ -33,8 +33,8 @@ use crate::store::epoch;
 use crate::store::epoch::BatchTrailer;
 use crate::store::epoch::StoragePosition;
 use crate::store::health::Pulse;
-use crate::store::memo;
-use crate::store::memo::Found;
+use crate::store::position_file;
+use crate::store::position_file::Found;
 
 /// By how much the numbers of frames grow with each start, more than any session writes.
 const NUMBERS_A_SESSION: u64 = 1 << 32;
@@ -78,7 +78,7 @@ pub(crate) fn machine_run() -> String {
 }
 
 impl Opening {
-    pub(crate) fn run(self) -> Result<(Core, Vec<Warning>), OpenError> {
+    pub(crate) fn run(self) -> Result<(EngineCore, Vec<Warning>), OpenError> {
         let wanted = Wanted {
             owner: owner_text(&self.identity),
             buckets: self.identity.buckets,
@@ -89,20 +89,20 @@ impl Opening {
         let loaded = load(self.disk.clone(), wanted).map_err(|refusal| self.refused(refusal))?;
         let hash = ClusterHash::new(&self.identity.cluster);
         let note = self.disk.read_note().map_err(|error| self.file_error(error))?;
-        let (seal, warnings) = self.judge(&loaded, &memo::found(&note, &hash));
+        let (trailer, warnings) = self.judge(&loaded, &position_file::found(&note, &hash));
 
         let Loaded { log, shared, .. } = loaded;
-        let core = Core {
+        let core = EngineCore {
             disk: self.disk,
             durability: self.options.durability,
             hash,
             buckets: self.identity.buckets,
             env: self.env,
             pulse: Pulse::default(),
-            boot: seal.position.boot,
+            opens: trailer.position.opens,
             run: self.run,
-            epoch: AtomicU64::new(seal.position.epoch.0),
-            commits: AtomicU64::new(seal.position.commits),
+            epoch: AtomicU64::new(trailer.position.epoch.0),
+            commits: AtomicU64::new(trailer.position.commits),
             closed: AtomicBool::new(false),
             pause: AtomicU32::new(0),
             tries: AtomicU32::new(0),
@@ -113,16 +113,16 @@ impl Opening {
             lock: Mutex::new(self.lock),
         };
 
-        begin(&core, &seal).map_err(|error| OpenError::File { path: self.folder, error })?;
+        begin(&core, &trailer).map_err(|error| OpenError::File { path: self.folder, error })?;
         Ok((core, warnings))
     }
 
     /// Decides on the epoch.
-    fn judge(&self, loaded: &Loaded, memo: &Found) -> (BatchTrailer, Vec<Warning>) {
-        let remembered = if let Found::Memo(memo) = memo { Some(memo) } else { None };
+    fn judge(&self, loaded: &Loaded, saved: &Found) -> (BatchTrailer, Vec<Warning>) {
+        let remembered = if let Found::SavedPosition(saved) = saved { Some(saved) } else { None };
         let whole = loaded.lost == 0;
-        let (position, verdict) = epoch::succeed_on_disk(&self.env, loaded.seal, remembered, &self.run, whole);
-        let is_new = loaded.seal.is_none() && *memo == Found::Nothing;
+        let (position, verdict) = epoch::succeed_on_disk(&self.env, loaded.trailer, remembered, &self.run, whole);
+        let is_new = loaded.trailer.is_none() && *saved == Found::Nothing;
         let warning = verdict.warning().filter(|_| !is_new);
 
         // No frame that a disk may still have from an earlier session comes behind these.
@@ -153,13 +153,14 @@ impl Opening {
 
 /// Begins a file for this session, with what was not surely on disk when the last one ended. Where there is no room, the
 /// storage is read until there is.
-fn begin(core: &Core, seal: &BatchTrailer) -> io::Result<()> {
+fn begin(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
     let begun = log.begin(&core.shared, 0, Need::Upkeep);
-    let sealed = begun.and_then(|()| log.append(&core.shared, seal, std::iter::empty(), (Terms::SYNCED, Need::Upkeep)));
+    let sealed =
+        begun.and_then(|()| log.append(&core.shared, trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep)));
     drop(log);
 
-    match sealed.and_then(|()| core.save_memo(false)) {
+    match sealed.and_then(|()| core.save_position(false)) {
         Err(error) if is_full(&error) => drop(core.failed(&error)),
         done => done?,
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::limits;
-use crate::store::embedded::core::Core;
+use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::keys;
@@ -16,7 +16,7 @@ use crate::store::embedded::walk::Chain;
 /// Files that are ready for new records, beside those that are kept for other needs.
 const READY: usize = 1;
 
-impl Core {
+impl EngineCore {
     /// Has the next files ready, with all of their room, so that appending to them changes nothing but their content.
     pub(super) fn prepare(&self) -> io::Result<()> {
         loop {

@@ -139,10 +139,10 @@ async fn wiped_forgotten_and_older_copies_get_a_new_epoch() {
     let closed = killed(dir.path());
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
 
-    // An older copy of the storage beside today's memo, taken while running or when closed, from another boot or not.
-    for (older, memo) in [(&running, dir.path()), (&closed, dir.path()), (&running, closed.path())] {
+    // An older copy of the storage beside today's position file, taken while running or when closed, from another boot or not.
+    for (older, position_file) in [(&running, dir.path()), (&closed, dir.path()), (&running, closed.path())] {
         let mixed = killed(older.path());
-        fs::copy(memo.join("store.memo"), mixed.path().join("store.memo")).unwrap();
+        fs::copy(position_file.join("store.memo"), mixed.path().join("store.memo")).unwrap();
         let (engine, warnings) = try_open(mixed.path(), Durability::EveryBatch).await.unwrap();
         assert_ne!(engine.epoch(), epoch);
         assert_eq!(warnings.len(), 1);
@@ -168,7 +168,7 @@ async fn a_copy_from_earlier_in_the_same_run_is_told_by_the_memo() {
     let early = killed(dir.path());
     engine.write(engine.epoch(), vec![put(1, "a", "x")]).await.unwrap();
     let Engine::Embedded(embedded) = &engine else { panic!("another engine") };
-    embedded.core.save_memo(false).unwrap();
+    embedded.core.save_position(false).unwrap();
     fs::copy(dir.path().join("store.memo"), early.path().join("store.memo")).unwrap();
     assert_ne!(open(early.path(), Durability::EveryBatch).await.epoch(), engine.epoch());
     assert_eq!(open(killed(dir.path()).path(), Durability::EveryBatch).await.epoch(), engine.epoch());

@@ -30,11 +30,11 @@ use crate::store::RedisSecrets;
 use crate::store::RedisTls;
 use crate::store::StoreError;
 use crate::store::epoch;
-use crate::store::epoch::Memo;
+use crate::store::epoch::SavedPosition;
 use crate::store::epoch::StoragePosition;
 use crate::store::health::Pulse;
 use crate::store::health::Trouble;
-use crate::store::memo::MemoFile;
+use crate::store::position_file::PositionFile;
 use crate::store::redis::failure::Failure;
 use crate::store::redis::failure::is_no_script;
 use crate::store::redis::scripts;
@@ -202,7 +202,7 @@ pub(super) struct Link {
     pub(super) address: Address,
     pub(super) scripts: Scripts,
     pub(super) pulse: Pulse,
-    pub(super) memo: MemoFile,
+    pub(super) position_file: PositionFile,
     pub(super) hash: ClusterHash,
     pub(super) env: Env,
     pub(super) epoch: AtomicU64,
@@ -264,16 +264,16 @@ impl Link {
     }
 
     /// Writes down how far the storage has come.
-    pub(super) async fn save_memo(&self, connector: &Connector, clean: bool) -> std::io::Result<()> {
+    pub(super) async fn save_position(&self, connector: &Connector, clean: bool) -> std::io::Result<()> {
         let own = &connector.own;
         let position =
-            StoragePosition { epoch: self.epoch(), boot: own.boot, commits: connector.seen.load(Ordering::Acquire) };
+            StoragePosition { epoch: self.epoch(), opens: own.opens, commits: connector.seen.load(Ordering::Acquire) };
         let run = connector.facts.run().to_owned();
-        let memo = Memo { position, clean, synced: connector.facts.synced(), run };
+        let now = SavedPosition { position, clean, synced: connector.facts.synced(), run };
 
-        let file = self.memo.clone();
+        let file = self.position_file.clone();
         let hash = self.hash;
-        let saved = self.env.blocking(move || file.save(&memo, &hash)).await;
+        let saved = self.env.blocking(move || file.save(&now, &hash)).await;
         saved.unwrap_or_else(|| Err(std::io::Error::other("the process is stopping")))
     }
 
@@ -378,9 +378,9 @@ impl Link {
 
         connector.seen.fetch_max(commits, Ordering::AcqRel);
         connector.facts = facts;
-        if let Err(error) = self.save_memo(connector, false).await {
-            // The next open will find that memo and database do not fit, and renew the epoch: safe, if needless.
-            tracing::warn!(%error, path = %self.memo.path().display(), "writing the storage's memo");
+        if let Err(error) = self.save_position(connector, false).await {
+            // The next open will find that position file and database do not fit, and renew the epoch: safe, if needless.
+            tracing::warn!(%error, path = %self.position_file.path().display(), "writing the storage's position file");
         }
 
         let epoch = connector.own.epoch;

@@ -164,7 +164,7 @@ impl Redis {
 
     pub(super) async fn close(self) -> Result<(), StoreError> {
         self.scope.0.shutdown(CLOSE_PATIENCE).await;
-        // The last look: what is not there now is lost, and the memo must say how much there was.
+        // The last look: what is not there now is lost, and the position file must say how much there was.
         let checked = self.link.get_many(&[]).await;
 
         let connector = self.link.connector.lock().await;
@@ -172,7 +172,7 @@ impl Redis {
         *self.link.session.lock().unwrap_or_else(PoisonError::into_inner) = None;
 
         checked?;
-        let saved = self.link.save_memo(&connector, true).await;
+        let saved = self.link.save_position(&connector, true).await;
         saved.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 }
@@ -302,8 +302,8 @@ impl Link {
         if facts.run() == connector.facts.run() {
             connector.facts = facts;
         }
-        if let Err(error) = self.save_memo(&connector, false).await {
-            tracing::warn!(%error, path = %self.memo.path().display(), "writing the storage's memo");
+        if let Err(error) = self.save_position(&connector, false).await {
+            tracing::warn!(%error, path = %self.position_file.path().display(), "writing the storage's position file");
         }
     }
 }

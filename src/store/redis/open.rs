@@ -17,11 +17,11 @@ use crate::store::RedisConfig;
 use crate::store::StoreIdentity;
 use crate::store::Warning;
 use crate::store::epoch;
-use crate::store::epoch::Memo;
+use crate::store::epoch::SavedPosition;
 use crate::store::epoch::StoragePosition;
 use crate::store::health::Pulse;
-use crate::store::memo::Found;
-use crate::store::memo::MemoFile;
+use crate::store::position_file::Found;
+use crate::store::position_file::PositionFile;
 use crate::store::redis::failure::Failure;
 use crate::store::redis::link;
 use crate::store::redis::link::Address;
@@ -69,8 +69,8 @@ pub(super) async fn open(
     }
 
     let hash = ClusterHash::new(&identity.cluster);
-    let memo = MemoFile::at(&config.state_file);
-    let file = memo.clone();
+    let position_file = PositionFile::at(&config.state_file);
+    let file = position_file.clone();
     let remembered = env.blocking(move || file.load(&hash)).await.ok_or(OpenError::Stopping)?;
     let remembered = remembered.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
 
@@ -86,7 +86,7 @@ pub(super) async fn open(
         address,
         scripts,
         pulse: Pulse::default(),
-        memo,
+        position_file,
         hash,
         env: env.clone(),
         epoch,
@@ -97,7 +97,7 @@ pub(super) async fn open(
         connector: tokio::sync::Mutex::new(connector),
     };
 
-    let saved = link.save_memo(&*link.connector.lock().await, false).await;
+    let saved = link.save_position(&*link.connector.lock().await, false).await;
     saved.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
     Ok((link, warnings))
 }
@@ -128,21 +128,21 @@ fn succeed(
     identity: &StoreIdentity,
     env: &Env,
 ) -> (Sentinel, Option<Warning>) {
-    let memo = if let Found::Memo(memo) = remembered { Some(memo) } else { None };
-    let position = found.map(|found| StoragePosition { epoch: found.epoch, boot: found.boot, commits: meta.commits });
+    let saved = if let Found::SavedPosition(saved) = remembered { Some(saved) } else { None };
+    let position = found.map(|found| StoragePosition { epoch: found.epoch, opens: found.opens, commits: meta.commits });
 
     // The same run of the server has lost nothing by itself; a later one has not if it syncs each write. After a
-    // closing in order the memo has the exact number of writes, and comparing that is proof enough.
+    // closing in order the position file has the exact number of writes, and comparing that is proof enough.
     // A run without a name is like no other.
-    let same_run = |memo: &Memo| !memo.run.is_empty() && memo.run == facts.run();
-    let whole = memo.is_some_and(|memo| memo.clean || same_run(memo) || (memo.synced && facts.synced()));
-    let (next, verdict) = epoch::succeed(env, position, memo, whole);
+    let same_run = |saved: &SavedPosition| !saved.run.is_empty() && saved.run == facts.run();
+    let whole = saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && facts.synced()));
+    let (next, verdict) = epoch::succeed(env, position, saved, whole);
     let warning = verdict.warning().filter(|_| found.is_some() || *remembered != Found::Nothing);
 
     let own = Sentinel {
         identity: Sentinel::identity_of(identity),
         epoch: next.epoch,
-        boot: next.boot,
+        opens: next.opens,
         owner: env.rng("store.owner").random(),
         fence: 1,
     };
@@ -150,7 +150,7 @@ fn succeed(
 }
 
 fn commits_known(remembered: &Found) -> u64 {
-    if let Found::Memo(memo) = remembered { memo.position.commits } else { 0 }
+    if let Found::SavedPosition(saved) = remembered { saved.position.commits } else { 0 }
 }
 
 fn unreachable(name: &str, error: &RedisError) -> OpenError {

@@ -19,7 +19,7 @@ pub(super) struct Sentinel {
     pub(super) identity: String,
     pub(super) epoch: Epoch,
     /// How often the storage was opened.
-    pub(super) boot: u64,
+    pub(super) opens: u64,
     /// Random name of the engine that opened it.
     pub(super) owner: u64,
     /// Raised by the engine whenever an earlier write of its own may still be under way.
@@ -46,13 +46,13 @@ impl Sentinel {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let words: Vec<&str> = text.split(' ').collect();
-        let [VERSION, cluster, node, partitions, epoch, boot, owner, fence] = words[..] else { return None };
+        let [VERSION, cluster, node, partitions, epoch, opens, owner, fence] = words[..] else { return None };
         let number = |word| u64::from_str_radix(word, 16).ok();
 
         Some(Self {
             identity: format!("{cluster} {node} {partitions}"),
             epoch: Epoch(number(epoch)?),
-            boot: number(boot)?,
+            opens: number(opens)?,
             owner: number(owner)?,
             fence: number(fence)?,
         })
@@ -70,9 +70,9 @@ impl Sentinel {
 
         if found.identity != self.identity {
             Finding::Foreign(format!("it is used by {}", found.describe()))
-        } else if found.boot > self.boot || (found.boot == self.boot && found.owner != self.owner) {
+        } else if found.opens > self.opens || (found.opens == self.opens && found.owner != self.owner) {
             Finding::Foreign("another process opened it as the same node".to_owned())
-        } else if (found.boot, found.epoch) != (self.boot, self.epoch) || commits < seen {
+        } else if (found.opens, found.epoch) != (self.opens, self.epoch) || commits < seen {
             Finding::Lost("the database was rolled back")
         } else {
             Finding::Whole
@@ -90,8 +90,8 @@ impl Sentinel {
 
 impl fmt::Display for Sentinel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { identity, epoch, boot, owner, fence } = self;
-        write!(f, "{VERSION} {identity} {:x} {boot:x} {owner:x} {fence:x}", epoch.0)
+        let Self { identity, epoch, opens, owner, fence } = self;
+        write!(f, "{VERSION} {identity} {:x} {opens:x} {owner:x} {fence:x}", epoch.0)
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     fn ours() -> Sentinel {
-        Sentinel { identity: "c n1 64".into(), epoch: Epoch(0xabc), boot: 3, owner: 77, fence: 5 }
+        Sentinel { identity: "c n1 64".into(), epoch: Epoch(0xabc), opens: 3, owner: 77, fence: 5 }
     }
 
     fn compare(change: impl FnOnce(&mut Sentinel), commits: u64) -> Finding {
@@ -126,15 +126,15 @@ mod tests {
         assert_eq!(compare(|found| found.fence = 4, 11), Finding::Whole, "a fence that never arrived loses nothing");
         assert!(matches!(compare(|_| {}, 9), Finding::Lost(_)));
         assert!(matches!(compare(|found| found.epoch = Epoch(1), 11), Finding::Lost(_)));
-        assert!(matches!(compare(|found| found.boot = 2, 11), Finding::Lost(_)));
-        assert!(matches!(compare(|found| (found.boot, found.owner) = (2, 1), 11), Finding::Lost(_)));
+        assert!(matches!(compare(|found| found.opens = 2, 11), Finding::Lost(_)));
+        assert!(matches!(compare(|found| (found.opens, found.owner) = (2, 1), 11), Finding::Lost(_)));
         assert!(matches!(ours().compare(None, 0, 10), Finding::Lost(_)));
     }
 
     #[test]
     fn databases_of_others_are_never_taken() {
         assert!(matches!(compare(|found| found.identity = "c n2 64".into(), 11), Finding::Foreign(_)));
-        assert!(matches!(compare(|found| found.boot = 4, 11), Finding::Foreign(_)));
+        assert!(matches!(compare(|found| found.opens = 4, 11), Finding::Foreign(_)));
         assert!(matches!(compare(|found| found.owner = 78, 11), Finding::Foreign(_)));
         assert!(matches!(ours().compare(Some(b"hello"), 11, 10), Finding::Foreign(_)));
     }

@@ -273,7 +273,7 @@ async fn somebody_elses_disk_is_not_opened() {
     assert!(matches!(other, Err(OpenError::Foreign { .. })));
 }
 
-/// After a sudden end, when nothing but the files and the memo of some time before can tell.
+/// After a sudden end, when nothing but the files and the position file of some time before can tell.
 #[tokio::test(start_paused = true)]
 async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
     let disk = Disk::new([11; 32]);

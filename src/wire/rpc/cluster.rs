@@ -61,7 +61,6 @@ impl ClusterInfo {
 /// One member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// Its name.
     pub name: NodeName,
     /// Where others and clients reach its data plane: host and port.
     pub quic: String,

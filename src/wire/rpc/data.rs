@@ -60,7 +60,6 @@ impl WriteMode {
 /// The write of one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutItem {
-    /// The key.
     pub key: Blob,
     /// The value; `None` deletes.
     pub value: Option<Blob>,
@@ -147,7 +146,6 @@ pub struct GetDone {
 /// One of the concurrent values of a key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SiblingInfo {
-    /// The value.
     pub value: Blob,
     /// Milliseconds since the Unix epoch from which on it is gone.
     pub expires_at: Option<u64>,

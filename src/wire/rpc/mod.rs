@@ -20,7 +20,7 @@ use crate::wire::examine::{ExamineRequest, Examined};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
-use crate::wire::recovery::{DroppedAnswer, DroppedRequest, Landmark, Sight};
+use crate::wire::recovery::{Checkpoint, DroppedAnswer, DroppedRequest, Sight};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::TreeRoot;
 use crate::wire::sync::{RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest};
@@ -110,9 +110,11 @@ pub enum Request {
     /// Peers only: a step towards dropping dead records.
     Reap(ReapOrder),
     /// Peers only: answered when all work has ended that the node had begun when this came.
-    Settle,
+    #[serde(rename = "Settle")]
+    Drain,
     /// Peers only: what was last seen of the asker's storage, before this is kept.
-    Landmark(Option<Landmark>),
+    #[serde(rename = "Landmark")]
+    Checkpoint(Option<Checkpoint>),
     /// Peers only: which versions the answerer has dropped.
     Dropped(DroppedRequest),
     /// Who owns data: between nodes, and orders of administrators.
@@ -178,7 +180,6 @@ pub enum Reply {
     Done,
     /// What gossip answers.
     Gossip(GossipReply),
-    /// The members.
     Members(Box<MembersReport>),
     /// The keys of gossip.
     Keys(KeysReport),
@@ -197,12 +198,12 @@ pub enum Reply {
     /// What became of a step towards dropping dead records.
     Reap(ReapAnswer),
     /// What was seen of the asker's storage.
-    Landmark(Sight),
+    #[serde(rename = "Landmark")]
+    Checkpoint(Sight),
     /// What was dropped.
     Dropped(DroppedAnswer),
     /// What is to be said of who owns data.
     Layout(LayoutReply),
-    /// The tasks.
     Tasks(Box<TasksReport>),
     /// One outcome for each record, in order: the earlier versions of the replica that the record does not know.
     Replaced(Vec<Result<Option<Context>, ServeError>>),
@@ -265,17 +266,17 @@ mod tests {
         let repair = RepairRequest { partition: None, since_ms: None };
         assert_eq!(hex(&Request::Repair(repair)), "120000");
         assert_eq!(hex(&Reply::SyncSums(vec![1])), "110101");
-        assert_eq!(hex(&Request::Settle), "14");
-        let order = ReapOrder { view: 1, life: None, keys: Vec::new(), landmarks: Vec::new() };
+        assert_eq!(hex(&Request::Drain), "14");
+        let order = ReapOrder { view: 1, process_epoch: None, keys: Vec::new(), checkpoints: Vec::new() };
         assert_eq!(hex(&Request::Reap(order)), "1301000000");
         let tasks = TasksRequest { order: crate::wire::tasks::TaskOrder::List, everywhere: true };
         assert_eq!(hex(&Request::Tasks(tasks)), "180001");
         assert_eq!(hex(&Reply::Tasks(Box::default())), "18000000");
-        let life = crate::wire::reap::Life { process: 1, epoch: crate::types::Epoch(2) };
-        let landmark = Landmark { starts: 3, life: 4, mark: 5 };
-        assert_eq!(hex(&Reply::Reap(ReapAnswer { life, agreed: vec![true], landmark })), "1401020101030405");
-        assert_eq!(hex(&Request::Landmark(Some(landmark))), "1501030405");
-        assert_eq!(hex(&Reply::Landmark(Sight::default())), "150000");
+        let process_epoch = crate::wire::reap::ProcessEpoch { process: 1, epoch: crate::types::Epoch(2) };
+        let checkpoint = Checkpoint { starts: 3, start_id: 4, sequence: 5 };
+        assert_eq!(hex(&Reply::Reap(ReapAnswer { process_epoch, agreed: vec![true], checkpoint })), "1401020101030405");
+        assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
+        assert_eq!(hex(&Reply::Checkpoint(Sight::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
         let (slot, request) =
             (SlotRef { bucket: Bucket(1), key: Blob::copy(b"k") }, RequestId { client: 1, sequence: 2 });

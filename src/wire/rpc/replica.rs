@@ -50,7 +50,6 @@ pub struct ReserveRequest {
 /// A request for one page of a partition.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PageRequest {
-    /// The partition.
     pub partition: PartitionId,
     /// Storage keys that begin with this.
     pub prefix: Blob,
@@ -65,7 +64,6 @@ pub struct PageRequest {
 pub enum Fetched {
     /// Nothing.
     Missing,
-    /// The record.
     Record(Blob),
     /// The record's digest.
     Digest(u64),

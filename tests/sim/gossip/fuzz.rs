@@ -155,7 +155,7 @@ fn outsiders_open_nothing_and_take_nobodys_place() {
 
 /// All incarnations that members have really reached.
 fn truth(net: &Net) -> BTreeMap<u64, (u64, u64)> {
-    let own = |swim: &Swim| (swim.me().0, (swim.own().record().incarnation, swim.own().record().instance));
+    let own = |swim: &Swim| (swim.me().0, (swim.own().record().incarnation, swim.own().record().process_id));
     net.hosts.iter().filter_map(|host| host.swim.as_ref().map(own)).collect()
 }
 

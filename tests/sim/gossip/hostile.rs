@@ -17,9 +17,9 @@ use super::seeds;
 /// All that a member holds of others, without what time does to it.
 fn holds(swim: &Swim) -> Vec<(u64, u64, u64, Standing)> {
     let one =
-        |seen: dynamomini::swim::Seen| (seen.node.0, seen.record.instance, seen.record.incarnation, seen.standing);
+        |seen: dynamomini::swim::Seen| (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.standing);
     let mut all: Vec<_> = swim.members().map(one).collect();
-    all.push((swim.me().0, swim.own().record().instance, swim.own().record().incarnation, Standing::Alive));
+    all.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Standing::Alive));
     all
 }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::net::datagram::KNOCK;
+use dynamomini::net::datagram::PORT_PROBE;
 use dynamomini::swim::Certificate;
 use dynamomini::swim::ClusterState;
 use dynamomini::swim::Config;
@@ -34,8 +34,8 @@ pub(crate) const CLUSTER: u64 = 0x1122_3344_5566_7788;
 /// Bytes a datagram takes beside what the core made: sealing, and the headers of UDP and IP.
 pub(crate) const AROUND: usize = 40 + 28;
 /// How often somebody knocks, and how many times, as the driver of real nodes does.
-const KNOCKS_EVERY: Duration = Duration::from_millis(100);
-const KNOCKS: u32 = 4;
+const PORT_PROBES_EVERY: Duration = Duration::from_millis(100);
+const PORT_PROBES: u32 = 4;
 /// How often a host tells another one that a port is closed.
 const CLOSED_EVERY: Duration = Duration::from_secs(1);
 /// How long a stream's exchange is waited for.
@@ -48,7 +48,7 @@ enum Moment {
         bytes: Vec<u8>,
     },
     Wake(usize),
-    Knock {
+    ProbePort {
         from: usize,
         to: SocketAddr,
     },
@@ -221,7 +221,7 @@ impl Net {
         Record {
             cluster: CLUSTER,
             name: host.name.clone(),
-            instance: (life << 32) | u64::try_from(at).unwrap(),
+            process_id: (life << 32) | u64::try_from(at).unwrap(),
             incarnation,
             rival: None,
             left: false,
@@ -337,7 +337,7 @@ impl Net {
             let sick = |host: &Host| host.excused || host.paused || host.swim.is_none();
             // A death of the process before this one is true, though the news of the next one overtook it.
             let held = self.hosts[at].swim.as_ref().and_then(|swim| swim.member(*node));
-            let present = held.is_some_and(|seen| seen.record.instance >> 32 == self.hosts[of].life);
+            let present = held.is_some_and(|seen| seen.record.process_id >> 32 == self.hosts[of].life);
             if present && !sick(&self.hosts[of]) && !sick(&self.hosts[at]) {
                 self.false_deaths.push((self.now, at, of));
             }
@@ -359,13 +359,13 @@ impl Net {
                 host.largest = host.largest.max(bytes.len());
                 self.send(at, to, bytes);
             }
-            Effect::Knock { peer } => {
+            Effect::ProbePort { peer } => {
                 // Where the sender believes the peer to be, if that is a port that a test closed.
                 let told = self.hosts[at].swim.as_ref().and_then(|swim| Some(swim.member(peer)?.record.gossip));
                 let told = told.filter(|address| self.closed.contains_key(address));
                 let to = told.unwrap_or(self.hosts[self.by_id[&peer]].address);
-                for late in 0..KNOCKS {
-                    self.at(self.now + KNOCKS_EVERY * late, Moment::Knock { from: at, to });
+                for late in 0..PORT_PROBES {
+                    self.at(self.now + PORT_PROBES_EVERY * late, Moment::ProbePort { from: at, to });
                 }
             }
             Effect::StreamPing { peer, token, bytes } => self.stream(at, peer, StreamKind::Ping(token), bytes),
@@ -503,9 +503,9 @@ impl Net {
                     self.touch(host, |swim, now| swim.handle(now, Input::Unreachable { address }));
                 }
             }
-            Moment::Knock { from, to } => {
-                self.hosts[from].bytes_out += u64::try_from(KNOCK.len() + 28).unwrap();
-                self.send(from, to, KNOCK.to_vec());
+            Moment::ProbePort { from, to } => {
+                self.hosts[from].bytes_out += u64::try_from(PORT_PROBE.len() + 28).unwrap();
+                self.send(from, to, PORT_PROBE.to_vec());
             }
             Moment::StreamArrives { stream } => self.stream_arrives(stream),
             Moment::StreamReturns { stream, reply } => {
@@ -543,7 +543,7 @@ impl Net {
                 host.backlog.push((from, bytes));
             }
         } else if host.swim.is_some() {
-            if bytes != KNOCK {
+            if bytes != PORT_PROBE {
                 self.touch(at, |swim, now| swim.handle(now, Input::Datagram { from, bytes: &bytes }));
             }
         } else if !host.silent {
@@ -554,7 +554,7 @@ impl Net {
     /// Host `at` tells a sender that nobody is at a port.
     fn refuse(&mut self, at: usize, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         // Only a knock comes from a socket that is told of closed ports.
-        if bytes == KNOCK
+        if bytes == PORT_PROBE
             && let Some(sender) = self.by_address.get(&from).copied()
             && self.rng.random::<f64>() >= self.loss(at, sender)
             && self.says_closed(at, sender)

@@ -25,15 +25,15 @@ impl Net {
         let healthy: Vec<usize> = self.healthy().collect();
         let editions: Vec<_> = healthy
             .iter()
-            .map(|at| (self.hosts[*at].id, self.hosts[*at].swim.as_ref().map(|swim| swim.own().record().instance)))
+            .map(|at| (self.hosts[*at].id, self.hosts[*at].swim.as_ref().map(|swim| swim.own().record().process_id)))
             .collect();
         healthy.iter().all(|by| {
             let swim = self.hosts[*by].swim.as_ref().expect("healthy hosts run");
-            editions.iter().all(|(id, instance)| {
+            editions.iter().all(|(id, process_id)| {
                 *id == swim.me()
-                    || swim
-                        .member(*id)
-                        .is_some_and(|seen| seen.standing == Standing::Alive && Some(seen.record.instance) == *instance)
+                    || swim.member(*id).is_some_and(|seen| {
+                        seen.standing == Standing::Alive && Some(seen.record.process_id) == *process_id
+                    })
             })
         })
     }

@@ -123,10 +123,10 @@ impl Old {
     }
 
     /// The seal of the last batch.
-    pub(super) fn seal(&self) -> Result<Option<BatchTrailer>, Fault> {
+    pub(super) fn trailer(&self) -> Result<Option<BatchTrailer>, Fault> {
         let Some(bytes) = self.records.get(fact(SEAL))? else { return Ok(None) };
-        let seal = postcard::from_bytes(&bytes);
-        seal.map(Some).map_err(|error| Fault::Damaged(format!("the seal of the storage: {error}")))
+        let trailer = postcard::from_bytes(&bytes);
+        trailer.map(Some).map_err(|error| Fault::Damaged(format!("the seal of the storage: {error}")))
     }
 
     /// All records, in order. A damaged place is given as such, and what lies behind it in its file is left out.
@@ -152,8 +152,8 @@ impl Old {
     }
 
     /// Ends as earlier versions did.
-    pub(super) fn put_seal(&self, seal: &BatchTrailer) {
-        self.records.insert(fact(SEAL), postcard::to_stdvec(seal).unwrap()).unwrap();
+    pub(super) fn put_seal(&self, trailer: &BatchTrailer) {
+        self.records.insert(fact(SEAL), postcard::to_stdvec(trailer).unwrap()).unwrap();
         self.database.persist(PersistMode::SyncAll).unwrap();
     }
 }

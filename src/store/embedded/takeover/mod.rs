@@ -45,7 +45,7 @@ use crate::store::embedded::takeover::database::Old;
 use crate::store::embedded::takeover::database::Record;
 use crate::store::epoch::BatchTrailer;
 use crate::store::epoch::StoragePosition;
-use crate::store::memo::MemoFile;
+use crate::store::position_file::PositionFile;
 use crate::types::Epoch;
 
 /// A file in the old database that says that some of it could not be read.
@@ -107,9 +107,9 @@ impl Takeover<'_> {
             return Err(OpenError::Foreign { what: name(self.directory), found, expected });
         }
 
-        let seal = old.seal().map_err(|fault| self.unreadable(fault))?;
+        let trailer = old.trailer().map_err(|fault| self.unreadable(fault))?;
         tracing::info!(directory = %self.directory.display(), "taking over the storage of an earlier version");
-        let copied = self.copy(&old, seal).and_then(|copied| self.compare(&old).map(|()| copied));
+        let copied = self.copy(&old, trailer).and_then(|copied| self.compare(&old).map(|()| copied));
 
         let (copied, lost) = match copied {
             Ok(copied) => copied,
@@ -135,10 +135,10 @@ impl Takeover<'_> {
 
     /// Writes all records into a new log, and at last the old seal. Returns how many there are, and how many places could not
     /// be read.
-    fn copy(&self, old: &Old, seal: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
+    fn copy(&self, old: &Old, trailer: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
         let Loaded { mut log, shared, .. } = self.load_copy()?;
-        let none = StoragePosition { epoch: Epoch(0), boot: 0, commits: 0 };
-        let mut last = seal.unwrap_or(BatchTrailer { position: none, clean: false, synced: false });
+        let none = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
+        let mut last = trailer.unwrap_or(BatchTrailer { position: none, clean: false, synced: false });
 
         let mut records = old.records();
         let mut number = 0;
@@ -170,17 +170,17 @@ impl Takeover<'_> {
                 let content = Content::Value(value);
                 Entry { bucket: *bucket, key, content }
             });
-            let seal = BatchTrailer {
+            let trailer = BatchTrailer {
                 position: StoragePosition { commits: number, ..last.position },
                 clean: false,
                 synced: false,
             };
-            log.append(&shared, &seal, entries, (Terms { synced: false, is_checked: false }, Need::Upkeep))?;
+            log.append(&shared, &trailer, entries, (Terms { synced: false, is_checked: false }, Need::Upkeep))?;
         }
 
         if lost > 0 || !old.intact {
-            // No memo is of this start, so the epoch is renewed.
-            last.position.boot += 1;
+            // No position file is of this start, so the epoch is renewed.
+            last.position.opens += 1;
         }
         last.position.commits = last.position.commits.max(number + 1);
         log.append(&shared, &last, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
@@ -214,7 +214,7 @@ impl Takeover<'_> {
     }
 
     fn load_copy(&self) -> io::Result<Loaded> {
-        let folder = Folder::open(self.at("log.new"), MemoFile::at(self.at("store.memo")))?;
+        let folder = Folder::open(self.at("log.new"), PositionFile::at(self.at("store.memo")))?;
         let wanted = Wanted {
             owner: owner_text(self.identity),
             buckets: self.identity.buckets,

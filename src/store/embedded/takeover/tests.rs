@@ -10,12 +10,12 @@ use crate::store::embedded::tests::open;
 use crate::store::embedded::tests::try_open;
 use crate::types::Bucket;
 
-/// A directory as an earlier version left it, closed in order or not, with its memo.
+/// A directory as an earlier version left it, closed in order or not, with its position file.
 fn earlier(directory: &Path, clean: bool) -> Epoch {
     use crate::hash::ClusterHash;
-    use crate::store::epoch::Memo;
+    use crate::store::epoch::SavedPosition;
 
-    let position = StoragePosition { epoch: Epoch(77), boot: 3, commits: 9 };
+    let position = StoragePosition { epoch: Epoch(77), opens: 3, commits: 9 };
     let old = Old::create(&directory.join("db"), &format!("{}, storage format 1", identity("n1")));
     old.unwrap();
     let old = Old::open(&directory.join("db")).unwrap().unwrap();
@@ -24,8 +24,11 @@ fn earlier(directory: &Path, clean: bool) -> Epoch {
     }
     old.put(Bucket::SYSTEM.0, b"hint", b"");
     old.put_seal(&BatchTrailer { position, clean, synced: true });
-    let memo = Memo { position, clean, synced: true, run: crate::store::embedded::open::machine_run() };
-    MemoFile::at(directory.join("store.memo")).save(&memo, &ClusterHash::new(&identity("n1").cluster)).unwrap();
+    let position_file =
+        SavedPosition { position, clean, synced: true, run: crate::store::embedded::open::machine_run() };
+    PositionFile::at(directory.join("store.memo"))
+        .save(&position_file, &ClusterHash::new(&identity("n1").cluster))
+        .unwrap();
     position.epoch
 }
 

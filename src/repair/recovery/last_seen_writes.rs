@@ -4,7 +4,7 @@
 //! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this process;
 //! what is older than the last mark needs no witness.
 
-use crate::repair::Repairer;
+use crate::base::Base;
 use crate::replica::last_seen_writes::Seen;
 use crate::replica::places::{Owners, slot_ref};
 use crate::store::StoreError;
@@ -13,14 +13,14 @@ use crate::version::Dot;
 use crate::wire::recovery::SeenWrite;
 
 /// What a node's storage held when this node last saw anything of it.
-pub(super) async fn held_by(repairer: &Repairer, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
-    let Seen { took, wrote } = repairer.replica.witness().seen(node);
+pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
+    let Seen { took, wrote } = base.replica.last_seen_writes().seen(node);
     let mut held: Vec<SeenWrite> =
         took.into_iter().map(|(slot, dot)| SeenWrite { slot: slot_ref(&slot), dots: vec![dot] }).collect();
 
     if let Some(slot) = wrote {
         // What the node named, it had. What others named it need not have heard of.
-        let seen = repairer.replica.context(&slot).await?.unwrap_or_default();
+        let seen = base.replica.context(&slot).await?.unwrap_or_default();
         let own = seen.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = own.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
         held.push(SeenWrite { slot: slot_ref(&slot), dots });
@@ -29,18 +29,18 @@ pub(super) async fn held_by(repairer: &Repairer, node: NodeId) -> Result<Vec<See
 }
 
 /// Whether this storage lacks any of what others saw in it.
-pub(super) async fn lacks(repairer: &Repairer, held: &[SeenWrite]) -> Result<bool, StoreError> {
-    let view = repairer.view();
+pub(super) async fn lacks(base: &Base, held: &[SeenWrite]) -> Result<bool, StoreError> {
+    let view = base.view();
     for SeenWrite { slot, dots } in held {
-        let Ok(slot) = repairer.places.slot_of(slot.clone()) else { continue };
-        let tree = repairer.places.tree_of(&view, &slot);
+        let Ok(slot) = base.places.slot_of(slot.clone()) else { continue };
+        let tree = base.places.tree_of(&view, &slot);
         // What is not this node's to keep may have left it.
-        if !tree.is_some_and(|tree| Owners::of(&view, tree).read.contains(&repairer.id)) {
+        if !tree.is_some_and(|tree| Owners::of(&view, tree).read.contains(&base.id)) {
             continue;
         }
 
         // One that is damaged says nothing about the others.
-        let Some(seen) = repairer.replica.context(&slot).await? else { continue };
+        let Some(seen) = base.replica.context(&slot).await? else { continue };
         if dots.iter().any(|dot| !seen.covers(*dot)) {
             return Ok(true);
         }

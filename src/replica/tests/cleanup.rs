@@ -8,9 +8,9 @@ use super::*;
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
 impl Bench {
-    fn shed(&mut self, slot: &Slot, digest: u64) -> bool {
-        let shed = shed(slot, digest);
-        self.run(&[shed]).pop().unwrap().unwrap();
+    fn clean_up(&mut self, slot: &Slot, digest: u64) -> bool {
+        let cleaned_up = clean_up(slot, digest);
+        self.run(&[cleaned_up]).pop().unwrap().unwrap();
         self.agreed
     }
 
@@ -23,8 +23,8 @@ impl Bench {
     }
 }
 
-fn shed(slot: &Slot, digest: u64) -> Op {
-    let step = Step::Shed { digest };
+fn clean_up(slot: &Slot, digest: u64) -> Op {
+    let step = Step::Cleanup { digest };
     let reap = Reap {
         slot: slot.clone(),
         partition: super::reap::PARTITION,
@@ -39,14 +39,14 @@ fn shed(slot: &Slot, digest: u64) -> Op {
 fn only_the_record_that_was_handed_over_goes_and_the_floor_rises_with_it() {
     let mut bench = Bench::new(1);
     let slot = key("a");
-    assert!(!bench.shed(&slot, 0), "nothing is here");
+    assert!(!bench.clean_up(&slot, 0), "nothing is here");
     bench.mint(&slot, &[]);
     let handed_over = bench.digest(&slot);
     let second = bench.mint(&slot, &[]);
-    assert!(!bench.shed(&slot, handed_over), "it was written since");
+    assert!(!bench.clean_up(&slot, handed_over), "it was written since");
     assert_eq!((bench.stored.contains_key(&slot), bench.floor()), (true, None));
     let digest = bench.digest(&slot);
-    assert!(bench.shed(&slot, digest) && !bench.stored.contains_key(&slot));
+    assert!(bench.clean_up(&slot, digest) && !bench.stored.contains_key(&slot));
     assert_eq!(bench.floor(), Some(second.dot.counter));
     let later = bench.mint(&slot, &[]);
     assert!(later.dot.counter > second.dot.counter, "one name for two values");
@@ -59,10 +59,10 @@ fn a_record_that_somebody_is_to_be_given_stays_until_it_was_delivered() {
     bench.mint(&slot, &[]);
     bench.run(&[Op::Hint(slot.clone(), bench.places(&slot, &OTHERS[1..]), oneshot::channel().0)]);
     let digest = bench.digest(&slot);
-    assert!(!bench.shed(&slot, digest));
+    assert!(!bench.clean_up(&slot, digest));
     let hint = Op::Hint(slot.clone(), bench.places(&slot, &OTHERS[..1]), oneshot::channel().0);
     bench.stored.remove(&hint_record::slot(OTHERS[1], &slot));
-    bench.run(&[hint, shed(&slot, digest)]);
+    bench.run(&[hint, clean_up(&slot, digest)]);
     // All owners have been given it by then, so the hint may go with the record, but not be left without it.
     assert_eq!(bench.stored.contains_key(&slot), bench.stored.contains_key(&hint_record::slot(OTHERS[0], &slot)));
 }
@@ -74,8 +74,8 @@ fn a_write_in_the_same_batch_stays_on_whichever_side_of_the_shedding_it_is() {
         let slot = key("a");
         bench.mint(&slot, &[]);
         let digest = bench.digest(&slot);
-        let (put, shed) = (bench.mint_op(&slot, Some(Context::new()), &[]), shed(&slot, digest));
-        bench.run(&if first { [put, shed] } else { [shed, put] });
+        let (put, cleaned_up) = (bench.mint_op(&slot, Some(Context::new()), &[]), clean_up(&slot, digest));
+        bench.run(&if first { [put, cleaned_up] } else { [cleaned_up, put] });
         assert!(bench.stored.contains_key(&slot), "a write was lost");
     }
 }
@@ -83,7 +83,7 @@ fn a_write_in_the_same_batch_stays_on_whichever_side_of_the_shedding_it_is() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A key that is owned and shed in turns, over restarts too: no dot is given twice, whatever comes back from others.
+    /// A key that is owned and cleaned up in turns, over restarts too: no dot is given twice, whatever comes back from others.
     #[test]
     fn shedding_again_and_again_names_no_two_values_alike(steps in prop::collection::vec(0_u8..5, 1..30)) {
         let (mut bench, slot) = (Bench::new(1), key("a"));
@@ -97,7 +97,7 @@ proptest! {
                 }
                 2 if bench.stored.contains_key(&slot) => {
                     let digest = bench.digest(&slot);
-                    prop_assert!(bench.shed(&slot, digest));
+                    prop_assert!(bench.clean_up(&slot, digest));
                 }
                 3 => bench.restart(),
                 _ => {

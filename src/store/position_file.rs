@@ -8,25 +8,25 @@ use std::path::PathBuf;
 
 use crate::hash::ClusterHash;
 use crate::limits;
-use crate::store::epoch::Memo;
+use crate::store::envelope;
+use crate::store::epoch::SavedPosition;
 use crate::store::files::read_file;
 use crate::store::files::replace_file;
 
-/// Where a memo is kept: a file, which need not exist.
+/// It need not exist.
 #[derive(Debug, Clone)]
-pub(crate) struct MemoFile(PathBuf);
+pub(crate) struct PositionFile(PathBuf);
 
-/// What was found where a memo should be.
+/// What was found where a position file should be.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    Memo(Memo),
+    SavedPosition(SavedPosition),
     Nothing,
-    /// Something that is not a memo of this cluster.
+    /// Something that is not a position file of this cluster.
     Damaged,
 }
 
-impl MemoFile {
-    /// The memo at this path.
+impl PositionFile {
     pub(crate) fn at(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
@@ -36,7 +36,7 @@ impl MemoFile {
         &self.0
     }
 
-    /// Reads the memo.
+    /// Reads the position file.
     #[allow(dead_code, reason = "the embedded engine reads and writes it through its own folder")]
     pub(crate) fn load(&self, hash: &ClusterHash) -> io::Result<Found> {
         Ok(found(&self.read()?, hash))
@@ -44,13 +44,13 @@ impl MemoFile {
 
     /// Reads the file as it is; one that is not there is empty.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
-        Ok(read_file(&self.0, limits::STORE_MEMO_MAX)?.unwrap_or_default())
+        Ok(read_file(&self.0, limits::STORE_POSITION_FILE_MAX)?.unwrap_or_default())
     }
 
-    /// Replaces the memo; it is on disk when this returns.
+    /// Replaces the position file; it is on disk when this returns.
     #[allow(dead_code, reason = "the embedded engine reads and writes it through its own folder")]
-    pub(crate) fn save(&self, memo: &Memo, hash: &ClusterHash) -> io::Result<()> {
-        replace_file(&self.0, &encode(memo, hash)?)
+    pub(crate) fn save(&self, position_file: &SavedPosition, hash: &ClusterHash) -> io::Result<()> {
+        replace_file(&self.0, &encode(position_file, hash)?)
     }
 }
 
@@ -59,23 +59,21 @@ const DOMAIN: &[u8] = b"store memo";
 
 /// What this text is.
 pub(crate) fn found(text: &[u8], hash: &ClusterHash) -> Found {
-    if text.is_empty() { Found::Nothing } else { decode(text, hash).map_or(Found::Damaged, Found::Memo) }
+    if text.is_empty() { Found::Nothing } else { decode(text, hash).map_or(Found::Damaged, Found::SavedPosition) }
 }
 
-/// A memo as text.
-pub(crate) fn encode(memo: &Memo, hash: &ClusterHash) -> io::Result<Vec<u8>> {
-    let body = postcard::to_stdvec(memo).map_err(io::Error::other)?;
-    let checksum = hash.checksum(DOMAIN, &body).to_be_bytes();
-    Ok([MAGIC.as_slice(), &checksum, &body].concat())
+/// The content of the file for this position.
+pub(crate) fn encode(position_file: &SavedPosition, hash: &ClusterHash) -> io::Result<Vec<u8>> {
+    let body = postcard::to_stdvec(position_file).map_err(io::Error::other)?;
+    Ok(envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
-fn decode(text: &[u8], hash: &ClusterHash) -> Option<Memo> {
-    let rest = text.strip_prefix(MAGIC)?;
-    let (checksum, body) = rest.split_first_chunk::<8>()?;
-    if hash.checksum(DOMAIN, body) != u64::from_be_bytes(*checksum) {
-        return None;
-    }
-    postcard::from_bytes(body).ok()
+fn decode(text: &[u8], hash: &ClusterHash) -> Option<SavedPosition> {
+    postcard::from_bytes(envelope::body(MAGIC, text, checksum(hash))?).ok()
+}
+
+fn checksum(hash: &ClusterHash) -> impl Fn(&[u8]) -> [u8; 8] {
+    |body| hash.checksum(DOMAIN, body).to_be_bytes()
 }
 
 #[cfg(test)]
@@ -91,19 +89,19 @@ mod tests {
         ClusterHash::new(&ClusterName::new(name).unwrap())
     }
 
-    fn memo() -> Memo {
-        let position = StoragePosition { epoch: Epoch(9), boot: 2, commits: 1 << 40 };
-        Memo { position, clean: true, synced: false, run: "abc".into() }
+    fn position_file() -> SavedPosition {
+        let position = StoragePosition { epoch: Epoch(9), opens: 2, commits: 1 << 40 };
+        SavedPosition { position, clean: true, synced: false, run: "abc".into() }
     }
 
     #[test]
     fn a_memo_is_found_again_and_a_damaged_one_is_not_believed() {
         let dir = tempfile::tempdir().unwrap();
-        let file = MemoFile::at(dir.path().join("deep/memo"));
+        let file = PositionFile::at(dir.path().join("deep/memo"));
         assert_eq!(file.load(&hash("a")).unwrap(), Found::Nothing);
-        file.save(&memo(), &hash("a")).unwrap();
-        file.save(&memo(), &hash("a")).unwrap();
-        assert_eq!(file.load(&hash("a")).unwrap(), Found::Memo(memo()));
+        file.save(&position_file(), &hash("a")).unwrap();
+        file.save(&position_file(), &hash("a")).unwrap();
+        assert_eq!(file.load(&hash("a")).unwrap(), Found::SavedPosition(position_file()));
         assert_eq!(file.load(&hash("b")).unwrap(), Found::Damaged, "another cluster's memo was believed");
 
         let whole = fs::read(file.path()).unwrap();
@@ -113,7 +111,7 @@ mod tests {
             fs::write(file.path(), &bent).unwrap();
             assert_eq!(file.load(&hash("a")).unwrap(), Found::Damaged, "byte {at}");
             fs::write(file.path(), &whole[..at]).unwrap();
-            assert_ne!(file.load(&hash("a")).unwrap(), Found::Memo(memo()), "cut at {at}");
+            assert_ne!(file.load(&hash("a")).unwrap(), Found::SavedPosition(position_file()), "cut at {at}");
         }
     }
 }

@@ -8,10 +8,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 
+use crate::base::Base;
 use crate::env::{self, at_once};
 use crate::limits;
 use crate::record;
 use crate::repair::sync;
+use crate::replica::places::Owners;
 use crate::replica::{Reap, Step};
 use crate::transfer::Mover;
 use crate::transfer::news;
@@ -63,7 +65,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
         if redirected < view.version() && orphans::redirect(mover, &view).await {
             redirected = view.version();
         }
-        if !tasks::holds_shedding(mover, view.version()) && round(mover, &view).await {
+        if !tasks::holds_cleanup(mover, view.version()) && round(mover, &view).await {
             pause = SOON;
         }
     }
@@ -73,47 +75,47 @@ pub(super) async fn run(mover: Arc<Mover>) {
 async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = not_owned(mover, view);
-    let shedding = &mover.ownership.shedding;
+    let cleanup = &mover.ownership.cleanup;
     if !trees.is_empty() {
-        shedding.begin(version, (version, mover.replica.epoch()), mover.env.wall_ms());
-        shedding.expect(trees.len());
+        cleanup.begin(version, (version, mover.replica.epoch()), mover.env.wall_ms());
+        cleanup.expect(trees.len());
     }
 
     let one = async |tree| {
-        let is_over = mover.view().version() != version || tasks::holds_shedding(mover, version);
-        let gone = !is_over && shed(mover, view, tree).await;
+        let is_over = mover.view().version() != version || tasks::holds_cleanup(mover, version);
+        let gone = !is_over && clean_up(mover, view, tree).await;
         if gone {
-            shedding.done(tree);
+            cleanup.done(tree);
         }
         gone
     };
 
     let gone = at_once(trees.into_iter().map(one), limits::COPIES_AT_ONCE);
     let any = gone.fold(false, async |any, gone| any | gone).await;
-    shedding.rest();
+    cleanup.rest();
 
-    let is_news = mover.ownership.state().shed != version;
+    let is_news = mover.ownership.state().cleaned_up != version;
     if is_news
         && sync::knows_all(&mover.repairer)
         && not_owned(mover, view).is_empty()
         && mover.view().version() == version
     {
-        mover.ownership.state().shed = version;
-        if shedding.progress().is_some_and(|progress| progress.since == version) {
-            tasks::shed_ended(mover).await;
+        mover.ownership.state().cleaned_up = version;
+        if cleanup.progress().is_some_and(|progress| progress.since == version) {
+            tasks::cleanup_ended(mover).await;
         }
     }
     any
 }
 
 /// The trees of records that this node holds and does not own.
-fn not_owned(mover: &Mover, view: &ClusterView) -> Vec<TreeId> {
+fn not_owned(base: &Base, view: &ClusterView) -> Vec<TreeId> {
     let mut trees = Vec::new();
     for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
         for partition in ring.partitions().iter() {
             let tree = TreeId { partition, copies };
-            let owned = ring.preference_list(partition).contains(&mover.id);
-            if !owned && mover.replica.root(tree).is_some_and(|root| root != 0) {
+            let owned = Owners::of(view, tree).read.contains(&base.id);
+            if !owned && base.replica.current_root(tree).is_some_and(|root| root != 0) {
                 trees.push(tree);
             }
         }
@@ -122,10 +124,13 @@ fn not_owned(mover: &Mover, view: &ClusterView) -> Vec<TreeId> {
 }
 
 /// Drops one tree, if that can be. Returns whether nothing of it is left.
-async fn shed(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
-    let Some(ring) = view.ring(tree.copies) else { return false };
-    let owners = ring.preference_list(tree.partition);
-    let before = mover.replica.root(tree);
+async fn clean_up(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
+    let owners = Owners::of(view, tree).read;
+    if owners.is_empty() {
+        return false;
+    }
+
+    let before = mover.replica.current_root(tree);
     for owner in owners {
         if let Err(error) = sync::hand_over(&mover.repairer, *owner, tree).await {
             tracing::debug!(node = %owner, partition = %tree.partition, %error, "an owner does not have all yet; nothing is dropped");
@@ -133,7 +138,7 @@ async fn shed(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
         }
     }
 
-    if mover.replica.root(tree) != before {
+    if mover.replica.current_root(tree) != before {
         tracing::debug!(partition = %tree.partition, "something came in that the owners were not given; nothing is dropped");
         return false;
     }
@@ -143,7 +148,7 @@ async fn shed(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
         Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "what its owners have was dropped"),
         Err(why) => tracing::debug!(partition = %tree.partition, why, "not all was dropped that could be"),
     }
-    mover.replica.root(tree) == Some(0)
+    mover.replica.current_root(tree) == Some(0)
 }
 
 /// Drops what the tree counts; returns how many records.
@@ -167,7 +172,7 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
             let size = key.len() + stored.len();
             let slot = mover.places.slot_in(tree.partition, key)?;
             let owners = members.clone();
-            let step = Step::Shed { digest };
+            let step = Step::Cleanup { digest };
             Some((size, Reap { slot, partition: tree.partition, owners, step, seen: Context::new() }))
         });
         let (sizes, drops): (Vec<usize>, Vec<Reap>) = drops.unzip();
@@ -177,8 +182,8 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
         let (records, bytes) = gone.fold((0, 0), |(records, bytes), (_, size)| (records + 1, bytes + size));
 
         dropped += records;
-        mover.ownership.shedding.moved(records as u64, bytes as u64);
-        mover.meters.shed.count(records);
+        mover.ownership.cleanup.moved(records as u64, bytes as u64);
+        mover.meters.cleaned_up.count(records);
         if let Some(Err(error)) = outcomes.into_iter().find(Result::is_err) {
             return Err(error.to_string());
         }

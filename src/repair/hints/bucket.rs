@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::limits;
 use crate::record;
 use crate::repair::Repairer;
-use crate::repair::hints::deliver_page;
+use crate::repair::hints::page::deliver_page;
 use crate::repair::sync;
 use crate::replica::RemoveHint;
 use crate::replica::hint_record::{self, HintRecord};
@@ -59,7 +59,7 @@ async fn deliver_kept(
     tree: TreeId,
 ) -> Result<(), String> {
     let copies = repairer.replica.trees().copies();
-    let drops = repairer.owner_changes.has_shed(view.version());
+    let drops = repairer.owner_changes.has_cleaned_up(view.version());
     let page = (limits::HINT_PAGE_MAX, limits::SYNC_BYTES);
     let mut walk = repairer.replica.walk(tree.partition, page).paced(&repairer.pace, &repairer.meters);
 
@@ -82,7 +82,7 @@ async fn deliver_kept(
         let done = deliver_page(repairer, target, items, drops).await;
         drop(by_layout);
         if done.delivered < count {
-            walk.rest().await;
+            walk.throttle().await;
             return Err(format!("{} of {count} records were delivered", done.delivered));
         }
     }

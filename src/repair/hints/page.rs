@@ -1,0 +1,189 @@
+//! Delivering one page of hints: their records as they are now, and then forgetting the hints. When that is done is not known here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::base::Base;
+use crate::limits;
+use crate::members::peers::CallOptions;
+use crate::members::peers::unexpected;
+use crate::record;
+use crate::repair::Repairer;
+use crate::repair::packing::pack;
+use crate::replica::RemoveHint;
+use crate::replica::hint_record::{self, HintRecord};
+use crate::replica::places::{Owners, slot_ref};
+use crate::store::Slot;
+use crate::types::NodeId;
+use crate::wire::blob::Blob;
+use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
+
+/// How long a target may take for a message of hints.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What became of a page of hints.
+#[derive(Default)]
+pub(super) struct Page {
+    pub(super) delivered: usize,
+    /// The target did not take them.
+    pub(super) refused: usize,
+}
+
+/// A hint and the record that it speaks of.
+struct Delivery {
+    slot: Slot,
+    hint_digest: u64,
+    record: Option<Bytes>,
+    /// The owners, where the record may go with its last hint, since this node is none of them.
+    drop_with: Option<Vec<NodeId>>,
+}
+
+/// Delivers one page, message by message. `drops` says whether a stand-in forgets what arrived and has no other hint.
+pub(super) async fn deliver_page(
+    repairer: &Arc<Repairer>,
+    target: NodeId,
+    items: Vec<(Bytes, Bytes)>,
+    drops: bool,
+) -> Page {
+    let mut page = Page::default();
+    let work = repairer.in_flight.begin();
+    let hints = match hints(repairer, target, items, drops).await {
+        Ok(hints) => hints,
+        Err(error) => {
+            tracing::debug!(%target, %error, "hints cannot be read now");
+            return Page { refused: 1, ..page };
+        }
+    };
+
+    let size = |hint: &Delivery| hint.record.as_ref().map_or(0, Bytes::len);
+    for message in pack(hints, limits::HINTS_IN_MESSAGE_MAX, size) {
+        for outcome in deliver_message(repairer, target, message).await {
+            match outcome {
+                Ok(()) => page.delivered += 1,
+                Err(ServeError::Unavailable(why)) => {
+                    page.refused += 1;
+                    tracing::debug!(%target, why, "a hint was not delivered");
+                }
+                // A record that is not taken over: others behind it can be delivered all the same.
+                Err(error) => tracing::warn!(%target, %error, "a hint cannot be delivered"),
+            }
+        }
+
+        if page.refused > 0 && page.delivered == 0 {
+            break;
+        }
+    }
+
+    drop(work);
+    repairer.meters.hints_delivered.count(page.delivered);
+    if page.delivered > 0 {
+        tracing::debug!(%target, delivered = page.delivered, "hints delivered");
+    }
+    page
+}
+
+/// The hints of a page with their records, in order. What is damaged is made anew, or left to others that repair it.
+async fn hints(
+    base: &Base,
+    target: NodeId,
+    items: Vec<(Bytes, Bytes)>,
+    drops: bool,
+) -> Result<Vec<Delivery>, ServeError> {
+    let places: Vec<(Slot, Option<HintRecord>)> = items
+        .into_iter()
+        .filter_map(|(key, value)| Some((hint_record::record_slot(&key)?, HintRecord::decode(&value))))
+        .collect();
+    let records = base.replica.fetch_to_give(places.iter().map(|(slot, _)| slot.clone()).collect()).await?;
+
+    let mut hints = Vec::with_capacity(places.len());
+    for ((slot, hint), record) in places.into_iter().zip(records) {
+        let hint_digest = hint.map_or(0, |hint| hint.digest);
+        let owners = drop_with(base, &slot);
+        let stands_in = owners.is_some();
+        let drop_with = owners.filter(|_| drops);
+
+        if record.as_ref().is_some_and(|record| base.replica.verify(&slot.key, record).is_err()) {
+            if stands_in {
+                // Nobody compares what a stand-in holds, so what it cannot read would lie here for ever.
+                tracing::warn!(%target, bucket = %slot.bucket, "what was kept for an owner cannot be read and is dropped");
+                hints.push(Delivery { slot, hint_digest, record: None, drop_with });
+            }
+        } else if hint.is_none() && record.is_some() {
+            // Its place says all that is needed to make it anew; without a record it has nothing to hand over, and goes.
+            tracing::warn!(%target, bucket = %slot.bucket, "a damaged hint is made anew");
+            let place = hint_record::slot(target, &slot);
+            base.replica.hint(slot, vec![place]).await?;
+        } else {
+            hints.push(Delivery { slot, hint_digest, record, drop_with });
+        }
+    }
+    Ok(hints)
+}
+
+/// Delivers hints in one message, and forgets those that arrived. One outcome each.
+async fn deliver_message(
+    repairer: &Arc<Repairer>,
+    target: NodeId,
+    hints: Vec<Delivery>,
+) -> Vec<Result<(), ServeError>> {
+    let held = if large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
+    let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
+    let to_send = |hint: &&Delivery| hint.record.is_some() && held.get(&hint.slot).copied().flatten() != digest(hint);
+    let sent: Vec<&Delivery> = hints.iter().filter(to_send).collect();
+
+    let mut refused: BTreeMap<Slot, ServeError> = BTreeMap::new();
+    if !sent.is_empty() {
+        let write = |hint: &&Delivery| {
+            let record = Blob(hint.record.clone().unwrap_or_default());
+            ReplicaWrite { slot: slot_ref(&hint.slot), record, hints: Vec::new(), reservation: None }
+        };
+        let writes = Request::Apply(sent.iter().map(write).collect());
+
+        let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + PATIENCE).await {
+            Ok((Reply::Apply(outcomes), _)) if outcomes.len() == sent.len() => outcomes,
+            Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).why)); sent.len()],
+            Err(error) => vec![Err(ServeError::Unavailable(error.why)); sent.len()],
+        };
+        let failed = sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.slot.clone(), outcome.err()?)));
+        refused.extend(failed);
+    }
+
+    let forgotten = hints.into_iter().map(|hint| {
+        let delivered = hint.record.as_deref().and_then(record::digest);
+        let refused = refused.remove(&hint.slot);
+        async move {
+            if let Some(error) = refused {
+                return Err(error);
+            }
+            let Delivery { slot, hint_digest, drop_with, .. } = hint;
+            repairer.replica.remove_hint(RemoveHint { slot, target, hint_digest, delivered, drop_with }).await
+        }
+    });
+    join_all(forgotten).await
+}
+
+/// Whether it is worth asking first which of these records the target has already.
+fn large(hints: &[Delivery]) -> bool {
+    hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_ASKED_BYTES
+}
+
+/// The digests of what the target holds of these records, as far as it says.
+async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<Slot, Option<u64>> {
+    let slots = hints.iter().map(|hint| slot_ref(&hint.slot)).collect();
+    let asked = repairer.peers.fetch(target, slots, true, CallOptions::itself(repairer.patience)).await;
+    let digest = |fetched| if let Ok(Fetched::Digest(digest)) = fetched { Some(digest) } else { None };
+    let digests = asked.unwrap_or_default().into_iter().map(digest);
+    hints.iter().map(|hint| hint.slot.clone()).zip(digests).collect()
+}
+
+/// The owners of a record, when this node is none of them.
+fn drop_with(base: &Base, slot: &Slot) -> Option<Vec<NodeId>> {
+    let view = base.view();
+    let owners = Owners::of(&view, base.places.tree_of(&view, slot)?).all();
+    (!owners.contains(&base.id)).then_some(owners)
+}
