@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -17,37 +17,46 @@ pub(crate) struct OutFile {
 
 /// Puts a result into a file in place of what is there.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = OutFile::create(path)?;
+    let mut out = match OutFile::open(path) {
+        // The file may be this user's where its folder is not.
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
+            return fs::write(path, bytes).with_context(|| unwritable(path));
+        }
+        out => out.with_context(|| unwritable(path))?,
+    };
     out.file().write_all(bytes).with_context(|| unwritable(path))?;
     out.finish()
 }
 
 impl OutFile {
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
-        // A link stays a link.
-        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        Self::open(target).with_context(|| unwritable(path))
+        Self::open(path).with_context(|| unwritable(path))
     }
 
-    fn open(target: PathBuf) -> io::Result<Self> {
-        let in_place = |target| Ok(Self { file: File::create(&target)?, target, draft: None });
-        let found = fs::metadata(&target).ok();
-        if found.as_ref().is_some_and(|found| !found.is_file()) {
-            return in_place(target);
+    fn open(path: &Path) -> io::Result<Self> {
+        let found = fs::metadata(path).ok();
+        // These may stand for a file that the shell appends to.
+        let is_open = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
+        if is_open || found.as_ref().map_or(path.is_symlink(), |found| !found.is_file()) {
+            let file = File::options().append(true).create(true).open(path)?;
+            return Ok(Self { file, target: path.to_owned(), draft: None });
         }
 
-        // Nobody may open the draft who could not read the file.
-        let mode = found.as_ref().map_or(0o666, |found| found.permissions().mode() & 0o777);
+        // A link stays a link.
+        let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let draft = target.with_added_extension(format!("draft-{}", std::process::id()));
-        let out = match File::options().write(true).create(true).truncate(true).mode(mode).open(&draft) {
-            // The file may be this user's where its folder is not.
-            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
-                return in_place(target);
-            }
-            file => Self { file: file?, target, draft: Some(draft) },
-        };
+        // In a container each process has the same number, also one that was killed. Where this fails, so does the next.
+        drop(fs::remove_file(&draft));
+        let mode = if found.is_some() { 0o600 } else { 0o666 };
+        let file = File::options().write(true).create_new(true).mode(mode).open(&draft)?;
+        let out = Self { file, target, draft: Some(draft) };
 
-        found.map_or(Ok(()), |found| out.file.set_permissions(found.permissions()))?;
+        if let Some(found) = found {
+            // Only root gives files away. What the file's group may do, no other group may.
+            let give = |owner| fchown(&out.file, owner, Some(found.gid())).is_ok();
+            let kept = if give(Some(found.uid())) || give(None) { 0o777 } else { 0o707 };
+            out.file.set_permissions(fs::Permissions::from_mode(found.mode() & kept))?;
+        }
         Ok(out)
     }
 
