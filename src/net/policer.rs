@@ -69,7 +69,7 @@ impl Policer {
     /// Bytes were lost that were sent then.
     pub(super) fn lost(&mut self, sent: Instant, bytes: u64) {
         // What was sent before a ceiling says nothing about it.
-        if self.verdict.is_none() || sent >= self.sample.since {
+        if self.verdict.is_none_or(|verdict| sent + LASTS >= verdict.until) {
             self.sample.lost += bytes;
         }
     }
@@ -100,7 +100,7 @@ impl Policer {
             Some(Verdict { ceiling: Some(_), tries, .. }) if sample.loses_over(TOLERATED) => tries + 1,
             Some(verdict) => {
                 // Cubic may have held back as well when it was measured, and then it is too low.
-                let ceiling = verdict.ceiling.map(|ceiling| ceiling + ceiling / RISE);
+                let ceiling = verdict.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
                 self.verdict = Some(Verdict { ceiling, tries: 0, ..verdict });
                 return;
             }
