@@ -163,8 +163,6 @@ struct OperationDriver<'a> {
     sent: bool,
     /// Attempts of this round that ended, and how many of them because one side refuses the other.
     ended: (u32, u32),
-    /// What is to be sent once more in the end, and to whom: see [`OperationDriver::give_notice`].
-    notice: Option<Box<(Arc<Target>, Request)>>,
 }
 
 impl<'a> OperationDriver<'a> {
@@ -181,17 +179,25 @@ impl<'a> OperationDriver<'a> {
             round: 1,
             sent: false,
             ended: (0, 0),
-            notice: None,
         }
     }
 
-    async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
-        let outcome = self.drive(operation).await;
-        if let Some(notice) = self.notice.take() {
-            let (target, request) = *notice;
-            Box::pin(self.give_notice(target, request)).await;
+    /// The writes that this reply acknowledges though their owners were not told of another copy.
+    fn notice(&self, operation: &impl Operation, attempt: &Attempt, reply: &Reply) -> Option<Request> {
+        let Reply::Put(outcomes) = reply else { return None };
+        if attempt.is_repeated || self.race.is_empty() && !self.record.maybe {
+            return None;
         }
-        outcome
+
+        let (mut request, open) = operation.request();
+        let (Request::Put(put) | Request::Set(put)) = &mut request else { return None };
+        let is_written = |place: usize| {
+            let at = attempt.sent.as_ref().map_or(Some(place), |sent| sent.binary_search(&place).ok());
+            at.and_then(|at| outcomes.get(at)).is_some_and(Result::is_ok)
+        };
+        let mut places = open.unwrap_or_else(|| (0..put.items.len()).collect()).into_iter();
+        put.items.retain(|_| places.next().is_some_and(is_written));
+        (!put.items.is_empty()).then_some(request)
     }
 
     /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the name of a
@@ -218,7 +224,7 @@ impl<'a> OperationDriver<'a> {
         tracing::debug!(request = %self.call.trace, "the owners may not know that a write was sent twice");
     }
 
-    async fn drive(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
+    async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
         self.ask(operation, Reason::First)?;
         let mut timer = std::pin::pin!(sleep_until(self.wake));
 
@@ -231,7 +237,19 @@ impl<'a> OperationDriver<'a> {
 
             match ended {
                 Some((attempt, Ok(reply))) => {
-                    if self.answered(operation, &attempt, reply)? {
+                    let notice = self.notice(operation, &attempt, &reply);
+                    let is_settled = self.answered(operation, &attempt, reply);
+                    if let Some(notice) = notice {
+                        // Where keys are left, the replies to other attempts are still needed for these.
+                        let needed = if matches!(is_settled, Ok(false)) {
+                            std::mem::take(&mut self.race)
+                        } else {
+                            Race::default()
+                        };
+                        Box::pin(self.give_notice(attempt.target, notice)).await;
+                        self.race = needed;
+                    }
+                    if is_settled? {
                         return Ok(());
                     }
                 }
@@ -329,11 +347,6 @@ impl<'a> OperationDriver<'a> {
             // Whatever is refused here may have been done there.
             self.record.maybe |= operation.unanswered();
         }
-        let is_written = matches!(&reply, Reply::Put(outcomes) if outcomes.iter().any(Result::is_ok));
-        if is_written && self.record.maybe && !attempt.is_repeated {
-            self.notice = Some(Box::new((attempt.target.clone(), operation.request().0)));
-        }
-
         let taken = operation.take(&attempt.sent, reply);
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
             // A refusal comes fast, and must not make the node look as if its answers did.

@@ -217,8 +217,9 @@ impl Coordination<'_> {
     async fn ask_others(&self, slot: &Slot, request: RequestId, owners: Owners<'_>) -> Result<bool, ServeError> {
         let _turn = self.asking.acquire().await;
         let name = if self.is_repeated { request.sent_twice() } else { request.plain() };
-        let is_known_here = self.coordinator.replica.was_replaced(slot, name)?;
-        Ok(learn::learn(self.coordinator, slot, Some(name), owners, self.needed, self.scope).await || is_known_here)
+        // This replica gets its notice, too. What it knows itself counts when the version is named.
+        self.coordinator.replica.was_replaced(slot, name)?;
+        Ok(learn::learn(self.coordinator, slot, Some(name), owners, self.needed, self.scope).await)
     }
 
     fn stand_ins(&self, partition: PartitionId, coordinates: bool, is_reserved: bool) -> StandIns {

@@ -5,7 +5,7 @@
 //! 1. the longest deadline passes: no client sends another copy;
 //! 2. every member answers, so none stands still with a copy in its queue, and the longest deadline passes again: whatever it had
 //!    is a version by now, or nothing;
-//! 3. no member keeps a hint from that time: each version is at an owner;
+//! 3. no member keeps a hint from that time, or records that it owned before: each version is at an owner;
 //! 4. this node takes in all that each other owner has. It leaves the twins out, and from then on its records say so themselves.
 //!
 //! A single member that is away holds this up, as it holds up the dropping of tombstones.
@@ -18,9 +18,11 @@ use tokio::time::Instant;
 use crate::base::Base;
 use crate::env::{millis, pause};
 use crate::limits;
-use crate::members::peers::{CallOptions, unexpected};
+use crate::members::peers::{CallOptions, Peers, unexpected};
 use crate::repair::sync::SyncState;
+use crate::types::NodeId;
 use crate::wire::rpc::{Reply, Request};
+use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 
 /// How long a member may take to say how it is.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -73,21 +75,33 @@ async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
     }
 }
 
-/// Whether every other member answers, and keeps no hints but young ones. What this node keeps has met its names already.
+/// Whether every other member answers, and has delivered what it kept. What this node keeps has met its names already.
 async fn all_have_delivered(base: &Base) -> Result<(), String> {
     let view = base.view();
     for member in view.others() {
-        let why = match base.peers.request(member, Request::Status, CallOptions::itself(PATIENCE)).await {
-            Ok(Reply::Status(status)) => {
-                if status.hints_counted && status.hints_for.iter().all(|hints| hints.oldest_ms < millis(HINT_AGE)) {
-                    continue;
-                }
-                "still keeps hints".to_owned()
-            }
-            Ok(other) => unexpected(other).why,
-            Err(error) => error.why,
-        };
-        return Err(format!("{}: {why}", view.name_of(member)));
+        has_delivered(&base.peers, member).await.map_err(|why| format!("{}: {why}", view.name_of(member)))?;
+    }
+    Ok(())
+}
+
+async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
+    let ask =
+        async |request| peers.request(member, request, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why);
+
+    let status = match ask(Request::Status).await? {
+        Reply::Status(status) => status,
+        other => return Err(unexpected(other).why),
+    };
+    if !status.hints_counted || status.hints_for.iter().any(|hints| hints.oldest_ms >= millis(HINT_AGE)) {
+        return Err("still keeps hints".to_owned());
+    }
+
+    let report = match ask(Request::Tasks(TasksRequest { order: TaskOrder::List, everywhere: false })).await? {
+        Reply::Tasks(report) => report,
+        other => return Err(unexpected(other).why),
+    };
+    if report.tasks.iter().any(|task| task.kind == TaskKind::Shed && !task.state.has_ended()) {
+        return Err("has not cleaned up after a change of owners".to_owned());
     }
     Ok(())
 }

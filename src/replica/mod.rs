@@ -201,7 +201,7 @@ impl Replica {
         if request.is_sent_twice() {
             replaced.give_notice(name)?;
         }
-        Ok(replaced.has(name))
+        Ok(replaced.has_in(self.epoch(), name))
     }
 
     /// What is remembered of requests.

@@ -9,11 +9,12 @@
 //!
 //! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the other owners
 //!    before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client sends one more before it
-//!    reports success (`client::call`). So the owners that acknowledge such a write have been told.
+//!    reports success (`client::call`). So the coordinator of such a write knows, and each owner that answered it.
 //! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
 //! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
 //! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
-//! 5. A twin reaches every owner in the end, so it meets one that has its name.
+//! 5. A twin reaches every owner in the end, so it meets one that has its name, unless all of these have lost their disks
+//!    or given up the key meanwhile.
 //!
 //! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in memory, for
 //! [`limits::REPLACED_LASTS`]. That is also all that helps clients of 0.1.0 whose first copy is answered, since they send no more.
@@ -99,6 +100,11 @@ impl Replaced {
         self.generations.iter().any(|names| names.contains(&name)) || self.sent_twice.has(name)
     }
 
+    /// The same for whoever asks between batches: a storage that has begun another epoch since may have lost what replaced it.
+    pub(crate) fn has_in(&self, epoch: Epoch, name: Name) -> bool {
+        epoch == self.epoch && self.has(name)
+    }
+
     /// Has the next batch store that this request was sent twice.
     pub(crate) fn give_notice(&mut self, name: Name) -> Result<(), ServeError> {
         let most = limits::NOTICES_WAITING_MAX;
@@ -178,6 +184,7 @@ mod tests {
         tokio::time::advance(limits::REPLACED_LASTS).await;
         replaced.remember(vec![1]);
         assert!(replaced.has(1) && !replaced.has(999));
+        assert!(replaced.has_in(Epoch(1), 1) && !replaced.has_in(Epoch(2), 1));
         replaced.follow(Epoch(2), SentTwice::default());
         assert!(!replaced.has(1), "the storage may have lost what replaced it");
     }
