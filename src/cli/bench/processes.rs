@@ -150,10 +150,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let config = folder.path().join("client.toml");
         assert_eq!(of_cluster(&config), []);
-        let pid = std::process::id();
-        fs::write(folder.path().join(CLUSTER_FILE), format!("{{\"nodes\":[{{\"id\":\"n1\",\"pid\":{pid}}}]}}"))
-            .unwrap();
-        assert_eq!(of_cluster(&config), [], "a test was taken for a node");
+
+        let watched = |pid: u32| {
+            let text = format!("{{\"nodes\":[{{\"id\":\"n1\",\"pid\":{pid}}}]}}");
+            fs::write(folder.path().join(CLUSTER_FILE), text).unwrap();
+            of_cluster(&config).len()
+        };
+        assert_eq!(watched(std::os::unix::process::parent_id()), 0, "another program was taken for a node");
+        assert_eq!(watched(std::process::id()), 1, "this program is known whatever it is called");
+
         fs::write(folder.path().join(CLUSTER_FILE), "nonsense").unwrap();
         assert_eq!(of_cluster(&config), []);
     }
