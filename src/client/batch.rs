@@ -14,17 +14,14 @@ use crate::client::hedge::Size;
 use crate::client::metrics::Kind;
 use crate::client::order::{Order, Targets};
 use crate::client::race::Sent;
-use crate::client::{
-    BatchSet, CausalContext, Client, ClientError, Found, GetOptions, PutOptions, SetOptions, Unreachable, Written,
-    resolve,
-};
+use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, resolve};
 use crate::limits;
-use crate::types::{Condition, ConflictPolicy, Consistency, Namespace};
+use crate::types::{Condition, Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
 /// Requests of one batch that are under way at once.
-const AT_ONCE: usize = 16;
+pub(super) const AT_ONCE: usize = 16;
 /// What a key takes in a request beside its bytes, context not counted.
 const ITEM_OVERHEAD: usize = 64;
 /// By how much groups shrink whose values did not fit one reply.
@@ -313,123 +310,12 @@ impl Client {
         outcomes.into_values().collect()
     }
 
-    /// Writes several keys, in as few requests to the owners concerned as their limits allow; each stands and fails
-    /// alone, one outcome each, in order. The options' context and ttl are not used: each item has its own.
-    pub async fn multi_put(&self, puts: Vec<BatchPut>, options: PutOptions) -> Vec<Result<Written, ClientError>> {
-        let PutOptions { w, sloppy, timeout, .. } = options;
-        self.write_all(&puts, BTreeMap::new(), false, w, sloppy, self.deadline(timeout)).await.into_values().collect()
-    }
-
-    /// Writes several keys as [`Client::multi_set`].
-    pub async fn multi_set_with<S: Into<BatchSet>>(
-        &self,
-        sets: impl IntoIterator<Item = S>,
-        options: SetOptions,
-    ) -> Vec<Result<Written, ClientError>> {
-        let SetOptions { ttl, w, sloppy, timeout } = options;
-        let deadline = self.deadline(timeout);
-
-        // Requests for one node are under way together, so that only one of them may name a key.
-        let mut puts = Vec::new();
-        let mut places = Vec::new();
-        let mut known: BTreeMap<Bytes, usize> = BTreeMap::new();
-        for set in sets {
-            let BatchSet { key, value, ttl: own } = set.into();
-            let place = *known.entry(key.clone()).or_insert(puts.len());
-            let context = CausalContext::default();
-            let put = BatchPut { key, value, context, ttl: own.or(ttl), condition: None };
-            if place < puts.len() {
-                puts[place] = put
-            } else {
-                puts.push(put)
-            }
-            places.push(place);
-        }
-
-        let mut outcomes = BTreeMap::new();
-        if !self.routes().meets_old_nodes() {
-            outcomes = self.write_all(&puts, outcomes, true, w, sloppy, deadline).await;
-            if self.routes().meets_old_nodes() {
-                outcomes.retain(|_, outcome| !matches!(outcome, Err(ClientError::Refused(_))));
-            }
-        }
-
-        if outcomes.len() < puts.len() {
-            // Old nodes cannot replace by themselves: the writes name what they replace.
-            let left: Vec<usize> = (0..puts.len()).filter(|at| !outcomes.contains_key(at)).collect();
-            let keys: Vec<Bytes> = left.iter().map(|at| puts[*at].key.clone()).collect();
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            let read = GetOptions { timeout: Some(time_left), ..GetOptions::default() };
-            let found = self.multi_get(&keys, read).await;
-            for (at, found) in left.into_iter().zip(found) {
-                match found {
-                    Ok(found) => puts[at].context = found.context,
-                    Err(error) => drop(outcomes.insert(at, Err(error))),
-                }
-            }
-            outcomes = self.write_all(&puts, outcomes, false, w, sloppy, deadline).await;
-        }
-        places.into_iter().map(|place| outcomes[&place].clone()).collect()
-    }
-
-    /// Writes those that have no outcome yet; then each has one.
-    async fn write_all(
-        &self,
-        puts: &[BatchPut],
-        mut outcomes: BTreeMap<usize, Result<Written, ClientError>>,
-        replaces: bool,
-        w: Option<Consistency>,
-        sloppy: Option<bool>,
-        deadline: Instant,
-    ) -> BTreeMap<usize, Result<Written, ClientError>> {
-        let mut sendable = Vec::with_capacity(puts.len());
-        for (at, put) in puts.iter().enumerate() {
-            if outcomes.contains_key(&at) {
-                continue;
-            }
-            let value = put.value.as_ref().map_or(0, Bytes::len);
-            match rpc::check_key(&put.key).and_then(|()| rpc::check_value(value)) {
-                Ok(()) => sendable.push((at, &put.key, put.key.len() + value)),
-                Err(error) => drop(outcomes.insert(at, Err(error.into()))),
-            }
-        }
-
-        let w = w.or(self.inner.w);
-        let groups = self.by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
-        let asks = groups.into_iter().map(|group| async move {
-            let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
-            let operation = BatchOperation::new(batch, group.iter().map(|at| self.item(puts[*at].clone())));
-            let written = self.run_batch(operation, &puts[group[0]].key, Pick::Same, deadline).await;
-            group.into_iter().zip(written)
-        });
-
-        let mut answers = stream::iter(asks).buffer_unordered(AT_ONCE);
-        while let Some(written) = answers.next().await {
-            outcomes.extend(written);
-        }
-        outcomes
-    }
-
-    pub(super) async fn write_one(&self, puts: Puts, put: BatchPut, deadline: Instant) -> Result<Written, ClientError> {
-        // A coordinator that took the write before knows what is replaced, and which write is the last one is better told by
-        // one clock than by several: such writes of one key should meet at one node.
-        let policy = self.view().policy(&self.namespace).map(|policy| policy.conflict);
-        let meets = policy == Some(ConflictPolicy::LastWriteWins) || puts.replaces;
-        let pick = if meets { Pick::Same } else { Pick::First };
-
-        let key = put.key.clone();
-        let operation = BatchOperation::new(puts, [self.item(put)]);
-        self.run_batch(operation, &key, pick, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
-    }
-
     /// Whom to ask for a key.
     pub(super) fn order<'a>(&'a self, key: &[u8], pick: Pick) -> Order<'a> {
         if let Some(name) = &self.inner.pinned {
             return Order::new(self.routes(), Targets::One(name), pick);
         }
-        let order = Order::new(self.routes(), Targets::Anyone, pick);
-        let Some((_, partition)) = order.view().map(|view| view.place(&self.namespace, key)) else { return order };
-        order.among(Targets::Owners(&self.namespace, partition))
+        Order::of_key(self.routes(), &self.namespace, key, pick)
     }
 
     /// Sends a batch to whoever is best for `key`; one outcome each, in order.
@@ -447,7 +333,11 @@ impl Client {
     }
 
     /// Groups keys (place in the list, key, bytes) by the node to ask, within the bounds of one request.
-    fn by_owner<'a>(&self, keys: impl Iterator<Item = (usize, &'a Bytes, usize)>, most: usize) -> Vec<Vec<usize>> {
+    pub(super) fn by_owner<'a>(
+        &self,
+        keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,
+        most: usize,
+    ) -> Vec<Vec<usize>> {
         let mut groups: BTreeMap<Option<u64>, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
         for (at, key, bytes) in keys {
             let owner = self.order(key, Pick::Same).next().map(|target| target.number);

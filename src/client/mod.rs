@@ -95,6 +95,7 @@ mod table;
 mod target;
 mod value;
 mod watch;
+mod write;
 
 pub use batch::BatchPut;
 pub use builder::ClientBuilder;
@@ -118,7 +119,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::client::batch::{BatchOperation, Gets, Puts};
+use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::{Call, Calls, unexpected};
 use crate::client::choose::Pick;
 use crate::client::order::{Order, Targets};
@@ -128,10 +129,9 @@ use crate::limits;
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
 use crate::types::{ClusterName, Consistency, Namespace, NodeName, TraceId};
-use crate::version::RequestId;
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{self, PutItem, Reply, Request};
+use crate::wire::rpc::{self, Reply, Request};
 
 /// How long a closing client waits for what runs for it in the background.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
@@ -266,87 +266,6 @@ impl Client {
         metrics
     }
 
-    /// Writes a key beside what it holds, but for what the options' context has seen: that is replaced. To write in place of
-    /// whatever there is, see [`Client::set`].
-    ///
-    /// ```no_run
-    /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// use std::time::Duration;
-    /// use dynamomini::client::{ErrorKind, PutOptions};
-    ///
-    /// // A lock that ends by itself: of those who try, one gets it.
-    /// let lock = PutOptions { ttl: Some(Duration::from_secs(30)), ..PutOptions::if_absent() };
-    /// match client.put("lock:7", "worker 3", lock).await {
-    ///     Ok(_) => println!("it is ours"),
-    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("somebody has it"),
-    ///     Err(error) => return Err(error.into()),
-    /// }
-    ///
-    /// // Counts up, unless somebody else has meanwhile.
-    /// let found = client.get("visits").await?;
-    /// let visits = found.value()?.map_or(Ok(0), |text| String::from_utf8_lossy(&text).parse::<u64>())?;
-    /// client.put("visits", (visits + 1).to_string(), PutOptions::if_current(&found.context)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`ClientError`] says whether trying again can help and whether the write may have happened.
-    pub async fn put(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        options: PutOptions,
-    ) -> Result<Written, ClientError> {
-        self.write(key.into(), Some(value.into()), false, options).await
-    }
-
-    /// Deletes a key: what the context has seen, or, with an empty context, all that a quorum of its owners knows.
-    ///
-    /// # Errors
-    /// As [`Client::put`].
-    pub async fn delete(&self, key: impl Into<Bytes>, options: PutOptions) -> Result<Written, ClientError> {
-        let deletes_all = options.context.is_empty() && options.condition.is_none();
-        self.write(key.into(), None, deletes_all, options).await
-    }
-
-    /// Writes a key, in place of all that a quorum of its owners knows if it `replaces`.
-    async fn write(
-        &self,
-        key: Bytes,
-        value: Option<Bytes>,
-        replaces: bool,
-        options: PutOptions,
-    ) -> Result<Written, ClientError> {
-        let PutOptions { mut context, ttl, condition, w, sloppy, timeout } = options;
-        // Known to be refused, it need not be sent.
-        rpc::check_key(&key)?;
-        rpc::check_value(value.as_ref().map_or(0, Bytes::len))?;
-
-        let deadline = self.deadline(timeout);
-        let send = |context: CausalContext, replaces| {
-            let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
-            let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
-            self.write_one(puts, put, deadline)
-        };
-
-        if !replaces {
-            return send(context, false).await;
-        }
-        if !self.routes().meets_old_nodes() {
-            match send(context.clone(), true).await {
-                Err(ClientError::Refused(_)) if self.routes().meets_old_nodes() => {}
-                outcome => return outcome,
-            }
-        }
-
-        // They cannot replace by themselves: the write names what it replaces.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let read = GetOptions { timeout: Some(left), ..GetOptions::default() };
-        context.merge(self.get_with(key.clone(), read).await?.context);
-        send(context, false).await
-    }
-
     /// Reads a key at the namespace's R.
     ///
     /// # Errors
@@ -444,23 +363,6 @@ impl Client {
 
     fn routes(&self) -> &Arc<Routes> {
         &self.inner.calls.routes
-    }
-
-    fn item(&self, put: BatchPut) -> PutItem {
-        let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
-        let mut context = put.context.0;
-        if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().meets_old_nodes() {
-            context = context.in_plain_names();
-        }
-
-        PutItem {
-            key: Blob(put.key),
-            value: put.value.map(Blob),
-            context,
-            request: RequestId { client: self.inner.session, sequence },
-            ttl: put.ttl,
-            condition: put.condition,
-        }
     }
 
     fn deadline(&self, timeout: Option<Duration>) -> Instant {

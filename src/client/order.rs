@@ -39,14 +39,16 @@ impl<'a> Order<'a> {
         Self { routes, targets, pick, table: routes.table(), given: 0, rest: None }
     }
 
+    /// The owners of a key; anybody, while the cluster is not known.
+    pub(crate) fn of_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], pick: Pick) -> Self {
+        let table = routes.table();
+        let owners = |table: &Table| Targets::Owners(namespace, table.view.place(namespace, key).1);
+        Self { routes, targets: table.as_deref().map_or(Targets::Anyone, owners), pick, table, given: 0, rest: None }
+    }
+
     /// The cluster as it was known when this round began.
     pub(crate) fn view(&self) -> Option<&ClusterView> {
         self.table.as_ref().map(|table| &*table.view)
-    }
-
-    /// The same for somebody else.
-    pub(crate) fn among(self, targets: Targets<'a>) -> Self {
-        Self { targets, ..self }
     }
 
     /// Begins another round.

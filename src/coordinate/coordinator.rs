@@ -14,7 +14,7 @@ use crate::coordinate::digests::Question;
 use crate::coordinate::hedge::ReadHedge;
 use crate::coordinate::outbox::Outbox;
 use crate::coordinate::scope::Stages;
-use crate::coordinate::together::Outgoing;
+use crate::coordinate::spread::Spreader;
 use crate::limits;
 use crate::replica::grade;
 use crate::replica::in_flight::Work;
@@ -37,8 +37,7 @@ pub(crate) struct Coordinator {
     pub(super) patience: Patience,
     /// When reads ask one replica more.
     pub(super) read_hedge: ReadHedge,
-    /// Records on their way to the peers.
-    pub(super) records: Arc<Outbox<Outgoing>>,
+    pub(super) spreader: Arc<Spreader>,
     /// What reads ask the peers.
     pub(super) questions: Arc<Outbox<Question>>,
     /// Keys that are promised to conditional writes.
@@ -57,14 +56,15 @@ impl Deref for Coordinator {
 
 impl Coordinator {
     pub(crate) fn new(base: Base, patience: Patience) -> Arc<Self> {
+        let background = Arc::new(Semaphore::new(limits::BACKGROUND_MAX));
         Arc::new(Self {
-            records: Outbox::new(base.peers.clone(), base.env.clone()),
+            spreader: Spreader::new(base.clone(), patience.replica, background.clone()),
             questions: Outbox::new(base.peers.clone(), base.env.clone()),
             base,
             patience,
             read_hedge: ReadHedge::new(patience.hedge),
             reservations: Reservations::default(),
-            background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
+            background,
         })
     }
 

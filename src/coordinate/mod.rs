@@ -15,7 +15,6 @@ pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
 mod spread;
-mod together;
 pub(crate) mod twins;
 
 pub(crate) use changes::changes;

@@ -200,7 +200,7 @@ impl Coordination<'_> {
         let spread = |minted| {
             let reachable = || stand_ins.reachable(coordinator);
             let begun = PutQuorum::start_in_both(needed, owners.read, owners.other, takes, reachable);
-            Spread::start(coordinator, self.scope, &place, minted, terms, stand_ins.clone(), begun)
+            Spread::start(&coordinator.spreader, self.scope, &place, minted, terms, stand_ins.clone(), begun)
         };
 
         let mut begun = spread(minted);
@@ -295,7 +295,7 @@ impl Coordination<'_> {
         mint.hints = coordinator.replica.hint_places(&mint.slot, &stand_in_for);
         mint.needs_whole = self.has_trusted(owners.read);
 
-        let minted = loop {
+        loop {
             match timeout_at(self.scope.deadline, coordinator.replica.mint(mint)).await {
                 Ok(Ok(Minting::Behind(behind))) => {
                     let was_replaced = Box::pin(self.ask_others(&behind.slot, behind.request, owners)).await?;
@@ -308,10 +308,7 @@ impl Coordination<'_> {
                     break Err(ServeError::Deadline(text.to_owned()));
                 }
             }
-        };
-
-        coordinator.replica.hint_budget().stored(&stand_in_for);
-        minted
+        }
     }
 
     /// The name of a write, with a note if another attempt may be under way: it may turn up late.

@@ -6,16 +6,16 @@
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, Span};
 
 use crate::base::Base;
-use crate::coordinate::Coordinator;
+use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
 use crate::coordinate::scope::RequestScope;
-use crate::coordinate::together::{Answer, Outgoing, Sender};
-use crate::members::peers::CallOptions;
+use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
 use crate::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replica::Minted;
 use crate::replica::in_flight::Work;
@@ -24,7 +24,27 @@ use crate::types::{Copies, NodeId, PartitionId};
 use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ReplicaWrite;
+use crate::wire::rpc::{ReplicaWrite, Reply, Request};
+
+/// What a peer answers to a record: the earlier versions there that the record does not know, if it was asked for that.
+type Answer = Result<Option<Context>, PeerError>;
+
+/// What all versions share that are on their way from this node.
+pub(super) struct Spreader {
+    base: Base,
+    /// How long the answer of one replica is waited for.
+    patience: Duration,
+    /// Room for work in the background.
+    background: Arc<Semaphore>,
+    outbox: Arc<Outbox<Outgoing>>,
+}
+
+impl Spreader {
+    pub(super) fn new(base: Base, patience: Duration, background: Arc<Semaphore>) -> Arc<Self> {
+        let outbox = Outbox::new(base.peers.clone(), base.env.clone());
+        Arc::new(Self { base, patience, background, outbox })
+    }
+}
 
 /// Who may take an owner's place, found when it is wanted.
 #[derive(Clone)]
@@ -59,7 +79,7 @@ pub(super) struct Terms {
 
 /// See the module.
 pub(super) struct Spread {
-    coordinator: Arc<Coordinator>,
+    spreader: Arc<Spreader>,
     options: CallOptions,
     pub(super) minted: Minted,
     place: Place,
@@ -89,7 +109,7 @@ pub(super) struct State {
 impl Spread {
     /// Sends a version to its replicas.
     pub(super) fn start(
-        coordinator: &Arc<Coordinator>,
+        spreader: &Arc<Spreader>,
         scope: RequestScope<'_>,
         place: &Place,
         minted: Minted,
@@ -99,7 +119,7 @@ impl Spread {
     ) -> Arc<Self> {
         let state = State { quorum, step: PutStep::Wait, waiting: 0, missed: Context::new(), waker: None, left: None };
         let spread = Arc::new(Self {
-            coordinator: coordinator.clone(),
+            spreader: spreader.clone(),
             options: scope.until(scope.deadline),
             minted,
             place: place.clone(),
@@ -123,8 +143,8 @@ impl Spread {
     }
 
     fn send(self: &Arc<Self>, state: &mut State, send: SendTo) {
-        let coordinator = &*self.coordinator;
-        if send.to == coordinator.id {
+        let base = &self.spreader.base;
+        if send.to == base.id {
             // This node has the record already.
             let step = state.quorum.ack(send.to);
             state.note(step);
@@ -132,22 +152,12 @@ impl Spread {
         }
 
         if send.hint.is_some() {
-            coordinator.meters.stand_ins.one();
+            base.meters.stand_ins.one();
         }
         state.waiting += 1;
 
-        let write = ReplicaWrite {
-            slot: slot_ref(&self.place.slot),
-            record: Blob(self.minted.record.clone()),
-            hints: send.hint.into_iter().collect(),
-            reservation: self.terms.reservation,
-        };
-
-        let options = CallOptions { deadline: Instant::now() + coordinator.patience.replica, ..self.options };
-        let span = self.span.clone();
-        let sender = self.clone();
-        let record = Outgoing { write, replaces: self.terms.replaces, options, span, sender };
-        coordinator.records.post(send.to, record);
+        let deadline = Instant::now() + self.spreader.patience;
+        self.spreader.outbox.post(send.to, Outgoing { spread: self.clone(), hint: send.hint, deadline });
     }
 
     /// Waits until the quorum is met or cannot be met.
@@ -179,7 +189,7 @@ impl Spread {
                 return;
             }
 
-            let permit = self.coordinator.background.clone().try_acquire_owned().ok();
+            let permit = self.spreader.background.clone().try_acquire_owned().ok();
             if permit.is_some() && state.waiting > 0 {
                 state.left = permit;
                 return;
@@ -211,7 +221,7 @@ impl Spread {
     /// Keeps hints for the owners that nobody else keeps them for, in the background.
     fn keep_later(self: Arc<Self>, permit: OwnedSemaphorePermit) {
         let span = tracing::debug_span!(parent: &self.span, "rest", work = "put-rest");
-        let env = self.coordinator.env.clone();
+        let env = self.spreader.base.env.clone();
         let keep = async move {
             self.keep_hints().await;
             drop(permit);
@@ -220,16 +230,14 @@ impl Spread {
     }
 
     async fn keep_hints(&self) {
-        let coordinator = &*self.coordinator;
-        let targets =
-            self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != coordinator.id).collect();
-        coordinator.replica.keep_hints(self.place.slot.clone(), targets).await;
+        let base = &self.spreader.base;
+        let targets = self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != base.id).collect();
+        base.replica.keep_hints(self.place.slot.clone(), targets).await;
     }
-}
 
-impl Sender for Spread {
+    /// Notes what a peer has answered, or that it did not, and wakes the request once that decides it.
     fn answered(self: Arc<Self>, node: NodeId, answer: Answer) {
-        let coordinator = &*self.coordinator;
+        let base = &self.spreader.base;
         let mut state = self.state();
         state.waiting -= 1;
 
@@ -238,13 +246,13 @@ impl Sender for Spread {
                 missed.iter().filter(|_| self.terms.replaces).for_each(|missed| state.missed.merge(missed));
                 // A stand-in keeps it for a while only.
                 if !state.quorum.stands_in(node) {
-                    coordinator.replica.last_seen_writes().took(node, &self.place.slot, self.minted.dot);
+                    base.replica.last_seen_writes().took(node, &self.place.slot, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
                 state.note(step);
             }
             Err(error) => {
-                let stand_ins = || self.stand_ins.reachable(coordinator);
+                let stand_ins = || self.stand_ins.reachable(base);
                 let (step, next) = state.quorum.fail(node, error.why, error.maybe, stand_ins);
                 if let Some(send) = next {
                     self.send(&mut state, send);
@@ -265,6 +273,65 @@ impl Sender for Spread {
         if let Some(permit) = left.filter(|_| !is_done) {
             self.keep_later(permit);
         }
+    }
+}
+
+/// A version on its way to one peer, which is to merge it.
+struct Outgoing {
+    spread: Arc<Spread>,
+    /// The owner that the peer stands in for.
+    hint: Option<NodeId>,
+    deadline: Instant,
+}
+
+impl Outgoing {
+    fn write(&self) -> ReplicaWrite {
+        ReplicaWrite {
+            slot: slot_ref(&self.spread.place.slot),
+            record: Blob(self.spread.minted.record.clone()),
+            hints: self.hint.into_iter().collect(),
+            reservation: self.spread.terms.reservation,
+        }
+    }
+
+    async fn send_alone(&self, peers: &Peers, node: NodeId) -> Answer {
+        // A peer that cannot tell what it holds beside the record only merges it.
+        let compares = self.spread.terms.replaces && !peers.state(node).is_old();
+        let request = if compares { Request::Replace } else { Request::Apply };
+
+        let outcome = match peers.request(node, request(vec![self.write()]), self.options()).await? {
+            Reply::Replaced(mut outcomes) if compares => outcomes.pop(),
+            Reply::Apply(mut outcomes) if !compares => outcomes.pop().map(|outcome| outcome.map(|()| None)),
+            other => return Err(unexpected(other)),
+        };
+        Ok(outcome.ok_or_else(empty)??)
+    }
+}
+
+impl Parcel for Outgoing {
+    fn size(&self) -> usize {
+        self.spread.minted.record.len() + self.spread.place.slot.key.len()
+    }
+
+    fn options(&self) -> CallOptions {
+        CallOptions { deadline: self.deadline, ..self.spread.options }
+    }
+
+    async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
+        if let [one] = &message[..] {
+            let answer = one.send_alone(peers, node).instrument(one.spread.span.clone()).await;
+            return one.spread.clone().answered(node, answer);
+        }
+
+        let writes = message.iter().map(|one| (one.spread.options.trace, one.write())).collect();
+        let asker =
+            |one: Self| (one.options(), one.spread.span.clone(), move |answer| one.spread.answered(node, answer));
+        let askers = message.into_iter().map(asker).collect();
+        let outcomes = |reply| match reply {
+            Reply::Replaced(outcomes) => Ok(outcomes),
+            other => Err(unexpected(other)),
+        };
+        ask_for_all(peers, node, "apply", Request::Together(writes), askers, outcomes).await;
     }
 }
 

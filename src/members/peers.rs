@@ -19,7 +19,6 @@ use crate::members::peer::{MemberHealth, Peer, PeerState};
 use crate::net::link::{Link, LinkSettings, LinkState};
 use crate::net::{Endpoint, Expect, NetError};
 use crate::types::{NodeId, NodeName, TraceId};
-use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::blob;
 use crate::wire::examine::Unreached;
@@ -295,25 +294,6 @@ impl Peers {
             Reply::Apply(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         }
-    }
-
-    /// The same for a record that is to replace what the peer holds: returns what it has seen, if it holds versions that are
-    /// concurrent with the record. A peer that cannot tell only merges it.
-    pub(crate) async fn merge_and_compare(
-        &self,
-        node: NodeId,
-        write: ReplicaWrite,
-        options: CallOptions,
-    ) -> Result<Option<Context>, PeerError> {
-        let outcome = if self.state(node).is_old() {
-            self.apply(node, vec![write], options).await?.pop().map(|outcome| outcome.map(|()| None))
-        } else {
-            match self.request(node, Request::Replace(vec![write]), options).await? {
-                Reply::Replaced(mut outcomes) => outcomes.pop(),
-                other => return Err(unexpected(other)),
-            }
-        };
-        outcome.ok_or_else(empty)?.map_err(PeerError::from)
     }
 
     /// Reads records, or only their digests, from a peer's replica.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -200,6 +201,9 @@ impl Serve {
     async fn reply(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let from = asker.identity;
+        let merge = |writes| Box::pin(merge::merge(&core.coordinator, from, writes));
+        let plain = |outcome: Result<_, _>| outcome.map(drop);
+
         match request {
             Request::Put(put) => self.put(from, put, WriteMode::default(), scope).await,
             Request::Set(put) => self.put(from, put, WriteMode { replaces: true, until: None }, scope).await,
@@ -215,9 +219,12 @@ impl Serve {
             },
             Request::Changes(changes) => Box::pin(self.changes(asker, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
-            Request::Apply(writes) => Ok(Box::pin(merge::apply(core, from, writes)).await),
-            Request::Replace(writes) => Ok(Box::pin(merge::merge_and_compare(core, from, writes)).await),
-            Request::Together(writes) => Ok(Box::pin(merge::together(core, from, asker.label, writes)).await),
+            Request::Apply(writes) => Ok(Reply::Apply(merge(writes).await.into_iter().map(plain).collect())),
+            Request::Replace(writes) => Ok(Reply::Replaced(merge(writes).await)),
+            Request::Together(writes) => {
+                let _spans = merge::spans(asker.label, &writes);
+                Ok(Reply::Replaced(merge(writes.into_iter().map(|(_, write)| write).collect()).await))
+            }
             Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
             Request::Digests(slots) => self.fetch(slots.into_iter().map(|(_, slot)| slot), true, scope.deadline).await,
             Request::WasReplaced { slot, request } => {
@@ -244,10 +251,7 @@ impl Serve {
                 Box::pin(sync::answer::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
             }
             Request::Reap(order) => Box::pin(reap::obey(&core.repairer, order)).await.map(Reply::Reap),
-            Request::Drain => {
-                Box::pin(core.in_flight.drained()).await;
-                Ok(Reply::Done)
-            }
+            Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::Layout(order) => Box::pin(core.mover.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Checkpoint(now) => {
                 Box::pin(recovery::answer(&core.repairer, from, now)).await.map(Reply::Checkpoint)

@@ -75,7 +75,7 @@ impl Repairer {
 pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("hints", hints::deliver(repairer.clone()));
     repairer.env.job("trees", sync::check::run(repairer.clone()));
-    repairer.env.job("sync", sync::run(repairer.clone()));
+    repairer.env.job("sync", sync::rounds::run(repairer.clone()));
     repairer.env.job("reap", reap::run(repairer.clone()));
     repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
     repairer.env.job("recovery", recovery::decide::run(repairer.clone()));

@@ -59,10 +59,8 @@ pub(crate) enum Outcome {
     },
     /// No version was named: see [`Minting::Behind`].
     Behind,
-    /// A record was merged.
-    Merged(Merged),
-    /// What became of each of several.
-    MergedAll(Vec<Result<Merged, ServeError>>),
+    /// What became of each record.
+    Merged(Vec<Result<Merged, ServeError>>),
     Done,
     /// Whether a step towards dropping a record was taken, or something was forgotten.
     Reaped(bool),
@@ -255,8 +253,7 @@ impl Batch<'_, '_> {
     fn apply(&mut self, op: &Op) -> Result<Outcome, ServeError> {
         match op {
             Op::Mint(mint, _) => self.mint(mint),
-            Op::Apply(apply, _) => self.merge(apply).map(Outcome::Merged),
-            Op::ApplyAll(applies, _) => Ok(Outcome::MergedAll(applies.iter().map(|apply| self.merge(apply)).collect())),
+            Op::Apply(applies, _) => Ok(Outcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect())),
             // The hints themselves are made once the records have their final form.
             Op::Hint(..) => Ok(Outcome::Done),
             Op::RemoveHint(done, _) => {

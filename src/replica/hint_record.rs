@@ -68,6 +68,11 @@ pub(crate) fn prefix(target: NodeId) -> [u8; 8] {
     target.0.to_be_bytes()
 }
 
+/// Whom the hint at this key is for. `None` when the key is damaged.
+pub(crate) fn target(key: &[u8]) -> Option<NodeId> {
+    key.first_chunk().map(|prefix| NodeId(u64::from_be_bytes(*prefix)))
+}
+
 /// The record that a hint at this key speaks of, or all of a bucket. `None` when the key is damaged.
 pub(crate) fn record_slot(key: &Bytes) -> Option<Slot> {
     let bucket = key.get(8..FIXED)?.try_into().ok().map(u32::from_be_bytes)?;
@@ -83,6 +88,7 @@ mod tests {
         let record = Slot { bucket: Bucket(7), key: Bytes::from_static(b"default\0key") };
         let hint = slot(NodeId(9), &record);
         assert!(hint.key.starts_with(&prefix(NodeId(9))));
+        assert_eq!(target(&hint.key), Some(NodeId(9)));
         assert_eq!(record_slot(&hint.key), Some(record));
         assert_eq!(record_slot(&Bytes::from_static(b"short")), None);
         let bucket_hint = slot(NodeId(9), &all_of(Bucket(7)));

@@ -226,9 +226,8 @@ impl Replica {
 
     /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket hints.
     pub(crate) fn hint_places(&self, slot: &Slot, targets: &[NodeId]) -> Vec<Slot> {
-        let wall_ms = self.env.wall_ms();
         let place = |target: &NodeId| {
-            if self.hint_budget.reserve(*target, slot, wall_ms) {
+            if self.hint_budget.reserve(*target, slot, self.env.wall_ms()) {
                 return hint_record::slot(*target, slot);
             }
             self.meters.hints_collapsed.one();
@@ -240,9 +239,7 @@ impl Replica {
     /// Stores that these targets lack a record that is on this node.
     pub(crate) async fn hint_for(&self, slot: Slot, targets: &[NodeId]) -> Result<(), ServeError> {
         let places = self.hint_places(&slot, targets);
-        let outcome = self.hint(slot, places).await;
-        self.hint_budget.stored(targets);
-        outcome
+        self.hint(slot, places).await
     }
 
     /// The same for a write that is acknowledged whatever comes of it.

@@ -102,6 +102,7 @@ impl Replica {
         let journal = Arc::new(Journal::new(env.rng("journal").next_u64()));
         let clock = Clock::new(millis(drift));
         let replaced = Shared::new(engine.epoch());
+        let hint_budget = Arc::new(HintBudget::new(hints_max));
         let (writes, inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
         let (reads, reading) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
@@ -115,6 +116,7 @@ impl Replica {
             trees: trees.clone(),
             gate: gate.clone(),
             journal: journal.clone(),
+            hint_budget: hint_budget.clone(),
             forgotten: Forgotten::default(),
             replaced: replaced.clone(),
             floor_known: false,
@@ -138,7 +140,7 @@ impl Replica {
             journal,
             size: Arc::default(),
             replaced,
-            hint_budget: Arc::new(HintBudget::new(hints_max)),
+            hint_budget,
             last_seen_writes: Arc::default(),
         }
     }
@@ -166,32 +168,26 @@ impl Replica {
 
     /// Merges a record.
     pub(crate) async fn apply(&self, apply: Apply) -> Result<(), ServeError> {
-        self.merge(apply).await.map(drop)
-    }
-
-    /// Merges a record, and says how it fitted.
-    pub(crate) async fn merge(&self, apply: Apply) -> Result<Merged, ServeError> {
-        self.ask(|reply| Op::Apply(apply, reply)).await
+        self.merge(vec![apply]).await.into_iter().try_for_each(|merged| merged.map(drop))
     }
 
     /// Merges records that came together, as one operation as far as they fit into one; one outcome each, in order.
-    pub(crate) async fn merge_all(&self, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
-        let mut parts = Vec::with_capacity(1);
+    pub(crate) async fn merge(&self, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
+        let merge = |part: Vec<Apply>| async {
+            let count = part.len();
+            let merged = self.ask(|reply| Op::Apply(part, reply)).await;
+            merged.unwrap_or_else(|error| vec![Err(error); count])
+        };
+        if !applies.is_empty() && op::fitting(&applies) == applies.len() {
+            return merge(applies).await;
+        }
+
+        let mut parts = Vec::new();
         while !applies.is_empty() {
             let rest = applies.split_off(op::fitting(&applies));
-            parts.push(self.merge_part(std::mem::replace(&mut applies, rest)));
+            parts.push(merge(std::mem::replace(&mut applies, rest)));
         }
-
-        match parts.len() {
-            1 => parts.remove(0).await,
-            _ => join_all(parts).await.into_iter().flatten().collect(),
-        }
-    }
-
-    async fn merge_part(&self, applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
-        let count = applies.len();
-        let merged = self.ask(|reply| Op::ApplyAll(applies, reply)).await;
-        merged.unwrap_or_else(|error| vec![Err(error); count])
+        join_all(parts).await.into_iter().flatten().collect()
     }
 
     /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores that.

@@ -27,10 +27,8 @@ pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
 pub(crate) enum Op {
     /// Coordinate a new version here.
     Mint(Mint, ReplyTo<Minting>),
-    /// Merge a record of another replica.
-    Apply(Apply, ReplyTo<Merged>),
-    /// The same for records that came together; one outcome each, in order.
-    ApplyAll(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
+    /// Merge records of another replica that came together; one outcome each, in order.
+    Apply(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
     /// Make hints or bucket hints, at these places, for a record that is here already.
     Hint(Slot, Vec<Slot>, ReplyTo<()>),
     /// A hint was delivered.
@@ -214,8 +212,8 @@ impl Op {
     pub(crate) fn label(&self) -> &'static str {
         match self {
             Self::Mint(..) => "mint",
-            Self::Apply(..) => "apply",
-            Self::ApplyAll(..) => "apply_all",
+            Self::Apply(applies, _) if applies.len() == 1 => "apply",
+            Self::Apply(..) => "apply_all",
             Self::Hint(..) => "hint",
             Self::RemoveHint(..) => "remove_hint",
             Self::Reap(..) => "reap",
@@ -227,8 +225,7 @@ impl Op {
     pub(crate) fn kept(&self) -> impl Iterator<Item = (&Slot, &[Slot])> {
         let (one, many): (Option<(&Slot, &[Slot])>, &[Apply]) = match self {
             Self::Mint(mint, _) => (Some((&mint.slot, &mint.hints)), &[]),
-            Self::Apply(apply, _) => (Some((&apply.slot, &apply.hints)), &[]),
-            Self::ApplyAll(applies, _) => (None, applies),
+            Self::Apply(applies, _) => (None, applies),
             Self::Hint(slot, hints, _) => (Some((slot, hints)), &[]),
             Self::RemoveHint(..) | Self::Reap(..) | Self::Forget(..) => (None, &[]),
         };
@@ -237,7 +234,7 @@ impl Op {
 
     /// How many operations it counts as.
     pub(crate) fn count(&self) -> usize {
-        if let Self::ApplyAll(applies, _) = self { applies.len() } else { 1 }
+        if let Self::Apply(applies, _) = self { applies.len() } else { 1 }
     }
 
     /// Whether it is a put that nobody waits for any more.
@@ -248,8 +245,7 @@ impl Op {
     /// Whether it may be done before it is on disk. What is dropped since others own it is dropped again if it comes back.
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
-            Self::Apply(apply, _) => apply.unsynced,
-            Self::ApplyAll(applies, _) => applies.iter().all(|apply| apply.unsynced),
+            Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),
             Self::Reap(reap, _) => matches!(reap.step, Step::Cleanup { .. }),
             Self::Mint(..) | Self::Hint(..) | Self::RemoveHint(..) | Self::Forget(..) => false,
         }
@@ -259,8 +255,7 @@ impl Op {
     pub(crate) fn slots(&self) -> usize {
         let beside = match self {
             Self::Mint(mint, _) => mint.hints.len(),
-            Self::Apply(apply, _) => apply.hints.len(),
-            Self::ApplyAll(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
+            Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
             Self::Reap(reap, _) => 1 + reap.owners.len(),
             Self::Forget(..) => 0,
@@ -273,8 +268,7 @@ impl Op {
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Mint(mint, _) => mint.value.as_ref().map_or(0, Bytes::len) + mint.slot.key.len(),
-            Self::Apply(apply, _) => apply.weight(),
-            Self::ApplyAll(applies, _) => applies.iter().map(Apply::weight).sum(),
+            Self::Apply(applies, _) => applies.iter().map(Apply::weight).sum(),
             Self::Hint(slot, ..) => slot.key.len(),
             Self::RemoveHint(done, _) => done.slot.key.len(),
             Self::Reap(reap, _) => reap.slot.key.len() + reap.seen.len() * size_of::<(Dot, u64)>(),

@@ -34,7 +34,7 @@ pub(crate) fn slots(ops: &[Op], node: NodeId) -> Vec<Slot> {
     let mut slots = Vec::with_capacity(ops.iter().map(Op::slots).sum());
     for op in ops {
         let slot = match op {
-            Op::Mint(..) | Op::Apply(..) | Op::ApplyAll(..) | Op::Hint(..) => {
+            Op::Mint(..) | Op::Apply(..) | Op::Hint(..) => {
                 for (slot, hints) in op.kept() {
                     slots.extend_from_slice(hints);
                     slots.extend((!hint_record::is_all(slot)).then(|| slot.clone()));

@@ -121,11 +121,10 @@ impl Bench {
                     (Op::Mint(mint, _), Outcome::Minted { dot, may_replace }) => {
                         plan.minted(&mint.slot, dot, may_replace)
                     }
-                    (Op::Apply(..), Outcome::Merged(merged)) => {
-                        self.merged = merged;
-                        None
-                    }
-                    (Op::ApplyAll(..), Outcome::MergedAll(together)) => {
+                    (Op::Apply(..), Outcome::Merged(together)) => {
+                        if let [only] = &together[..] {
+                            self.merged = only.clone()?;
+                        }
                         self.together = together;
                         None
                     }
@@ -173,7 +172,7 @@ impl Bench {
     pub(crate) fn apply(&mut self, slot: &Slot, record: &Bytes, hints: &[NodeId]) -> Result<(), ServeError> {
         let apply =
             Apply { slot: slot.clone(), record: record.clone(), hints: self.places(slot, hints), unsynced: false };
-        self.run(&[Op::Apply(apply, oneshot::channel().0)]).pop().unwrap().map(drop)
+        self.run(&[Op::Apply(vec![apply], oneshot::channel().0)]).pop().unwrap().map(drop)
     }
 
     fn remove_hint(&mut self, slot: &Slot, target: NodeId, owners: &[NodeId]) {
@@ -423,7 +422,7 @@ fn a_record_that_a_new_hint_needs_does_not_go_with_the_old_one() {
         delivered: digest,
         drop_with: Some(owners.to_vec()),
     };
-    bench.run(&[Op::Apply(again, oneshot::channel().0), Op::RemoveHint(done, oneshot::channel().0)]);
+    bench.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(done, oneshot::channel().0)]);
     assert_eq!(bench.stored.get(&slot), Some(&record), "the second owner's hint leads to nothing");
     assert!(bench.stored.contains_key(&hint_record::slot(owners[1], &slot)));
 }
@@ -464,7 +463,7 @@ fn of_records_that_came_together_one_that_is_refused_keeps_no_other_out() {
         apply(&key("c"), &records[0], Vec::new()),
         apply(&key("b"), &records[1], vec![hint.clone()]),
     ];
-    bench.run(&[Op::ApplyAll(applies, oneshot::channel().0)]);
+    bench.run(&[Op::Apply(applies, oneshot::channel().0)]);
     assert!(matches!(bench.together[..], [Ok(_), Err(ServeError::Invalid(_)), Ok(_)]), "{:?}", bench.together);
     assert_eq!(bench.stored.keys().cloned().collect::<Vec<_>>(), [key("a"), key("b"), hint]);
 }

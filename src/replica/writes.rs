@@ -14,13 +14,14 @@ use crate::record;
 use crate::replica::batch::{self, Minter, Outcome, Plan};
 use crate::replica::errors::{storage_error, write_error};
 use crate::replica::forgotten::Forgotten;
+use crate::replica::hints::HintBudget;
 use crate::replica::journal::Journal;
 use crate::replica::op::{self, Minting, Op};
 use crate::replica::read_gate::ReadGate;
 use crate::replica::replaced::Shared;
 use crate::replica::sent_twice::{self, SentTwice};
 use crate::replica::trees::Trees;
-use crate::replica::{stored, system};
+use crate::replica::{hint_record, stored, system};
 use crate::stats::{Call, Meters, Stage};
 use crate::store::{Engine, Mutation, StoreError};
 use crate::types::{Epoch, NodeId};
@@ -53,6 +54,7 @@ pub(super) struct Writer {
     pub(super) trees: Arc<Trees>,
     pub(super) gate: Arc<ReadGate>,
     pub(super) journal: Arc<Journal>,
+    pub(super) hint_budget: Arc<HintBudget>,
     pub(super) forgotten: Forgotten,
     pub(super) replaced: Shared,
     /// Whether the floor was read.
@@ -99,6 +101,11 @@ impl Writer {
             }
             self.meters.epoch_retries.one();
         }
+
+        // Also after a failure, which may have left them stored.
+        let hints = ops.iter().flat_map(Op::kept).flat_map(|(_, hints)| hints);
+        let targets: Vec<NodeId> = hints.filter_map(|hint| hint_record::target(&hint.key)).collect();
+        self.hint_budget.stored(&targets);
 
         let error = match result {
             Ok(Some(plan)) => return answer(ops, plan),
@@ -323,7 +330,6 @@ fn answer(ops: Vec<Op>, mut plan: Plan) {
             }
             (Op::Mint(mint, reply), Ok(Outcome::Behind)) => drop(reply.send(Ok(Minting::Behind(Box::new(mint))))),
             (Op::Apply(_, reply), Ok(Outcome::Merged(merged))) => drop(reply.send(Ok(merged))),
-            (Op::ApplyAll(_, reply), Ok(Outcome::MergedAll(merged))) => drop(reply.send(Ok(merged))),
             (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply), Ok(Outcome::Done)) => drop(reply.send(Ok(()))),
             (Op::Reap(_, reply) | Op::Forget(_, reply), Ok(Outcome::Reaped(done))) => drop(reply.send(Ok(done))),
             (op, Err(error)) => refuse(op, &error),
@@ -337,7 +343,6 @@ fn refuse(op: Op, error: &ServeError) {
         Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Reap(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),
-        Op::ApplyAll(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) => drop(reply.send(Err(error.clone()))),
     }
 }

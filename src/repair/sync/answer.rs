@@ -107,7 +107,7 @@ pub(crate) async fn records(
     }
 
     drop(turn);
-    repairer.pace.throttle_with(super::haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+    repairer.pace.throttle_with(super::exchange::haste(repairer, peer), &repairer.meters, began.elapsed()).await;
     Ok(RecordsPage { records, covered: covered.map(Blob), wanted: held.wanted() })
 }
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::base::Base;
@@ -136,7 +135,7 @@ impl Exchange<'_> {
         let Some(leaves) = self.descend(tree).await? else { return Ok(Moved::default()) };
         let mut range = Range { tree, leaves, after: None, until: None };
         let mut moved = Moved::default();
-        let mut failed = (0, String::new());
+        let mut failed = Failures::default();
 
         loop {
             let (own, until) = self.own(&range).await?;
@@ -177,7 +176,7 @@ impl Exchange<'_> {
             traffic.records_out += moved.sent;
         });
 
-        if failed.0 > 0 { Err(SyncError::Records(failed.0, failed.1)) } else { Ok(moved) }
+        if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(moved) }
     }
 
     /// Counts a page of what the node is to own.
@@ -242,20 +241,22 @@ impl Exchange<'_> {
     }
 
     /// Merges what came into this replica.
-    async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut (usize, String)) -> u64 {
+    async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut Failures) -> u64 {
         let repairer = self.repairer;
         // Before a node says that it has caught up, or has what it is to own, it flushes its storage.
         let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
-        let apply = async |(key, record): &(Blob, Blob)| {
-            let slot = repairer.places.slot_in(tree.partition, key.0.clone());
-            let slot = slot.ok_or_else(|| ServeError::Invalid("it does not belong to its partition".to_owned()))?;
-            repairer.replica.apply(Apply { slot, record: record.0.clone(), hints: Vec::new(), unsynced }).await
-        };
 
         let mut received = 0;
         // Requests get their turn between pieces.
         for piece in page.records.chunks(limits::PIECE_RECORDS) {
-            received += count_outcomes(join_all(piece.iter().map(apply)).await, failed);
+            let mut applies = Vec::with_capacity(piece.len());
+            for (key, record) in piece {
+                match repairer.places.slot_in(tree.partition, key.0.clone()) {
+                    Some(slot) => applies.push(Apply { slot, record: record.0.clone(), hints: Vec::new(), unsynced }),
+                    None => failed.note(&"it does not belong to its partition"),
+                }
+            }
+            received += failed.count_others(repairer.replica.merge(applies).await);
         }
         received
     }
@@ -267,7 +268,7 @@ impl Exchange<'_> {
         page: &RecordsPage,
         own: Vec<Own>,
         covered: &Option<Bytes>,
-        failed: &mut (usize, String),
+        failed: &mut Failures,
     ) -> Result<u64, SyncError> {
         let wanted: std::collections::BTreeSet<u64> = page.wanted.iter().copied().collect();
         let theirs: BTreeMap<&[u8], Option<u64>> =
@@ -315,12 +316,12 @@ impl Exchange<'_> {
         Ok(sent)
     }
 
-    async fn apply(&self, writes: Vec<ReplicaWrite>, failed: &mut (usize, String)) -> Result<u64, SyncError> {
+    async fn apply(&self, writes: Vec<ReplicaWrite>, failed: &mut Failures) -> Result<u64, SyncError> {
         if writes.is_empty() {
             return Ok(0);
         }
         match self.ask(Request::Apply(writes), PATIENCE).await? {
-            Reply::Apply(outcomes) => Ok(count_outcomes(outcomes, failed)),
+            Reply::Apply(outcomes) => Ok(failed.count_others(outcomes)),
             other => Err(unexpected(other).into()),
         }
     }
@@ -336,19 +337,24 @@ impl Exchange<'_> {
     }
 }
 
-/// Counts what was taken over, and keeps the first reason where it was not.
-fn count_outcomes(outcomes: Vec<Result<(), ServeError>>, failed: &mut (usize, String)) -> u64 {
-    let mut done = 0;
-    for outcome in outcomes {
-        match outcome {
-            Ok(()) => done += 1,
-            Err(error) => {
-                if failed.0 == 0 {
-                    failed.1 = error.to_string();
-                }
-                failed.0 += 1;
-            }
+/// Records that were not taken over, and why the first of them was not.
+#[derive(Default)]
+struct Failures {
+    count: usize,
+    first: String,
+}
+
+impl Failures {
+    fn note(&mut self, why: &impl ToString) {
+        if self.count == 0 {
+            self.first = why.to_string();
         }
+        self.count += 1;
     }
-    done
+
+    /// Notes the failures among these, and returns how many are none.
+    fn count_others<T>(&mut self, outcomes: Vec<Result<T, ServeError>>) -> u64 {
+        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(|error| self.note(error));
+        outcomes.iter().flatten().count() as u64
+    }
 }

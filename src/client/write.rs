@@ -1,0 +1,224 @@
+//! Writes of one key and of several: each is checked, gets the name by which nodes know it in every attempt, and goes as a batch.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
+
+use crate::client::batch::{AT_ONCE, BatchOperation, Puts};
+use crate::client::call::unexpected;
+use crate::client::choose::Pick;
+use crate::client::{
+    BatchPut, BatchSet, CausalContext, Client, ClientError, GetOptions, PutOptions, SetOptions, Written,
+};
+use crate::limits;
+use crate::types::{ConflictPolicy, Consistency};
+use crate::version::RequestId;
+use crate::wire::blob::Blob;
+use crate::wire::rpc::{self, PutItem};
+
+impl Client {
+    /// Writes a key beside what it holds, but for what the options' context has seen: that is replaced. To write in place of
+    /// whatever there is, see [`Client::set`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    /// use dynamomini::client::{ErrorKind, PutOptions};
+    ///
+    /// // A lock that ends by itself: of those who try, one gets it.
+    /// let lock = PutOptions { ttl: Some(Duration::from_secs(30)), ..PutOptions::if_absent() };
+    /// match client.put("lock:7", "worker 3", lock).await {
+    ///     Ok(_) => println!("it is ours"),
+    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("somebody has it"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    ///
+    /// // Counts up, unless somebody else has meanwhile.
+    /// let found = client.get("visits").await?;
+    /// let visits = found.value()?.map_or(Ok(0), |text| String::from_utf8_lossy(&text).parse::<u64>())?;
+    /// client.put("visits", (visits + 1).to_string(), PutOptions::if_current(&found.context)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClientError`] says whether trying again can help and whether the write may have happened.
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        options: PutOptions,
+    ) -> Result<Written, ClientError> {
+        self.write(key.into(), Some(value.into()), false, options).await
+    }
+
+    /// Deletes a key: what the context has seen, or, with an empty context, all that a quorum of its owners knows.
+    ///
+    /// # Errors
+    /// As [`Client::put`].
+    pub async fn delete(&self, key: impl Into<Bytes>, options: PutOptions) -> Result<Written, ClientError> {
+        let deletes_all = options.context.is_empty() && options.condition.is_none();
+        self.write(key.into(), None, deletes_all, options).await
+    }
+
+    /// Writes a key, in place of all that a quorum of its owners knows if it `replaces`.
+    pub(super) async fn write(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        replaces: bool,
+        options: PutOptions,
+    ) -> Result<Written, ClientError> {
+        let PutOptions { mut context, ttl, condition, w, sloppy, timeout } = options;
+        // Known to be refused, it need not be sent.
+        rpc::check_key(&key)?;
+        rpc::check_value(value.as_ref().map_or(0, Bytes::len))?;
+
+        let deadline = self.deadline(timeout);
+        let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
+        let send = async |context: CausalContext, replaces: bool| {
+            // A coordinator that took the write before knows what is replaced, and which write is the last one is better told by
+            // one clock than by several: such writes of one key should meet at one node.
+            let meets = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
+            let pick = if meets { Pick::Same } else { Pick::First };
+
+            let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
+            let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
+            let operation = BatchOperation::new(puts, [self.item(put)]);
+            self.run_batch(operation, &key, pick, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
+        };
+
+        if !replaces {
+            return send(context, false).await;
+        }
+        if !self.routes().meets_old_nodes() {
+            match send(context.clone(), true).await {
+                Err(ClientError::Refused(_)) if self.routes().meets_old_nodes() => {}
+                outcome => return outcome,
+            }
+        }
+
+        // They cannot replace by themselves: the write names what it replaces.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let read = GetOptions { timeout: Some(left), ..GetOptions::default() };
+        context.merge(self.get_with(key.clone(), read).await?.context);
+        send(context, false).await
+    }
+
+    /// Writes several keys, in as few requests to the owners concerned as their limits allow; each stands and fails
+    /// alone, one outcome each, in order. The options' context and ttl are not used: each item has its own.
+    pub async fn multi_put(&self, puts: Vec<BatchPut>, options: PutOptions) -> Vec<Result<Written, ClientError>> {
+        let PutOptions { w, sloppy, timeout, .. } = options;
+        self.write_all(&puts, BTreeMap::new(), false, w, sloppy, self.deadline(timeout)).await.into_values().collect()
+    }
+
+    /// Writes several keys as [`Client::multi_set`].
+    pub async fn multi_set_with<S: Into<BatchSet>>(
+        &self,
+        sets: impl IntoIterator<Item = S>,
+        options: SetOptions,
+    ) -> Vec<Result<Written, ClientError>> {
+        let SetOptions { ttl, w, sloppy, timeout } = options;
+        let deadline = self.deadline(timeout);
+
+        // Requests for one node are under way together, so that only one of them may name a key.
+        let mut puts = Vec::new();
+        let mut places = Vec::new();
+        let mut known: BTreeMap<Bytes, usize> = BTreeMap::new();
+        for set in sets {
+            let BatchSet { key, value, ttl: own } = set.into();
+            let place = *known.entry(key.clone()).or_insert(puts.len());
+            let context = CausalContext::default();
+            let put = BatchPut { key, value, context, ttl: own.or(ttl), condition: None };
+            if place < puts.len() {
+                puts[place] = put
+            } else {
+                puts.push(put)
+            }
+            places.push(place);
+        }
+
+        let mut outcomes = BTreeMap::new();
+        if !self.routes().meets_old_nodes() {
+            outcomes = self.write_all(&puts, outcomes, true, w, sloppy, deadline).await;
+            if self.routes().meets_old_nodes() {
+                outcomes.retain(|_, outcome| !matches!(outcome, Err(ClientError::Refused(_))));
+            }
+        }
+
+        if outcomes.len() < puts.len() {
+            // Old nodes cannot replace by themselves: the writes name what they replace.
+            let left: Vec<usize> = (0..puts.len()).filter(|at| !outcomes.contains_key(at)).collect();
+            let keys: Vec<Bytes> = left.iter().map(|at| puts[*at].key.clone()).collect();
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let read = GetOptions { timeout: Some(time_left), ..GetOptions::default() };
+            let found = self.multi_get(&keys, read).await;
+            for (at, found) in left.into_iter().zip(found) {
+                match found {
+                    Ok(found) => puts[at].context = found.context,
+                    Err(error) => drop(outcomes.insert(at, Err(error))),
+                }
+            }
+            outcomes = self.write_all(&puts, outcomes, false, w, sloppy, deadline).await;
+        }
+        places.into_iter().map(|place| outcomes[&place].clone()).collect()
+    }
+
+    /// Writes those that have no outcome yet; then each has one.
+    async fn write_all(
+        &self,
+        puts: &[BatchPut],
+        mut outcomes: BTreeMap<usize, Result<Written, ClientError>>,
+        replaces: bool,
+        w: Option<Consistency>,
+        sloppy: Option<bool>,
+        deadline: Instant,
+    ) -> BTreeMap<usize, Result<Written, ClientError>> {
+        let mut sendable = Vec::with_capacity(puts.len());
+        for (at, put) in puts.iter().enumerate() {
+            if outcomes.contains_key(&at) {
+                continue;
+            }
+            let value = put.value.as_ref().map_or(0, Bytes::len);
+            match rpc::check_key(&put.key).and_then(|()| rpc::check_value(value)) {
+                Ok(()) => sendable.push((at, &put.key, put.key.len() + value)),
+                Err(error) => drop(outcomes.insert(at, Err(error.into()))),
+            }
+        }
+
+        let w = w.or(self.inner.w);
+        let groups = self.by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
+        let asks = groups.into_iter().map(|group| async move {
+            let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
+            let operation = BatchOperation::new(batch, group.iter().map(|at| self.item(puts[*at].clone())));
+            let written = self.run_batch(operation, &puts[group[0]].key, Pick::Same, deadline).await;
+            group.into_iter().zip(written)
+        });
+
+        let mut answers = stream::iter(asks).buffer_unordered(AT_ONCE);
+        while let Some(written) = answers.next().await {
+            outcomes.extend(written);
+        }
+        outcomes
+    }
+
+    pub(super) fn item(&self, put: BatchPut) -> PutItem {
+        let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
+        let mut context = put.context.0;
+        if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().meets_old_nodes() {
+            context = context.in_plain_names();
+        }
+
+        PutItem {
+            key: Blob(put.key),
+            value: put.value.map(Blob),
+            context,
+            request: RequestId { client: self.inner.session, sequence },
+            ttl: put.ttl,
+            condition: put.condition,
+        }
+    }
+}

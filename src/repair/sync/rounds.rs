@@ -1,0 +1,190 @@
+//! The job of anti-entropy: compares the roots that are due, and has what differs brought together.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::RngExt;
+use tokio::time::Instant;
+
+use crate::env::pause;
+use crate::limits;
+use crate::repair::Repairer;
+use crate::repair::sync::exchange::{Exchange, Purpose, SyncError, haste};
+use crate::repair::sync::{SPREAD, SyncState};
+use crate::types::NodeId;
+use crate::view::ClusterView;
+use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
+
+/// How long a peer has been connected before trees are compared with it: hints bring most of what it missed more cheaply.
+const SETTLING: Duration = Duration::from_secs(2);
+/// Pause after comparisons that found nothing, in times of what they took.
+const PAUSE_EQUAL: u32 = 9;
+/// Pause while there is something to bring together.
+const PAUSE_DIFFERENT: u32 = 1;
+/// Longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// What is added to the shorter pauses, so that two nodes that got in each other's way do not again.
+const SPREAD_SHORT: Range<Duration> = Duration::ZERO..Duration::from_millis(500);
+
+/// Compares, over and over.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let repairer = &repairer;
+    let mut followed: Option<Arc<ClusterView>> = None;
+    let mut connected: BTreeMap<NodeId, Instant> = BTreeMap::new();
+
+    loop {
+        let view = repairer.view();
+        if followed.as_ref().is_none_or(|followed| !Arc::ptr_eq(followed, &view)) {
+            repairer.sync.follow(repairer.id, &view);
+            followed = Some(view.clone());
+        }
+        note_connections(repairer, &view, &mut connected);
+
+        // Whoever catches up sees to its trees itself, with each other owner: doing it twice would take twice as long.
+        let catches_up = repairer.replica.gate().catching_up().is_some();
+        let usable = |peer: NodeId| {
+            let settled = connected.get(&peer).is_some_and(|since| since.elapsed() >= SETTLING);
+            settled
+                && !catches_up
+                && !repairer.peer(peer).is_catching_up()
+                && !repairer.replica.hint_budget().is_delivering(peer)
+        };
+
+        let due = repairer.sync.schedule().next(Instant::now(), usable);
+        let Some((peer, mut trees)) = due else {
+            repairer.pace.look(&repairer.meters);
+            repairer.env.idle_tick(limits::LOOK_EVERY).await;
+            continue;
+        };
+
+        let began = Instant::now();
+        trees.retain(|tree| {
+            !repairer
+                .replica
+                .current_root(*tree)
+                .is_some_and(|root| repairer.sync.schedule().pass_over(peer, *tree, root, began))
+        });
+        if trees.is_empty() {
+            continue;
+        }
+
+        if round(repairer, peer, trees).await {
+            repairer.pace.throttle_with(haste(repairer, peer), &repairer.meters, began.elapsed()).await;
+        } else {
+            pause((began.elapsed() * PAUSE_EQUAL).min(PAUSE_MAX)).await;
+        }
+    }
+}
+
+/// Everything is compared with a peer that is back.
+fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTreeMap<NodeId, Instant>) {
+    connected.retain(|peer, _| repairer.peer(*peer).is_connected());
+    for peer in view.others() {
+        if !connected.contains_key(&peer) && repairer.peer(peer).is_connected() {
+            connected.insert(peer, Instant::now());
+            repairer.sync.schedule().hurry(Some(peer), None, Instant::now());
+        }
+    }
+}
+
+/// Compares some trees with a peer and brings together those that differ. Returns whether any did.
+async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bool {
+    let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
+    let spread = || repairer.sync.random(|rng| rng.random_range(SPREAD_SHORT));
+    let offered =
+        |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.offers(tree).is_some());
+    let root = |tree: TreeId| offered(tree).map(|root| TreeRoot { tree, root });
+
+    let (known, unknown): (Vec<TreeId>, Vec<TreeId>) = trees.into_iter().partition(|tree| root(*tree).is_some());
+    unknown.into_iter().for_each(|tree| repairer.sync.schedule().later(peer, tree, Instant::now(), spread()));
+    let roots: Vec<TreeRoot> = known.into_iter().filter_map(root).collect();
+
+    let verdicts = match exchange.roots(roots.clone()).await {
+        Ok(verdicts) => verdicts,
+        Err(error) => {
+            tracing::debug!(%peer, %error, "trees cannot be compared now");
+            roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), spread()));
+            return false;
+        }
+    };
+
+    let mut differ = Vec::new();
+    for (TreeRoot { tree, root }, verdict) in roots.into_iter().zip(verdicts) {
+        match verdict {
+            RootVerdict::Differs => differ.push(tree),
+            verdict => reschedule(&repairer.sync, peer, tree, Some(root), verdict),
+        }
+    }
+
+    let any = !differ.is_empty();
+    for tree in differ {
+        bring_together(&exchange, tree).await;
+    }
+    any
+}
+
+/// One exchange, and a look whether it has made the trees equal.
+async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
+    let repairer = exchange.repairer;
+    let peer = exchange.peer;
+    let Some(hold) = repairer.sync.busy.hold(tree.partition) else {
+        return reschedule(&repairer.sync, peer, tree, None, RootVerdict::Later);
+    };
+    let began = Instant::now();
+    let work = repairer.in_flight.begin();
+
+    let outcome = match exchange.run(tree).await {
+        Ok(moved) => {
+            let TreeId { partition, copies } = tree;
+            tracing::debug!(%peer, %partition, %copies, moved.received, moved.sent, "records brought together");
+            repairer.sync.schedule().taken(peer, tree, began);
+            exchange.compare_root(tree).await
+        }
+        Err(error) => Err(error),
+    };
+    drop((hold, work));
+
+    let verdict = outcome.unwrap_or_else(|error| {
+        note_failure(repairer, peer, tree, &error);
+        RootVerdict::Differs
+    });
+
+    if verdict == RootVerdict::Equal {
+        repairer.sync.note_refused(peer, tree, false);
+    }
+    reschedule(&repairer.sync, peer, tree, None, verdict);
+
+    if verdict != RootVerdict::Equal {
+        // Whatever was in the way, the next tree must not follow at once.
+        pause((began.elapsed() * PAUSE_DIFFERENT).min(PAUSE_MAX)).await;
+    }
+}
+
+/// Tells why two trees are still different, once as a warning where more tries may not help.
+fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
+    let TreeId { partition, copies } = tree;
+    if let SyncError::Records(count, _) = error {
+        repairer.meters.sync_refused.count(*count);
+        if repairer.sync.note_refused(peer, tree, true) {
+            tracing::warn!(%peer, %partition, %copies, %error, "replicas differ; they are tried again, silently from now on");
+            return;
+        }
+    }
+    tracing::debug!(%peer, %partition, %copies, %error, "trees were not brought together");
+}
+
+/// Notes what became of a comparison that ends here, of this root if that is known.
+fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
+    let now = Instant::now();
+    let long = sync.random(|rng| rng.random_range(SPREAD));
+    let short = sync.random(|rng| rng.random_range(SPREAD_SHORT));
+
+    let mut schedule = sync.schedule();
+    match verdict {
+        RootVerdict::Equal => schedule.verified(peer, tree, root, now, long),
+        RootVerdict::Later => schedule.later(peer, tree, now, short),
+        RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, short),
+    }
+}
