@@ -5,7 +5,8 @@
 //! the embedded one with so much room for recent values: with 0, each put reads its old record from a file.
 //!
 //! With `--wait` it says when it is ready and waits for a line, so that an instrument can be started that counts instructions:
-//! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then `callgrind_control --instr=on`.
+//! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then `callgrind_control --instr=on`. Where that makes
+//! overwrites wait for more than 0.1 s they count as late, and take a fifth more: `coordinate::learn` is in the profile then.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use tracing::{Instrument, Span};
+use tracing::{Id, Instrument, Span};
 
 use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
 use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
@@ -40,6 +40,10 @@ impl Parcel for Question {
         self.options
     }
 
+    fn span(&self) -> Option<Id> {
+        self.span.id()
+    }
+
     async fn send(mut message: Vec<Self>, peers: &Peers, node: NodeId) {
         if message.len() > 1 {
             return send_together(peers, node, message).await;
@@ -56,16 +60,11 @@ impl Parcel for Question {
 }
 
 async fn send_together(peers: &Peers, node: NodeId, message: Vec<Question>) {
-    let mut slots = Vec::with_capacity(message.len());
-    let mut askers = Vec::with_capacity(message.len());
-    for Question { slot, options, span, reply } in message {
-        slots.push((options.trace, slot));
-        askers.push((options, span, move |answer| drop(reply.send(answer))));
-    }
-
+    let slots = message.iter().map(|one| (one.options.trace, one.slot.clone())).collect();
     let digests = |reply| match reply {
         Reply::Fetch(digests) => Ok(digests),
         other => Err(unexpected(other)),
     };
-    ask_for_all(peers, node, "fetch", Request::Digests(slots), askers, digests).await;
+    let answers = ask_for_all(peers, node, "fetch", Request::Digests(slots), &message, digests).await;
+    message.into_iter().zip(answers).for_each(|(one, answer)| drop(one.reply.send(answer)));
 }

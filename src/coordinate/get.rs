@@ -517,7 +517,7 @@ async fn repair_one(
 ) -> Result<(), PeerError> {
     if node == base.id {
         let apply = Apply { slot: slot.clone(), record: merged.clone(), hints: Vec::new(), unsynced: false };
-        return base.replica.apply(apply).await.map(drop).map_err(PeerError::from);
+        return base.replica.apply(apply).await.map_err(PeerError::from);
     }
 
     let record = Blob(merged.clone());

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::join_all;
-use tracing::Span;
+use tracing::Id;
 
 use crate::env::Env;
 use crate::limits;
@@ -30,6 +30,9 @@ pub(super) trait Parcel: Send + Sized + 'static {
 
     /// For whom, until when, and by which layout.
     fn options(&self) -> CallOptions;
+
+    /// The request that it is a part of, for traces.
+    fn span(&self) -> Option<Id>;
 
     /// Sends one message, and tells everybody who waits what came of it.
     fn send(message: Vec<Self>, peers: &Peers, node: NodeId) -> impl Future<Output = ()> + Send;
@@ -106,36 +109,39 @@ fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
     messages
 }
 
-/// Asks a peer one question for several requests, and tells each its part of the answer, which `parts` takes apart. Each request is
+/// Asks a peer one question for several requests. Returns the part of each in the answer, which `parts` takes apart. Each request is
 /// told of in the traces and explanations of its own.
 pub(super) async fn ask_for_all<T>(
     peers: &Peers,
     node: NodeId,
     verb: &'static str,
     question: Request,
-    askers: Vec<(CallOptions, Span, impl FnOnce(Result<T, PeerError>))>,
+    askers: &[impl Parcel],
     parts: impl FnOnce(Reply) -> Result<Vec<Result<T, ServeError>>, PeerError>,
-) {
+) -> Vec<Result<T, PeerError>> {
     // Until the latest of their deadlines: they were posted at the same time.
-    let Some(options) = askers.iter().map(|(options, ..)| *options).max_by_key(|options| options.deadline) else {
-        return;
+    let Some(options) = askers.iter().map(Parcel::options).max_by_key(|options| options.deadline) else {
+        return Vec::new();
     };
-    let begin = |(options, request, tell): (CallOptions, Span, _)| {
-        let span = tracing::debug_span!(parent: &request, "peer_call", %node, verb);
-        (span, options.trace, peers.explains().asked(options.trace, node, verb), tell)
-    };
-    let askers: Vec<_> = askers.into_iter().map(begin).collect();
+    let mut calls = Vec::with_capacity(askers.len());
+    for asker in askers {
+        let trace = asker.options().trace;
+        let span = tracing::debug_span!(parent: asker.span(), "peer_call", %node, verb);
+        calls.push((span, trace, peers.explains().asked(trace, node, verb)));
+    }
 
     let answer = peers.request(node, question, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(parts);
+
     let mut outcomes = answer.map(Vec::into_iter);
-    for (_span, trace, note, tell) in askers {
+    let end = |(_span, trace, note)| {
         let answer = match &mut outcomes {
             Ok(outcomes) => outcomes.next().ok_or_else(empty).and_then(|outcome| outcome.map_err(PeerError::from)),
             Err(error) => Err(error.clone()),
         };
         peers.explains().answered(trace, note, || answer.as_ref().err().map(|error| error.why.clone()));
-        tell(answer);
-    }
+        answer
+    };
+    calls.into_iter().map(end).collect()
 }
 
 #[cfg(test)]
@@ -153,6 +159,10 @@ mod tests {
 
         fn options(&self) -> CallOptions {
             CallOptions { trace: TraceId(1), deadline: Instant::now(), layout: Some(self.1) }
+        }
+
+        fn span(&self) -> Option<Id> {
+            None
         }
 
         async fn send(_message: Vec<Self>, _peers: &Peers, _node: NodeId) {}

@@ -1,4 +1,4 @@
-//! A version on its way to its replicas: an entry that their answers are noted in as they come.
+//! A version on its way to its replicas: the messages for them, and an entry that their answers are noted in as they come.
 //!
 //! No task belongs to it. The request that it is for waits until there is a decision, and is answered; replicas that are slower
 //! find the entry all the same, and the last of them ends it. Only hints, which are rare, take work of their own then.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-use tracing::{Instrument, Span};
+use tracing::{Id, Instrument, Span};
 
 use crate::base::Base;
 use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
@@ -26,7 +26,7 @@ use crate::view::ClusterView;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request};
 
-/// What a peer answers to a record: the earlier versions there that the record does not know, if it was asked for that.
+/// What a peer answers to a record: the earlier versions there that the record does not know, if it tells them.
 type Answer = Result<Option<Context>, PeerError>;
 
 /// What all versions share that are on their way from this node.
@@ -317,6 +317,10 @@ impl Parcel for Outgoing {
         CallOptions { deadline: self.deadline, ..self.spread.options }
     }
 
+    fn span(&self) -> Option<Id> {
+        self.spread.span.id()
+    }
+
     async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
         if let [one] = &message[..] {
             let answer = one.send_alone(peers, node).instrument(one.spread.span.clone()).await;
@@ -324,14 +328,12 @@ impl Parcel for Outgoing {
         }
 
         let writes = message.iter().map(|one| (one.spread.options.trace, one.write())).collect();
-        let asker =
-            |one: Self| (one.options(), one.spread.span.clone(), move |answer| one.spread.answered(node, answer));
-        let askers = message.into_iter().map(asker).collect();
         let outcomes = |reply| match reply {
             Reply::Replaced(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         };
-        ask_for_all(peers, node, "apply", Request::Together(writes), askers, outcomes).await;
+        let answers = ask_for_all(peers, node, "apply", Request::Together(writes), &message, outcomes).await;
+        message.into_iter().zip(answers).for_each(|(one, answer)| one.spread.answered(node, answer));
     }
 }
 

@@ -192,14 +192,19 @@ impl<H: Handler> Serving<H> {
     }
 
     /// Starts one request of a lane, once the budget allows.
-    async fn start(self: &Arc<Self>, lane: &Arc<Lane>, frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
-        let (request, permit) = self.read_request(frame, arrived).await?;
+    async fn start(self: &Arc<Self>, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
+        self.counters.frames_received.one();
+        self.counters.bytes_received.count(frame.len());
+        let head = frame::take_request(&mut frame)?;
+        let permit = self.reserve(frame.len()).await;
+        let request = self.incoming(head, arrived, frame);
+
         let guard = ReplyGuard { lane: lane.clone(), id: request.id, answered: false };
         let serving = self.clone();
         let mut task: BoxTask = Box::pin(async move {
             let guard = guard;
-            let (status, body) = serving.answer(request).await;
-            serving.reply(guard, status, body).await;
+            let (status, body) = serving.call_handler(request).await;
+            serving.send_reply(guard, status, body).await;
             drop(permit);
         });
 
@@ -211,19 +216,6 @@ impl<H: Handler> Serving<H> {
             Err(_) => tracing::error!(peer = %self.peer.label(), "a handler panicked; its request was dropped"),
         }
         Ok(())
-    }
-
-    /// Waits until the connection's budget has room for the request.
-    async fn read_request(
-        &self,
-        mut frame: Bytes,
-        arrived: Instant,
-    ) -> Result<(Incoming, Option<OwnedSemaphorePermit>), FrameError> {
-        self.counters.frames_received.one();
-        self.counters.bytes_received.count(frame.len());
-        let head = frame::take_request(&mut frame)?;
-        let permit = self.reserve(frame.len()).await;
-        Ok((self.incoming(head, arrived, frame), permit))
     }
 
     fn incoming(&self, head: RequestHead, arrived: Instant, body: Bytes) -> Incoming {
@@ -242,7 +234,7 @@ impl<H: Handler> Serving<H> {
         }
     }
 
-    async fn answer(&self, request: Incoming) -> (Status, Bytes) {
+    async fn call_handler(&self, request: Incoming) -> (Status, Bytes) {
         if Instant::now() >= request.deadline {
             self.counters.requests_expired.one();
             return (Status::Expired, Bytes::new());
@@ -251,7 +243,7 @@ impl<H: Handler> Serving<H> {
         if body.len() > limits::FRAME_MAX { (Status::ReplyTooLarge, Bytes::new()) } else { (Status::Done, body) }
     }
 
-    async fn reply(&self, mut guard: ReplyGuard, status: Status, body: Bytes) {
+    async fn send_reply(&self, mut guard: ReplyGuard, status: Status, body: Bytes) {
         guard.answered = true;
         self.counters.frames_sent.one();
         let id = guard.id;
@@ -304,7 +296,7 @@ impl<H: Handler> Serving<H> {
         let frame = pack::unpack(frame, is_packed)?;
         let request = self.incoming(head, arrived, frame);
 
-        let (status, body) = self.answer(request).await;
+        let (status, body) = self.call_handler(request).await;
         drop(permit);
         self.counters.frames_sent.one();
 
