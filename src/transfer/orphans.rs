@@ -41,10 +41,10 @@ async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
     let mut targets = Vec::new();
     let mut walk = replica.walk_hints(&[], 1);
     while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
-        let Some(target) = page.first().and_then(|(key, _)| key.first_chunk::<8>()) else { break };
-        targets.push(NodeId(u64::from_be_bytes(*target)));
+        let Some(target) = page.first().and_then(|(key, _)| hint_record::target(key)) else { break };
+        targets.push(target);
         // Behind all hints for this one: what follows its identifier in them is a bucket, which begins with a zero.
-        walk.leap([target.as_slice(), &[0xFF]].concat().into());
+        walk.leap([hint_record::prefix(target).as_slice(), &[0xFF]].concat().into());
     }
     Ok(targets)
 }
