@@ -202,7 +202,7 @@ impl<'a> OperationDriver<'a> {
 
     /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the name of a
     /// write for as long as that can be, but only if a copy tells them that there are several. So one that does has to be answered,
-    /// too: the second, or one more to the node that has just answered. The write is acknowledged whatever comes of this.
+    /// too: the second, or one more, first to the node that has just answered. The write is acknowledged whatever comes of this.
     async fn give_notice(&mut self, target: Arc<Target>, request: Request) {
         let now = Instant::now();
         // Nodes of the first protocol keep no names.
@@ -210,7 +210,7 @@ impl<'a> OperationDriver<'a> {
             return;
         }
 
-        self.send(target, Reason::Notice, (request, None), now);
+        self.send(target, Reason::Notice, (request.clone(), None), now);
         while !self.race.is_empty()
             && let Ok((attempt, answer)) = timeout_at(self.call.deadline, self.race.next()).await
         {
@@ -218,7 +218,10 @@ impl<'a> OperationDriver<'a> {
                 return;
             }
             if attempt.reason == Reason::Notice {
-                break;
+                let Some(next) = std::iter::from_fn(|| self.order.next()).find(|next| !self.race.has(next)) else {
+                    break;
+                };
+                self.send(next, Reason::Notice, (request.clone(), None), Instant::now());
             }
         }
         tracing::debug!(request = %self.call.trace, "the owners may not know that a write was sent twice");

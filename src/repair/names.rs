@@ -28,6 +28,8 @@ use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Hints younger than this may stay: under load there always are some.
 const HINT_AGE: Duration = Duration::from_secs(60);
+/// How long comparisons are waited for. One record that an owner refuses would hold them up for ever, and the warning, too.
+const COMPARING_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Drops names, over and over.
 pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
@@ -61,7 +63,7 @@ async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
     all_have_delivered(base).await?;
 
     let delivered = Instant::now();
-    loop {
+    while delivered.elapsed() < COMPARING_MAX {
         pause(limits::SYNC_INTERVAL).await;
         if view.layout().next.is_some() || base.view().version() != view.version() {
             return Err("owners are changing".to_owned());
@@ -73,6 +75,7 @@ async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
             return Err(format!("{} is away", view.name_of(away)));
         }
     }
+    Err("replicas still differ: see `dynamomini repair`".to_owned())
 }
 
 /// Whether every other member answers, and has delivered what it kept. What this node keeps has met its names already.

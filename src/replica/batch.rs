@@ -159,10 +159,13 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Batch { mut cells, minter, forgets, replaced, sent_twice, crowded } = batch;
+    let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded } = batch;
     for (slot, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
             cell.record = Some(record::encode(minter.hash, &slot.key, state));
+        }
+        if cell.before == Before::Unreadable && cell.state.is_some() && minter.replaced.sent_twice.len() > 0 {
+            sent_twice.push(sent_twice::damage(minter.hash, slot));
         }
     }
     renew_hints(ops, &mut cells, minter.wall_ms);
@@ -236,7 +239,6 @@ struct Batch<'a, 'b> {
 
 /// What has gone from a record with a change.
 struct Gone {
-    /// Requests that are replaced.
     replaced: Vec<RequestId>,
     /// Names of requests that were sent twice.
     sent_twice: Vec<RequestId>,
@@ -288,8 +290,9 @@ impl Batch<'_, '_> {
         let actor = self.own();
         let floor = self.minter.forgotten.floor.max(self.minter.since_start);
         let stamp = self.minter.clock.tick(self.minter.wall_ms);
-        let was_replaced = mint.was_replaced || self.minter.replaced.has(self.name(&mint.slot, mint.request));
+        let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.slot, mint.request);
         let (cell, dropped) = self.cell(&mint.slot)?;
+        let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
         let mut state = cell.state.clone().or(dropped).unwrap_or_default();
 
         if was_replaced && !state.has_done(mint.request) {
@@ -354,8 +357,9 @@ impl Batch<'_, '_> {
 
     /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all of that.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
-        let is_known =
-            |name: &RequestId| state.has_done(*name) || self.minter.replaced.has(self.name(&mint.slot, *name));
+        let is_known = |name: &RequestId| {
+            state.has_done(*name) || self.minter.replaced.vouches(self.minter.hash, &mint.slot, *name)
+        };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
     }
 
@@ -404,7 +408,8 @@ impl Batch<'_, '_> {
             }
             _ => (incoming, None),
         };
-        let corrected = state.forget_replaced(|request| replaced.has(sent_twice::name(hash, &apply.slot, request)));
+        let is_intact = cell.before != Before::Unreadable;
+        let corrected = state.forget_replaced(|request| is_intact && replaced.vouches(hash, &apply.slot, request));
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
             return Err(ServeError::Limit("the merged record of this key is beyond the limits of a record".to_owned()));
         }

@@ -192,12 +192,12 @@ impl Replica {
 
     /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores that.
     pub(crate) fn was_replaced(&self, slot: &Slot, request: RequestId) -> Result<bool, ServeError> {
-        let name = sent_twice::name(self.places.hash(), slot, request);
+        let hash = self.places.hash();
         let mut replaced = self.replaced.lock();
         if request.is_sent_twice() {
-            replaced.give_notice(name)?;
+            replaced.give_notice(sent_twice::name(hash, slot, request))?;
         }
-        Ok(replaced.has_in(self.epoch(), name))
+        Ok(replaced.is_of(self.epoch()) && replaced.vouches(hash, slot, request))
     }
 
     /// What is remembered of requests.

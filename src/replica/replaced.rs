@@ -9,7 +9,8 @@
 //!
 //! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the other owners
 //!    before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client sends one more before it
-//!    reports success (`client::call`). So the coordinator of such a write knows, and each owner that answered it.
+//!    reports success (`client::call`), to one node after another. So the coordinator of such a write knows, and each owner that
+//!    answered it.
 //! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
 //! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
 //! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
@@ -17,20 +18,26 @@
 //!    or given up the key meanwhile.
 //!
 //! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in memory, for
-//! [`limits::REPLACED_LASTS`]. That is also all that helps clients of 0.1.0 whose first copy is answered, since they send no more.
+//! [`limits::REPLACED_LASTS`]. That is also all that helps where no notice comes: from a client of 0.1.0, which sends none, or
+//! from one that reached no quorum a second time before its deadline.
 //!
 //! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under this epoch:
 //! whoever has that version has seen the write, and the write goes wherever that version comes, with or without its twin. When the
-//! storage may have lost something its epoch changes, and only the names stay that it still has.
+//! storage may have lost something its epoch changes, and only the names stay that it still has. A damaged record
+//! may have been the only copy of that version, so the batch that overwrites it notes that the names of its key count no more.
+//! Not covered is such an only copy that goes without a trace while the name stays, as where its key is damaged, too.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
 
+use crate::hash::ClusterHash;
 use crate::limits;
-use crate::replica::sent_twice::{Name, Names, SentTwice, Update, notice};
+use crate::replica::sent_twice::{self, Name, Names, SentTwice, Update, notice};
+use crate::store::Slot;
 use crate::types::Epoch;
+use crate::version::RequestId;
 use crate::wire::rpc::ServeError;
 
 /// The memory of one replica, which its write loop keeps and others ask. Clones share it.
@@ -100,9 +107,14 @@ impl Replaced {
         self.generations.iter().any(|names| names.contains(&name)) || self.sent_twice.has(name)
     }
 
-    /// The same for whoever asks between batches: a storage that has begun another epoch since may have lost what replaced it.
-    pub(crate) fn has_in(&self, epoch: Epoch, name: Name) -> bool {
-        epoch == self.epoch && self.has(name)
+    /// Whether this write of a key was replaced here, by what was not lost since.
+    pub(crate) fn vouches(&self, hash: &ClusterHash, slot: &Slot, request: RequestId) -> bool {
+        self.has(sent_twice::name(hash, slot, request)) && !self.sent_twice.has(sent_twice::damage(hash, slot))
+    }
+
+    /// Whether all this is known of a storage in this epoch: one that has begun another may have lost something.
+    pub(crate) fn is_of(&self, epoch: Epoch) -> bool {
+        epoch == self.epoch
     }
 
     /// Has the next batch store that this request was sent twice.
@@ -184,7 +196,7 @@ mod tests {
         tokio::time::advance(limits::REPLACED_LASTS).await;
         replaced.remember(vec![1]);
         assert!(replaced.has(1) && !replaced.has(999));
-        assert!(replaced.has_in(Epoch(1), 1) && !replaced.has_in(Epoch(2), 1));
+        assert!(replaced.is_of(Epoch(1)) && !replaced.is_of(Epoch(2)));
         replaced.follow(Epoch(2), SentTwice::default());
         assert!(!replaced.has(1), "the storage may have lost what replaced it");
     }

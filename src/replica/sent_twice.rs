@@ -38,6 +38,12 @@ pub(crate) fn notice(name: Name) -> Name {
     !name
 }
 
+/// What is remembered of a key whose record was damaged here: what replaced its requests may have gone with it. No request has
+/// this name, since those that are hashed are plain.
+pub(crate) fn damage(hash: &ClusterHash, slot: &Slot) -> Name {
+    hash.write(&slot.key, u64::MAX, u64::MAX)
+}
+
 /// The stored names and notices.
 #[derive(Debug, Default)]
 pub(crate) struct SentTwice {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{CausalContext, Client, PutOptions, Written};
+use dynamomini::client::{CausalContext, Client, PutOptions, SetOptions, Written};
 use dynamomini::store::Durability;
-use dynamomini::types::Condition;
+use dynamomini::types::{Condition, Copies, Namespace};
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::Instant;
@@ -28,10 +28,15 @@ struct Size {
     warm: usize,
     /// Looks as soon as the node goes on, beside that in the end.
     looks: usize,
+    /// How long the copies are held at least.
+    held: Duration,
 }
 
+/// Until what was to expire has.
+const BRIEFLY: Duration = TTL.saturating_add(Duration::from_millis(300));
+
 /// More writes than a version can name.
-const USUAL: Size = Size { keys: 12, later_writes: 20, warm: 50, looks: 10 };
+const USUAL: Size = Size { keys: 12, later_writes: 20, warm: 50, looks: 10, held: BRIEFLY };
 
 /// What holds the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +128,7 @@ async fn play(cluster: &Cluster, holder: Holder, size: Size) -> usize {
     let told = keys.iter().map(|(story, key)| tell(*story, key.clone(), size.later_writes, &first, &later));
     let told = join_all(told).await;
     let told: Vec<&(Story, String)> = keys.iter().zip(told).filter(|(_, sure)| *sure).map(|(key, _)| key).collect();
-    tokio::time::sleep((TTL + Duration::from_millis(300)).saturating_sub(began.elapsed())).await;
+    tokio::time::sleep(size.held.saturating_sub(began.elapsed())).await;
     hold(false);
     let check = async |when: &str| {
         for (story, key) in &told {
@@ -142,12 +147,13 @@ async fn play(cluster: &Cluster, holder: Holder, size: Size) -> usize {
 }
 
 fn try_holder(holder: Holder) {
-    for seed in seeds(1, 2) {
+    let long = Size { keys: 4, later_writes: 100, held: Duration::from_secs(30), ..USUAL };
+    for (seed, size) in seeds(1, 2).zip([USUAL, long].into_iter().cycle()) {
         simulate(seed, 0.1, move |simulation| async move {
             let setup = Setup { nodes: 4, ..Setup::default() };
             let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
-            let told = play(&cluster, holder, USUAL).await;
-            assert!(told > STORIES.len() * USUAL.keys / 2, "{holder:?}: only {told} stories were told");
+            let told = play(&cluster, holder, size).await;
+            assert!(told > STORIES.len() * size.keys / 2, "{holder:?}: only {told} stories were told");
         });
     }
 }
@@ -229,6 +235,41 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
     });
 }
 
+/// The client's attempts go to the three owners, of which only the first hears it, answers late, and then hears it no more.
+#[test]
+fn a_notice_that_does_not_reach_the_node_that_answered_is_given_to_another() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 4).await;
+        let client = cluster.client(1).await;
+        join_all((0..USUAL.warm).map(|number| client.set(format!("warm {number}"), "w"))).await;
+        let names = async || cluster.gauge(1, "dynamomini_repeated_write_names").await;
+        let before = names().await;
+
+        let view = client.view();
+        let ring = view.ring(Copies::settled(3)).unwrap();
+        let is_fit = |key: &String| {
+            let owners = ring.preference_list(view.place(&Namespace::default(), key.as_bytes()).1);
+            let owners: Vec<String> = owners.iter().map(|owner| view.name_of(*owner).to_string()).collect();
+            owners == ["n1", "n2", "n3"]
+        };
+        let key = (0..).map(|number| format!("key {number}")).find(is_fit).unwrap();
+
+        let own = address(101).ip();
+        let deafen = |node| cluster.network.set(own, address(node).ip(), |link| link.blocked = true);
+        deafen(2);
+        deafen(3);
+        cluster.network.set(address(1).ip(), own, |link| link.latency = Duration::from_secs(1));
+        let write = client.set_with(key, "value", SetOptions::default().timeout(Duration::from_secs(15)));
+        let change = async {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            assert_eq!(names().await, before, "another copy came through");
+            deafen(1);
+        };
+        join(write, change).await.0.unwrap();
+        assert!(names().await > before);
+    });
+}
+
 /// There is one copy, and no repetition that could say how much of its life has passed.
 #[test]
 fn a_life_begins_when_the_write_is_asked_for() {
@@ -267,7 +308,7 @@ async fn storm(simulation: Simulation) -> usize {
     let mut rng = simulation.rng("late");
     let holders = [Holder::Queue, Holder::Coordinator, Holder::Hint, Holder::Forwarded];
     let holder = holders[rng.random_range(0..holders.len())];
-    let size = Size { keys: 2, later_writes: rng.random_range(1..=20), warm: 10, looks: 0 };
+    let size = Size { keys: 2, later_writes: rng.random_range(1..=20), warm: 10, looks: 0, held: BRIEFLY };
     let conditions = Conditions {
         latency: Duration::from_micros(rng.random_range(200..5_000)),
         jitter: Duration::from_millis(1),

@@ -148,7 +148,8 @@ impl World {
             _ => How::AfterRead,
         };
         self.written += 1;
-        let (mut seen, mut after) = (Context::new(), Vec::new());
+        let mut seen = Context::new();
+        let mut after = Vec::new();
         if how == How::AfterRead {
             seen = state.context().clone();
             state.writes_seen().into_iter().for_each(|name| names::note(&mut after, name));
@@ -247,13 +248,14 @@ impl World {
 
     /// Takes in what the others hold. Returns whether one of them knows that this write was replaced.
     fn ask_others(&mut self, at: usize, asked: &Asked) -> bool {
-        let name = sent_twice::name(&self.nodes[at].hash, &slot(), asked.request);
+        let hash = self.nodes[at].hash;
         let mut was_replaced = false;
         for other in self.others(at) {
             if let Some(record) = self.nodes[other].stored.get(&slot()).cloned() {
                 self.apply(at, &record);
             }
-            was_replaced |= self.plant != Plant::Question && self.nodes[other].replaced.has(name);
+            was_replaced |=
+                self.plant != Plant::Question && self.nodes[other].replaced.vouches(&hash, &slot(), asked.request);
         }
         was_replaced
     }
@@ -394,4 +396,34 @@ fn an_answer_without_one_of_its_parts_is_found_out() {
         .into_iter()
         .filter(|plant| (0..PLANTED_SEEDS).all(|seed| play(seed, *plant).0));
     assert_eq!(unnoticed.collect::<Vec<_>>(), [], "these are left out, and nothing went wrong");
+}
+
+/// A node that reached nobody has replaced an acknowledged write, and then loses the record: the write is all that is left.
+#[test]
+fn a_name_takes_nothing_away_once_the_record_that_replaced_its_write_is_damaged() {
+    let mut world = World::new(0, Plant::Nothing);
+    let asked = |sequence, again| Asked {
+        request: RequestId { client: 1, sequence },
+        how: How::OverAll,
+        seen: Context::new(),
+        after: Vec::new(),
+        sent_ms: None,
+        again,
+    };
+    world.execute(0, &asked(1, true), false);
+    world.bring_all_back();
+    world.mint(0, &asked(2, false), Some(false), Extent::ALL).unwrap();
+    let record = world.nodes[0].stored.get_mut(&slot()).unwrap();
+    record.truncate(record.len() - 1);
+
+    let acknowledged = world.nodes[1].stored[&slot()].clone();
+    world.apply(0, &acknowledged);
+    assert_eq!(shown(&world.nodes[0].state(&slot())), [1].into());
+
+    world.nodes[0].restart();
+    world.execute(1, &Asked { how: How::Beside, ..asked(3, false) }, false);
+    world.bring_all_back();
+    for node in &world.nodes {
+        assert_eq!(shown(&node.state(&slot())), [1, 3].into());
+    }
 }
