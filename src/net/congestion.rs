@@ -58,7 +58,7 @@ impl Default for TolerantConfig {
 impl ControllerFactory for TolerantConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(self.0.clone(), now, current_mtu);
-        Box::new(Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now) })
+        Box::new(Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now), mtu: current_mtu })
     }
 }
 
@@ -147,6 +147,14 @@ struct Tolerant {
     cubic: Cubic,
     signs: Signs,
     policer: Policer,
+    mtu: u16,
+}
+
+impl Tolerant {
+    /// A window without room for a packet lets nothing out, and so no acknowledgement would ever lift it.
+    fn ceiling(&self) -> u64 {
+        self.policer.ceiling().max(2 * u64::from(self.mtu))
+    }
 }
 
 impl Controller for Tolerant {
@@ -154,7 +162,7 @@ impl Controller for Tolerant {
         self.signs.arrived(now, sent, rtt.get(), bytes);
         self.policer.arrived(now, rtt.get(), bytes, !app_limited && self.signs.is_far && !self.signs.has_queue);
         // Under a ceiling Cubic learns nothing of how much more the path would take.
-        let is_held_back = self.cubic.window() >= self.policer.ceiling();
+        let is_held_back = self.cubic.window() >= self.ceiling();
         self.cubic.on_ack(now, sent, bytes, app_limited || is_held_back, rtt);
     }
 
@@ -169,11 +177,12 @@ impl Controller for Tolerant {
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
+        self.mtu = new_mtu;
         self.cubic.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.signs.floor()).min(self.policer.ceiling())
+        self.cubic.window().max(self.signs.floor()).min(self.ceiling())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -211,7 +220,7 @@ mod tests {
     fn path(trip: Duration) -> (Tolerant, Instant) {
         let mut now = tokio::time::Instant::now().into_std();
         let cubic = Cubic::new(TolerantConfig::default().0, now, 1_200);
-        let mut path = Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now) };
+        let mut path = Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now), mtu: 1_200 };
         for _ in 0..1_000 {
             now += MS;
             arrived(&mut path, now, trip);
@@ -257,6 +266,19 @@ mod tests {
         let (mut marked, now) = path(50 * MS);
         marked.on_congestion_event(now, now, false, 0);
         assert!(marked.cubic.window() < limits::INITIAL_WINDOW);
+    }
+
+    #[test]
+    fn the_lowest_ceiling_has_room_for_the_largest_packets() {
+        let (mut policed, mut now) = path(50 * MS);
+        policed.on_mtu_update(9_000);
+        while policed.policer.ceiling() == u64::MAX {
+            now += 50 * MS;
+            policed.policer.lost(now, 9_000);
+            policed.policer.arrived(now, 50 * MS, PACKET, true);
+        }
+        assert!(policed.policer.ceiling() < 9_000);
+        assert_eq!(policed.window(), 18_000);
     }
 
     #[test]
