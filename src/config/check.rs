@@ -36,6 +36,13 @@ pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {
         }
     }
 
+    if let Some(users) = settled.path("redis.users").filter(|_| settled.text("listen.redis").is_some())
+        && let Ok(false) = users.try_exists()
+    {
+        let what = format!("there is no file {}", users.display());
+        settled.report_transient("redis.users", what, "correct the path, or make the file");
+    }
+
     if ports {
         // All are held until the end, so that two settings with one address cannot both succeed.
         let quic = udp(settled, "listen.quic");

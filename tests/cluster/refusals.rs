@@ -4,6 +4,7 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dynamomini::certs::Authority;
 use dynamomini::certs::Subject;
@@ -19,20 +20,22 @@ use crate::processes::complaint;
 use crate::processes::output;
 use crate::processes::run;
 
-const DAY_MS: u64 = 24 * 3600 * 1000;
-
-/// The real world as it was some days ago.
-struct Past(u64);
+/// The real world as it was some time ago.
+struct Past(Duration);
 
 impl World for Past {
     fn wall_ms(&self) -> u64 {
-        RealWorld.wall_ms() - self.0 * DAY_MS
+        RealWorld.wall_ms() - u64::try_from(self.0.as_millis()).unwrap()
     }
 }
 
 /// An environment whose clock is behind by some days.
 pub(crate) fn days_ago(days: u64) -> Env {
-    Env::new(Arc::new(Past(days)))
+    ago(Duration::from_secs(days * 24 * 3600))
+}
+
+pub(crate) fn ago(behind: Duration) -> Env {
+    Env::new(Arc::new(Past(behind)))
 }
 
 /// A folder with all that one node needs.

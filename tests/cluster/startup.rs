@@ -6,6 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Child;
 use std::process::Command;
+use std::time::Duration;
 
 use dynamomini::certs::Authority;
 use dynamomini::certs::Subject;
@@ -23,7 +24,7 @@ use crate::processes::send;
 use crate::restart::say;
 
 /// Waits until a node says that it is not ready for a reason with these words.
-async fn waits_for(address: &str, words: &[&str]) {
+pub(crate) async fn waits_for(address: &str, words: &[&str]) {
     eventually(&format!("the node waits for {words:?}"), async || {
         let answer = admin::try_get(address, "/health/ready").await;
         answer.is_some_and(|(status, text)| status == 503 && words.iter().all(|word| text.contains(word)))
@@ -31,7 +32,7 @@ async fn waits_for(address: &str, words: &[&str]) {
     .await;
 }
 
-async fn serves(address: &str) {
+pub(crate) async fn serves(address: &str) {
     eventually("it serves", async || {
         admin::try_get(address, "/health/ready").await.is_some_and(|(status, _)| status == 200)
     })
@@ -163,7 +164,41 @@ async fn a_node_waits_for_a_certificate_that_is_renewed() {
     node.issue(&crate::refusals::days_ago(20), 10);
     node.start();
     waits_for(&node.admin, &["n9.crt expired on"]).await;
+
+    let cert = node.dir.path().join("n9.crt");
+    let old = std::fs::read(&cert).unwrap();
+    node.issue(&crate::refusals::days_ago(20), 10);
+    std::fs::write(&cert, old).unwrap();
+    waits_for(&node.admin, &["n9.key does not belong to the certificate"]).await;
+
     node.issue(&Env::real(), 30);
+    serves(&node.admin).await;
+}
+
+#[tokio::test]
+async fn a_node_is_not_ready_once_its_certificate_has_ended() {
+    let mut node = Alone::new("");
+    // Its day is over in twenty seconds.
+    node.issue(&crate::refusals::ago(Duration::from_secs(86_400 - 20)), 1);
+    node.start();
+    serves(&node.admin).await;
+    waits_for(&node.admin, &["certificate", "expired"]).await;
+}
+
+#[tokio::test]
+async fn a_node_waits_for_its_users_and_goes_by_a_path_that_is_corrected_meanwhile() {
+    let mut node = Alone::new("[redis]\nusers = \"mistyped\"\n");
+    node.issue(&Env::real(), 30);
+    std::fs::write(node.dir.path().join("users"), "default nopass default:get\n").unwrap();
+    let config = node.dir.path().join("node.toml");
+    let text = std::fs::read_to_string(&config).unwrap().replace("[listen]\n", "[listen]\nredis = \"127.0.0.1:0\"\n");
+    std::fs::write(&config, &text).unwrap();
+    node.start();
+    waits_for(&node.admin, &["redis.users", "there is no file", "mistyped"]).await;
+
+    let corrected = node.dir.path().join("corrected");
+    std::fs::write(&corrected, text.replace("mistyped", "users")).unwrap();
+    std::fs::rename(&corrected, &config).unwrap();
     serves(&node.admin).await;
 }
 
@@ -195,7 +230,6 @@ async fn a_node_says_that_the_authorities_of_its_host_cannot_be_read() {
 #[tokio::test]
 async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads() {
     let mut node = Alone::new("[timeouts]\nshutdown_ms = 60000\n");
-    node.issue(&Env::real(), 30);
     let [socket, journal] = ["notify", "journal"].map(|name| node.dir.path().join(name));
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_nonblocking(true).unwrap();
@@ -225,6 +259,8 @@ async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads()
         std::fs::read_to_string(&journal).unwrap()
     };
     start(&mut node);
+    hears("READY=1\nSTATUS=waits: ").await;
+    node.issue(&Env::real(), 30);
     hears("READY=1\nSTATUS=serves\n").await;
     send(node.process.as_ref().unwrap().id(), Signal::TERM);
     hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;

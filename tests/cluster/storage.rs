@@ -22,6 +22,8 @@ use crate::processes::Cluster;
 use crate::processes::eventually;
 use crate::processes::has_redis;
 use crate::restart::say;
+use crate::startup::serves;
+use crate::startup::waits_for;
 use crate::steady::Report;
 use crate::steady::Steady;
 use crate::steady::run;
@@ -160,6 +162,21 @@ async fn a_full_disk_costs_a_client_nothing_and_is_over_when_there_is_room() {
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     check(&report);
+}
+
+#[tokio::test]
+async fn a_node_that_starts_on_a_full_disk_waits_and_serves_once_there_is_room() {
+    let mut cluster = Cluster::start(&["--nodes", "3"]).await;
+    let data = PathBuf::from(cluster.text(SICK, "dir")).join("data");
+    let Some(mut wrapper) = small_disk(&data) else { return };
+    let filler = data.join("filler").display().to_string();
+    wrapper.extend(["sh", "-c", "cat /dev/zero >\"$0\"; exec \"$@\"", &filler].map(str::to_owned));
+    cluster.kill(SICK).await;
+    cluster.launch_behind(SICK, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+
+    waits_for(cluster.text(SICK, "admin"), &["No space left"]).await;
+    std::fs::remove_file(format!("/proc/{}/root{filler}", cluster.launched(SICK))).unwrap();
+    serves(cluster.text(SICK, "admin")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

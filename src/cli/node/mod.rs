@@ -24,7 +24,7 @@ use crate::cli::node::startup::{Ended, NotYet, Startup, tell_systemd};
 use crate::cli::renewal::Renewal;
 use crate::cli::{raise_open_files, start_logging};
 use crate::config::settle::Inputs;
-use crate::config::{HostChecks, NodeConfig, NodeFlags, judge_node};
+use crate::config::{ConfigError, HostChecks, NodeConfig, NodeFlags, Problem, judge_node};
 use crate::env::Env;
 use crate::limits;
 use crate::members::gossip::{Founding, GossipParts};
@@ -94,7 +94,7 @@ async fn serve(
     // What looks at the node outlives it.
     let watching = context.env.child();
     let started = start(context, config, unfit, host, &mut startup, &watching).await;
-    let Started { node, renewal, clients, lock: _lock } = match started {
+    let Started { config, node, renewal, clients, lock: _lock } = match started {
         Err(error) if error.is::<Ended>() => {
             tracing::info!("{error}");
             return Ok(());
@@ -129,6 +129,8 @@ async fn serve(
 
 /// A node that serves, and what belongs to its process.
 struct Started {
+    /// As it was when nothing was left to wait for.
+    config: NodeConfig,
     node: Node,
     renewal: Renewal,
     /// Of Redis clients.
@@ -154,9 +156,11 @@ async fn start(
     }
     let desk = admin.serve(watching);
     startup.desk = Some(desk.clone());
-    if let Some(inputs) = unfit {
-        startup.step(async || fits(inputs, &context.env)).await?;
-    }
+    // A path may be corrected while the node waits for a file.
+    let config = &match unfit {
+        Some(inputs) => startup.step(async || fitting(inputs, &context.env)).await?,
+        None => config.clone(),
+    };
 
     let lock = startup.step(async || take_data_dir(&config.data_dir)).await?;
     let renewal = Renewal::new(&config.tls);
@@ -169,19 +173,28 @@ async fn start(
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, oversight), &context.env).await?;
     desk.open(node.observer());
     let clients = context.env.child();
-    redis::serve(redis, config, &node, &clients)?;
+    if let Some((listener, settings)) = redis {
+        listener.serve(node.local(), settings, &clients);
+    }
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
         version = env!("CARGO_PKG_VERSION"), "node serves"
     );
-    Ok(Started { node, renewal, clients, lock })
+    Ok(Started { config: config.clone(), node, renewal, clients, lock })
 }
 
-/// Whether the host is by now as the configuration needs it. The ports are this node's own meanwhile.
-fn fits(inputs: &Inputs, env: &Env) -> anyhow::Result<()> {
-    let (_, not_yet) = judge_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_patient()?;
-    let all: Vec<String> = not_yet.iter().map(ToString::to_string).collect();
-    if all.is_empty() { Ok(()) } else { Err(NotYet(all.join("; ")).into()) }
+/// The configuration, if the host is by now as that needs it. The ports are this node's own meanwhile.
+fn fitting(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
+    // A key and its certificate come one after the other, and do not belong together in between.
+    let may_pass = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
+
+    match judge_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_result() {
+        Err(ConfigError::Invalid { problems, .. }) if problems.iter().all(may_pass) => {
+            let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            Err(NotYet(all.join("; ")).into())
+        }
+        judged => Ok(judged?),
+    }
 }
 
 /// Makes the data directory for the node's own user, or takes the one that is there.
