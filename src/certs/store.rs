@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::fs::OpenOptions;
+use std::io;
 use std::io::ErrorKind;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -38,9 +39,14 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
     if !force && let Some(taken) = [key.0, cert.0].into_iter().find(|path| path.symlink_metadata().is_ok()) {
         return Err(CertsError::Exists(taken.to_owned()));
     }
+
+    // Both have their room before either takes the place of another: a full disk must not part an old key from its certificate.
+    let key = Draft::write(key.0, key.1, PRIVATE)?;
+    let cert = Draft::write(cert.0, cert.1, PUBLIC)?;
+
     // The key comes first: a certificate without its key is of no use, and would have to be issued again.
-    write(key.0, key.1, PRIVATE, force)?;
-    write(cert.0, cert.1, PUBLIC, force)
+    key.place(force)?;
+    cert.place(force)
 }
 
 /// Writes a certificate.
@@ -48,7 +54,7 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
 /// # Errors
 /// [`CertsError::Exists`] unless `force` is given, or [`CertsError::File`] when the folder cannot be written.
 pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
-    write(path, text, PUBLIC, force)
+    Draft::write(path, text, PUBLIC)?.place(force)
 }
 
 /// Writes a key that only its owner can read.
@@ -56,63 +62,79 @@ pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsErr
 /// # Errors
 /// [`CertsError::Exists`] unless `force` is given, or [`CertsError::File`] when the folder cannot be written.
 pub fn write_private(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
-    write(path, text, PRIVATE, force)
+    Draft::write(path, text, PRIVATE)?.place(force)
 }
 
-fn write(path: &Path, text: &str, mode: u32, force: bool) -> Result<(), CertsError> {
-    let failed = |error: std::io::Error| match error.kind() {
-        ErrorKind::AlreadyExists => CertsError::Exists(path.to_owned()),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            CertsError::file(path, format!("cannot be written: {error}"), "make room there, or name another folder")
-        }
-        _ => CertsError::file(path, format!("cannot be written: {error}"), "make the folder writable, or name another"),
+fn unwritable(path: &Path, error: &io::Error) -> CertsError {
+    let fix = match error.kind() {
+        ErrorKind::AlreadyExists => return CertsError::Exists(path.to_owned()),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "make room there, or name another folder",
+        _ => "make the folder writable, or name another",
     };
+    CertsError::file(path, format!("cannot be written: {error}"), fix)
+}
 
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::create_dir_all(folder).map_err(failed)?;
-    let draft = Draft::write(path, text, mode).map_err(failed)?;
-
-    if force {
-        fs::rename(&draft.0, path).map_err(failed)?;
-    } else {
-        // A hard link fails if the name is taken, so that nothing is overwritten even if it appeared just now.
-        fs::hard_link(&draft.0, path).map_err(failed)?;
-    }
-
-    fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed)
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A file under a temporary name, removed when it is not needed any more.
-struct Draft(PathBuf);
+struct Draft<'a> {
+    path: PathBuf,
+    target: &'a Path,
+}
 
-impl Draft {
-    fn write(path: &Path, text: &str, mode: u32) -> std::io::Result<Self> {
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(format!(".draft-{}", std::process::id()));
-        let draft = path.with_file_name(name);
+impl<'a> Draft<'a> {
+    fn write(target: &'a Path, text: &str, mode: u32) -> Result<Self, CertsError> {
+        let failed = |error| unwritable(target, &error);
+        let path = target.with_added_extension(format!("draft-{}", std::process::id()));
+        fs::create_dir_all(folder_of(target)).map_err(failed)?;
 
         // What a killed process of the same number left behind is nobody's.
-        match fs::remove_file(&draft) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
         }
 
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&draft)?;
-        let draft = Self(draft);
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path).map_err(failed)?;
+        let draft = Self { path, target };
+        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
         Ok(draft)
+    }
+
+    fn place(self, force: bool) -> Result<(), CertsError> {
+        // A hard link fails if the name is taken, so that nothing is overwritten even if it appeared just now.
+        let placed = if force { fs::rename(&self.path, self.target) } else { fs::hard_link(&self.path, self.target) };
+        let synced = placed.and_then(|()| fs::File::open(folder_of(self.target))?.sync_all());
+        synced.map_err(|error| unwritable(self.target, &error))
     }
 }
 
-impl Drop for Draft {
+impl Drop for Draft<'_> {
     fn drop(&mut self) {
-        match fs::remove_file(&self.0) {
+        match fs::remove_file(&self.path) {
             // After a rename there is nothing left to remove.
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(file = %self.0.display(), %error, "a temporary file could not be removed");
+                tracing::warn!(file = %self.path.display(), %error, "a temporary file could not be removed");
             }
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_key_stays_where_the_new_certificate_cannot_be_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("n1.key");
+        write_private(&key, "old", false).unwrap();
+
+        let nowhere = key.join("n1.crt");
+        assert!(write_pair((&nowhere, "certificate"), (&key, "new"), true).is_err());
+        assert_eq!(fs::read_to_string(&key).unwrap(), "old");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a draft was left behind");
     }
 }

@@ -1,11 +1,13 @@
 //! A result that goes into a file. What was there stays until the new content is whole and on disk.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 
 /// A file that is being written. Dropped before [`OutFile::finish`], it leaves nothing behind.
 pub(crate) struct OutFile {
@@ -20,7 +22,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = match OutFile::open(path) {
         // The file may be this user's where its folder is not.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
-            return fs::write(path, bytes).with_context(|| unwritable(path));
+            return overwrite(path, bytes, bytes.len() as u64).with_context(|| unwritable(path));
         }
         out => out.with_context(|| unwritable(path))?,
     };
@@ -68,7 +70,9 @@ impl OutFile {
         let Some(draft) = &self.draft else { return Ok(()) };
         let placed = match self.file.sync_all().and_then(|()| fs::rename(draft, &self.target)) {
             // A file that is mounted by itself, as into a container, cannot be replaced.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => fs::copy(draft, &self.target).map(drop),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                File::open(draft).and_then(|draft| overwrite(&self.target, &draft, draft.metadata()?.len()))
+            }
             placed => placed,
         };
         placed.with_context(|| unwritable(&self.target))
@@ -82,6 +86,19 @@ impl Drop for OutFile {
             drop(fs::remove_file(draft));
         }
     }
+}
+
+/// Writes into a file that cannot be replaced. It takes the room first, so that a full disk leaves the old content.
+fn overwrite(path: &Path, mut content: impl Read, length: u64) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length.max(1)) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => {}
+        Err(error) => return Err(error.into()),
+    }
+
+    io::copy(&mut content, &mut file)?;
+    file.set_len(length)?;
+    file.sync_all()
 }
 
 fn unwritable(path: &Path) -> String {
@@ -106,6 +123,20 @@ mod tests {
         let full = replace(Path::new("/dev/full"), b"four").unwrap_err();
         assert!(format!("{full:#}").contains("/dev/full cannot be written: No space"), "{full:#}");
         assert!(replace(&dir.path().join("none/value"), b"").is_err());
+    }
+
+    #[test]
+    fn a_file_that_is_written_in_place_stays_as_it_was_where_there_is_no_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("value");
+        fs::write(&path, "the old one").unwrap();
+
+        // More than any file can have, so that nothing is taken for it.
+        assert!(overwrite(&path, &b"new"[..], u64::MAX).is_err());
+        assert_eq!(fs::read(&path).unwrap(), b"the old one");
+
+        overwrite(&path, &b"new"[..], 3).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
     }
 
     #[test]

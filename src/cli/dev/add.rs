@@ -119,6 +119,8 @@ impl Args {
             check_running(layout)?;
             sleep(adopt::PAUSE).await;
         }
+        // It would be carried out when nobody expects it any more.
+        folder::remove(&layout.add_request())?;
         bail!("the running `dynamomini dev` did not answer within {} s", ANSWER_PATIENCE.as_secs())
     }
 

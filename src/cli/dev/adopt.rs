@@ -105,7 +105,7 @@ impl Adopter<'_> {
         Ok((spec, entry))
     }
 
-    /// Goes on with a cluster that has one node more.
+    /// Goes on with this cluster, also at the next start.
     pub(super) fn keep(&mut self, spec: Spec) -> anyhow::Result<()> {
         self.folder.remember(&spec)?;
         self.spec = spec;

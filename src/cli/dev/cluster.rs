@@ -4,6 +4,7 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use anyhow::anyhow;
 use anyhow::bail;
 use futures_util::StreamExt;
@@ -264,17 +265,25 @@ impl Cluster {
         wanted: Added,
     ) -> anyhow::Result<NodeEntry> {
         let (spec, mut entry) = adopter.prepare(&self.layout, wanted)?;
-        if let Err(error) = self.start_added(&spec, &mut entry).await {
+        // Before it runs: a node that has joined must be there at the next start, too.
+        let before = adopter.spec.clone();
+        adopter.keep(spec)?;
+        if let Err(error) = self.start_added(&adopter.spec, &mut entry).await {
             if entry.redis_pid.is_some() {
                 redis::shut_down(&self.layout.redis_socket(&entry.id)).await;
             }
+            adopter.keep(before).with_context(|| format!("{error:#}; the next start tries it again"))?;
             return Err(error);
         }
-        // From here on it is one of them, also at the next start.
-        adopter.keep(spec)?;
+
         file.nodes.push(entry.clone());
-        file.write(&self.layout)?;
-        files::client_configuration(&self.layout, &adopter.spec, &adopter.ports)?;
+        let told = files::client_configuration(&self.layout, &adopter.spec, &adopter.ports);
+        if let Err(error) = file.write(&self.layout).and(told) {
+            tracing::warn!(
+                "{} runs, and the files for clients do not name it until the next start: {error:#}",
+                entry.id
+            );
+        }
         self.voice.say(&Event::Added { node: entry.clone() });
         Ok(entry)
     }
