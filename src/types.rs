@@ -33,6 +33,29 @@ impl Invalid {
     }
 }
 
+/// Reads a span of time: a whole number with a unit of ms, s, m, h, d or w.
+///
+/// # Errors
+/// When the unit is missing or unknown, or the number is not whole or too large.
+pub(crate) fn parse_span(text: &str) -> Result<Duration, Invalid> {
+    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digits);
+    let unit_ms: Option<u64> = match unit.trim() {
+        "ms" => Some(1),
+        "s" => Some(1_000),
+        "m" => Some(60_000),
+        "h" => Some(3_600_000),
+        "d" => Some(86_400_000),
+        "w" => Some(7 * 86_400_000),
+        _ => None,
+    };
+
+    let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
+    span.map(Duration::from_millis).ok_or_else(|| {
+        Invalid::new("span of time", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d")
+    })
+}
+
 /// Defines a checked, cheaply cloned name.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident, $allowed:expr) => {
@@ -404,6 +427,15 @@ mod tests {
             Namespace::new("a/b").unwrap_err().to_string(),
             "namespace \"a/b\" is not valid: 1 to 64 of a-z, 0-9, '-' and '_'"
         );
+    }
+
+    #[test]
+    fn spans_need_a_unit() {
+        assert_eq!(parse_span("30s").unwrap(), Duration::from_secs(30));
+        assert_eq!(parse_span("2w").unwrap(), Duration::from_secs(14 * 86_400));
+        for bad in ["30", "s", "", "1.5h", "-1s", "30 years", "99999999999999999w"] {
+            assert!(parse_span(bad).is_err(), "{bad:?} was taken");
+        }
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::config::value::parse_span;
 use crate::types::Invalid;
+use crate::types::parse_span;
 
 /// Whether to wait, and for how long.
 #[derive(Debug, Clone, Copy, clap::Args)]

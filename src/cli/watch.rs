@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 use crate::cli::Context;
 use crate::client::Client;
 use crate::client::ClientError;
-use crate::config::value::parse_span;
+use crate::types::parse_span;
 use crate::wire::rpc::MemberInfo;
 use crate::wire::status::NodeStatus;
 

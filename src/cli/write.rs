@@ -20,9 +20,9 @@ use crate::cli::connect::KeyForm;
 use crate::client::Client;
 use crate::client::Written;
 use crate::config::ClientConfig;
-use crate::config::value::parse_span;
 use crate::limits;
 use crate::types::Invalid;
+use crate::types::parse_span;
 
 /// What is written, or the file that says it.
 #[derive(Debug, clap::Args)]

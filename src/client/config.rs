@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::client::{Client, ClientBuilder, ClientError};
 use crate::limits;
 use crate::net::{TlsFiles, TlsMaterial};
-use crate::types::{ClusterName, Consistency, Namespace, Zone};
+use crate::types::{ClusterName, Consistency, Namespace, Zone, parse_span};
 
 /// All that it may say.
 #[derive(Debug, Deserialize)]
@@ -21,9 +21,9 @@ struct Settings {
     tls: Tls,
     namespace: Option<Namespace>,
     zone: Option<Zone>,
-    timeout_ms: Option<u64>,
-    r: Option<Replicas>,
-    w: Option<Replicas>,
+    timeout_ms: Option<Amount>,
+    r: Option<Amount>,
+    w: Option<Amount>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -40,21 +40,29 @@ struct Tls {
     key: PathBuf,
 }
 
-/// `2`, or a word such as `"quorum"`.
+/// A number, or a word such as `"quorum"` or `"5s"`.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-enum Replicas {
-    Number(u8),
+enum Amount {
+    Number(u64),
     Word(String),
 }
 
-impl Replicas {
-    fn read(self) -> Result<Consistency, ClientError> {
-        let text = match self {
+impl Amount {
+    fn text(self) -> String {
+        match self {
             Self::Number(number) => number.to_string(),
             Self::Word(word) => word,
-        };
-        Ok(text.parse()?)
+        }
+    }
+
+    fn replicas(self) -> Result<Consistency, ClientError> {
+        Ok(self.text().parse()?)
+    }
+
+    fn span(self) -> Result<Duration, ClientError> {
+        let text = self.text();
+        Ok(text.parse().map(Duration::from_millis).or_else(|_| parse_span(&text))?)
     }
 }
 
@@ -97,12 +105,14 @@ impl ClientBuilder {
         builder = settings.nodes.into_iter().fold(builder, Self::node);
         builder = settings.namespace.into_iter().fold(builder, Self::namespace);
         builder = settings.zone.into_iter().fold(builder, Self::zone);
-        builder = settings.timeout_ms.map(Duration::from_millis).into_iter().fold(builder, Self::timeout);
+        if let Some(timeout) = settings.timeout_ms {
+            builder = builder.timeout(timeout.span()?);
+        }
         if let Some(r) = settings.r {
-            builder = builder.r(r.read()?);
+            builder = builder.r(r.replicas()?);
         }
         if let Some(w) = settings.w {
-            builder = builder.w(w.read()?);
+            builder = builder.w(w.replicas()?);
         }
         Ok(builder)
     }

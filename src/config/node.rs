@@ -17,7 +17,6 @@ use crate::config::settle::Settled;
 use crate::config::settle::Sourced;
 use crate::config::value::HostPort;
 use crate::config::value::Value;
-use crate::config::value::parse_span;
 use crate::limits;
 use crate::net::TlsFiles;
 use crate::types::ClusterName;
@@ -27,6 +26,7 @@ use crate::types::NamespacePolicy;
 use crate::types::NodeName;
 use crate::types::Partitions;
 use crate::types::Zone;
+use crate::types::parse_span;
 
 /// Everything a node is told.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,6 @@ use std::fmt;
 use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::str::FromStr;
-use std::time::Duration;
 
 use toml::de::DeValue;
 
@@ -15,6 +14,7 @@ use crate::config::settings::closest;
 use crate::env::millis;
 use crate::types::Consistency;
 use crate::types::Invalid;
+use crate::types::parse_span;
 
 /// A value that its setting allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,6 @@ impl fmt::Display for Value {
 }
 
 impl Value {
-    /// The value as JSON.
     pub fn to_json(&self) -> serde_json::Value {
         match self {
             Self::Text(text) => text.as_str().into(),
@@ -203,29 +202,6 @@ fn describe(value: &DeValue<'_>) -> String {
     format!("{article} {}", value.type_str())
 }
 
-/// Reads a span of time: a whole number with a unit of ms, s, m, h, d or w.
-///
-/// # Errors
-/// When the unit is missing or unknown, or the number is not whole or too large.
-pub fn parse_span(text: &str) -> Result<Duration, Invalid> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit_ms: Option<u64> = match unit.trim() {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        "d" => Some(86_400_000),
-        "w" => Some(7 * 86_400_000),
-        _ => None,
-    };
-
-    let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
-    span.map(Duration::from_millis).ok_or_else(|| {
-        Invalid::new("span of time", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d")
-    })
-}
-
 /// A host name or IP address, and a port other than 0: where somebody is reached.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
@@ -286,15 +262,6 @@ impl fmt::Display for HostPort {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn spans_need_a_unit() {
-        assert_eq!(parse_span("30s").unwrap(), Duration::from_secs(30));
-        assert_eq!(parse_span("2w").unwrap(), Duration::from_secs(14 * 86_400));
-        for bad in ["30", "s", "", "1.5h", "-1s", "30 years", "99999999999999999w"] {
-            assert!(parse_span(bad).is_err(), "{bad:?} was taken");
-        }
-    }
 
     #[test]
     fn host_and_port_survive_a_round_trip() {

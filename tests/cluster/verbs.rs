@@ -109,6 +109,9 @@ async fn programs_connect_as_the_file_of_the_command_line_says() {
     assert_eq!(client.get("greeting").await.unwrap().value().unwrap().unwrap(), "hello");
     client.close().await;
 
+    std::fs::write(&path, all.replace("4000", "\"4s\"")).unwrap();
+    ClientBuilder::from_config(&path).expect("the command line takes spans with a unit");
+
     std::fs::write(&path, format!("nodse = 1\n{all}")).unwrap();
     let error = ClientBuilder::from_config(&path).unwrap_err();
     assert!(error.kind() == ErrorKind::Config && error.to_string().contains("nodse"), "{error}");

@@ -15,9 +15,9 @@ use crate::cli::bench::schedule::Length;
 use crate::cli::bench::schedule::Plan;
 use crate::cli::bench::workload::Workload;
 use crate::cli::connect::Connect;
-use crate::config::value::parse_span;
 use crate::limits;
 use crate::types::Invalid;
+use crate::types::parse_span;
 
 /// Operations under way unless something else is said: in a closed loop, and in an open one, where they are only a bound.
 const IN_FLIGHT_CLOSED: usize = 64;
