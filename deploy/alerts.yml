@@ -13,7 +13,7 @@ groups:
           summary: "{{ $labels.finding }}: `dynamomini doctor` says where, and what to do"
       - alert: QuorumsNotMet
         expr: rate(dynamomini_requests_total{outcome="quorum_not_met"}[5m]) > 0
-        for: 5m
+        for: 1m
       - alert: SlowPuts
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(dynamomini_request_duration_seconds_bucket{kind="put"}[5m]))) > 0.25
         for: 10m
