@@ -22,7 +22,6 @@ const VERSION: u8 = 1;
 /// What a key holds.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Bytes.
     String(Bytes),
     /// Fields with their values, in the order in which they were first set.
     Hash(Vec<(Bytes, Bytes)>),
@@ -68,7 +67,8 @@ impl Value {
             return Ok(bytes.clone());
         }
 
-        let (members, size) = (self.len(), self.size());
+        let members = self.len();
+        let size = self.size();
         if members > limits::COLLECTION_MEMBERS_MAX {
             return Err(CollectionError::Members(members));
         }

@@ -303,7 +303,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn looks_are_made_in_turn_when_the_process_is_awake_and_are_never_long_overdue() {
-        let (env, second) = (Env::real(), Duration::from_secs(1));
+        let env = Env::real();
+        let second = Duration::from_secs(1);
         env.born();
         let child = env.child();
         let (mut first, mut other) = (std::pin::pin!(child.idle_tick(second)), std::pin::pin!(env.idle_tick(second)));

@@ -399,7 +399,8 @@ mod tests {
         );
         assert_eq!(reading.ring(Copies::settled(3)), changing(Some(Stage::Copying)).other_ring(Copies::settled(3)));
         assert_eq!(reading.members().len(), 7);
-        let (none, first) = (Copies::settled(4), now.partitions().nth(0));
+        let none = Copies::settled(4);
+        let first = now.partitions().nth(0);
         assert!(reading.ring(none).is_none() && reading.other_owners(none, first).is_empty());
     }
 
@@ -442,7 +443,8 @@ mod tests {
         let stage = Stage::Spreading;
         info.layout.next = Some(Next { since: 1, placement, stage, dead: BTreeSet::new() });
         let view = ClusterView::new(info).unwrap();
-        let (now, other) = (view.ring(Copies::settled(3)).unwrap(), view.other_ring(Copies::settled(3)).unwrap());
+        let now = view.ring(Copies::settled(3)).unwrap();
+        let other = view.other_ring(Copies::settled(3)).unwrap();
         assert_ne!(now, other);
         assert!(now.partitions().iter().all(|partition| view.other_owners(Copies::settled(3), partition).is_empty()));
     }
@@ -501,7 +503,8 @@ mod tests {
 
     fn quorums(view: &ClusterView, partition: PartitionId) -> (Quorum<'_>, Vec<Quorum<'_>>) {
         let namespace = Namespace::default();
-        let (copies, policy) = (view.copies(&namespace).unwrap(), view.policy(&namespace).unwrap());
+        let copies = view.copies(&namespace).unwrap();
+        let policy = view.policy(&namespace).unwrap();
         let of = |level: crate::types::Consistency, n, owners| (usize::from(level.needed(n).unwrap()), owners);
         let owners = view.ring(copies).unwrap().preference_list(partition);
         let other = view.other_policy(&namespace).unwrap();
@@ -513,7 +516,8 @@ mod tests {
     #[test]
     fn quorums_of_neighbouring_stages_overlap_whatever_the_numbers_of_copies() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {
-            let (now, next) = (pair / 5 + 1, pair % 5 + 1);
+            let now = pair / 5 + 1;
+            let next = pair % 5 + 1;
             let settled = |n| copying(nodes, n, n, None);
             let at = |stage| copying(nodes, now, next, Some(stage));
             let stages = [settled(now), at(Stage::Spreading), at(Stage::Copying), at(Stage::Reading), settled(next)];

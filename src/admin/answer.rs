@@ -153,7 +153,8 @@ mod tests {
         assert!(shows_pages(&accepts("text/html,application/xhtml+xml;q=0.9,*/*;q=0.8")));
         assert!(!shows_pages(&accepts("*/*")) && !shows_pages(&HeaderMap::new()));
         let desk = Desk::default();
-        let (mut files, mut seen) = (vec!["/".to_owned()], 0);
+        let mut files = vec!["/".to_owned()];
+        let mut seen = 0;
         while let Some(path) = files.pop() {
             let answer = answer(&Method::GET, &path, true, &desk).await;
             assert_eq!(answer.status(), 200, "{path}");

@@ -50,7 +50,6 @@ impl About {
 pub enum Scope {
     /// Whatever there is.
     All,
-    /// One namespace.
     Namespace(Namespace),
 }
 

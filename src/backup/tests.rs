@@ -86,7 +86,8 @@ fn the_latest_backup_of_a_key_counts_and_all_that_have_it_move_on() {
 
 #[test]
 fn keys_are_in_the_order_in_which_clusters_are_read() {
-    let (hash, partitions) = (ClusterHash::new(&about().cluster), about().partitions);
+    let hash = ClusterHash::new(&about().cluster);
+    let partitions = about().partitions;
     let namespace = Namespace::default();
     let position = |key: &[u8]| Position::of(&hash, partitions, &record::storage_key(&namespace, key)).unwrap();
     let one = position(b"one");

@@ -131,7 +131,8 @@ impl Authority {
             let fix = format!("run `dynamomini certs init --dir {}`, or name its folder with --dir", dir.display());
             return Err(CertsError::file(dir, "holds no authority (ca.crt, ca.key)", fix));
         }
-        let (cert_pem, key_pem) = (store::read(&cert)?, store::read_private(&key)?);
+        let cert_pem = store::read(&cert)?;
+        let key_pem = store::read_private(&key)?;
         Self::from_pem((&cert, cert_pem), (&key, &key_pem))
     }
 

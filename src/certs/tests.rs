@@ -127,7 +127,8 @@ fn keys_are_private_from_the_start_and_never_overwritten_by_accident() {
 
 #[test]
 fn a_renewed_certificate_keeps_identity_names_and_key() {
-    let (made, env) = (authority(), now());
+    let made = authority();
+    let env = now();
     let old = made.issue(&env, &node("n1"), 10).unwrap();
     let new = made.renew(&env, Path::new("n1.crt"), &old.cert_pem, 50).unwrap();
     let (before, after) = (parts(&old.cert_pem), parts(&new));
@@ -142,7 +143,9 @@ fn a_renewed_certificate_keeps_identity_names_and_key() {
 
 #[test]
 fn a_renewed_authority_still_vouches_for_what_it_issued() {
-    let (made, env, dir) = (authority(), now(), tempfile::tempdir().unwrap());
+    let made = authority();
+    let env = now();
+    let dir = tempfile::tempdir().unwrap();
     made.save(dir.path(), false).unwrap();
     let issued = made.issue(&env, &node("n1"), 30).unwrap();
     let renewed = made.renew(&env, Path::new("ca.crt"), made.cert_pem(), 500).unwrap();
@@ -163,7 +166,8 @@ fn nothing_outlives_the_authority() {
 
 #[test]
 fn a_request_is_signed_without_its_key_leaving_home() {
-    let (made, env) = (authority(), now());
+    let made = authority();
+    let env = now();
     let requested = authority::request(&node("n7")).unwrap();
     let Described::Request { names, public_key } = one(&requested.csr_pem) else { panic!("not a request") };
     assert_eq!(names.name.as_deref(), Some("n7"));

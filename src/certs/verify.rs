@@ -234,7 +234,8 @@ fn identity(path: &Path, der: &CertificateDer<'_>, expected: &Expected) -> Resul
 }
 
 fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) -> Result<(), Fault> {
-    let (cert, key_file) = (tls.cert.display(), tls.key.display());
+    let cert = tls.cert.display();
+    let key_file = tls.key.display();
     let loaded = ring_provider().key_provider.load_private_key(key.clone_key());
     let signer = loaded.map_err(|error| {
         Fault::new(
@@ -258,7 +259,8 @@ fn signed(
     expected: &Expected,
     now_ms: u64,
 ) -> Result<(), Fault> {
-    let (end, rest) = (&chain[0], &chain[1..]);
+    let end = &chain[0];
+    let rest = &chain[1..];
     let Some(when) = time_within(chain, now_ms) else { return Ok(()) };
 
     let refused = |error: rustls::Error, usage: &str| match error {

@@ -32,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A hint is kept for an owner that missed a write, by the node that took the write in its place, and delivered \
-once the owner is back. HINTS counts those of NODE for TARGET, BYTES is what their markers take. Beyond storage.hints_max \
+once the owner is back. HINTS counts those of NODE for TARGET, BYTES is what they take, without the records. Beyond storage.hints_max \
 hints, partitions are marked: all that is kept of them is delivered, and MARKED says how many they are. OLDEST is the age of \
 the oldest of both. With --wait it ends when all that was there at its beginning has been delivered, whatever has come since. \
 Exit status 1 when a node does not answer, or --within passes first.

@@ -554,7 +554,8 @@ mod tests {
 
     #[test]
     fn what_was_told_is_not_told_again_and_what_is_older_never() {
-        let (mut last, key) = (Last::default(), Bytes::from_static(b"k"));
+        let mut last = Last::default();
+        let key = Bytes::from_static(b"k");
         assert!(last.is_news(&key, &seen(&[(1, 1)])));
         assert!(!last.is_news(&key, &seen(&[(1, 1)])), "another owner tells the same");
         assert!(last.is_news(&key, &seen(&[(2, 1)])), "written at the same time");

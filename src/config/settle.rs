@@ -309,7 +309,6 @@ impl Settled {
         }
     }
 
-    /// The text of a key.
     pub fn text(&self, key: &str) -> Option<&str> {
         match self.values.get(key).map(|found| &found.value) {
             Some(Value::Text(text)) => Some(text),
@@ -322,7 +321,6 @@ impl Settled {
         self.text(key).and_then(|text| text.parse().ok())
     }
 
-    /// The path of a key.
     pub fn path(&self, key: &str) -> Option<PathBuf> {
         self.text(key).map(PathBuf::from)
     }

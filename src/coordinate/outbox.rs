@@ -83,7 +83,8 @@ async fn deliver<P: Parcel>(outbox: Arc<Outbox<P>>, node: NodeId) {
     }
 }
 
-/// What goes together: of one layout, not more than `most`, and not too large.
+/// What goes together: of one layout, not more than `most`, and not too large. Unlike in repair, the parcel that would
+/// overfill a message begins the next: one that is too large for a lane would wait behind bulk work.
 fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
     let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
     let mut bytes = 0;

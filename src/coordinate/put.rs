@@ -233,8 +233,8 @@ impl Coordination<'_> {
         if owners.contains(&coordinator.id) {
             coordinator.replica.decided(self.scope.deadline).await?;
             // What it has may be old, and what it names would take that along to the others.
-            let is_old = !coordinator.replica.is_whole() && self.has_trusted(owners);
-            return Ok(is_old || !self.forwarded && self.is_better_elsewhere(owners));
+            let is_stale = !coordinator.replica.is_whole() && self.has_trusted(owners);
+            return Ok(is_stale || !self.forwarded && self.is_better_elsewhere(owners));
         }
 
         if owners.iter().any(|owner| coordinator.peer(*owner).is_connected()) || is_conditional || !self.may_stand_in()

@@ -77,7 +77,6 @@ pub(super) struct Terms {
     pub(super) replaces: bool,
 }
 
-/// See the module.
 pub(super) struct Spread {
     spreader: Arc<Spreader>,
     options: CallOptions,

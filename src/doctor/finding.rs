@@ -34,7 +34,6 @@ pub enum Kind {
     NotAsked,
     /// A member that cannot do its part.
     NotReady,
-    /// A storage that fails.
     StorageFails,
     /// A disk that is almost full.
     DiskFills,
@@ -42,7 +41,6 @@ pub enum Kind {
     RedisLosesData,
     /// A certificate that has ended, or will soon.
     CertificateEnds,
-    /// A clock that is wrong.
     ClockWrong,
     /// Packets that do not get from one member to another.
     PortBlocked,

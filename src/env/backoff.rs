@@ -51,10 +51,12 @@ mod tests {
 
     #[test]
     fn waits_grow_up_to_the_maximum_and_begin_anew_after_a_reset() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(5));
+        let min = Duration::from_millis(50);
+        let max = Duration::from_secs(5);
         let mut longest = [Duration::ZERO; 12];
         for seed in 0..200 {
-            let (mut backoff, mut rng) = (Backoff::new(min, max), StdRng::seed_from_u64(seed));
+            let mut backoff = Backoff::new(min, max);
+            let mut rng = StdRng::seed_from_u64(seed);
             for longest in &mut longest {
                 *longest = backoff.next(&mut rng).max(*longest);
             }

@@ -50,7 +50,8 @@ impl Placement {
     pub(super) fn cut_into(&mut self, partitions: Partitions) -> Result<(), ChangeError> {
         let before = self.partitions;
         if partitions > before && before.halved() != Some(partitions) {
-            let (before, after) = (before.count(), partitions.count());
+            let before = before.count();
+            let after = partitions.count();
             let text = format!("{before} partitions are cut into twice as many at a time, not into {after}");
             return Err(ChangeError::Limit(text));
         }

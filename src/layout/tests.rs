@@ -170,7 +170,8 @@ fn a_member_that_dies_on_its_way_out_or_while_reads_move_can_be_given_up() {
 
 #[test]
 fn a_voter_that_is_behind_says_so_and_one_that_is_ahead_tells() {
-    let (mut vote, known) = (Vote::default(), Layout { version: 3, ..founded(&["a"]) });
+    let mut vote = Vote::default();
+    let known = Layout { version: 3, ..founded(&["a"]) };
     let ballot = Ballot::default().above(NodeId(1));
     assert_eq!(vote.prepare(&known, 5, ballot), Err(Refusal::Behind(3)));
     assert_eq!(vote.prepare(&known, 3, ballot), Err(Refusal::Decided(Box::new(known.clone()))));
@@ -285,7 +286,8 @@ fn what_a_change_does_is_told_by_the_roles_alone() {
 
 #[test]
 fn the_number_of_copies_changes_in_the_same_stages_and_a_namespace_that_is_not_known_goes_by_its_configuration() {
-    let (namespace, other) = (Namespace::default(), Namespace::new("other").unwrap());
+    let namespace = Namespace::default();
+    let other = Namespace::new("other").unwrap();
     let mut founded = founded(&["a", "b", "c"]);
     founded.current.copies.insert(namespace.clone(), 2);
     let copies = |n| Change::Copies { namespace: namespace.clone(), n };

@@ -75,7 +75,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_what_is_to_be_explained_is_noted_and_no_more_than_there_is_room_for() {
-        let (explains, wanted) = (Explains::default(), TraceId(7));
+        let explains = Explains::default();
+        let wanted = TraceId(7);
         assert_eq!(explains.asked(wanted, NodeId(1), "fetch"), None);
         explains.begin(wanted);
         assert_eq!(explains.asked(TraceId(8), NodeId(1), "fetch"), None);

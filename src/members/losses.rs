@@ -45,7 +45,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn losses_count_for_half_an_hour_and_are_bounded() {
-        let (mut losses, began) = (Losses::default(), Instant::now());
+        let mut losses = Losses::default();
+        let began = Instant::now();
         (0..3).for_each(|minute| losses.note(NodeId(1), began + Duration::from_secs(60 * minute)));
         assert_eq!(losses.of_late(NodeId(1), began + Duration::from_secs(120)), 3);
         assert_eq!(losses.of_late(NodeId(1), began + LATE + Duration::from_secs(30)), 2);

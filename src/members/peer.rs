@@ -39,7 +39,6 @@ impl Peer {
 pub(crate) struct MemberHealth {
     /// Whether it answers.
     pub(crate) standing: Standing,
-    /// How its storage is.
     pub(crate) storage: StorageHealth,
     /// Which life of its process this is about.
     pub(crate) process_id: u64,
@@ -112,7 +111,7 @@ impl PeerState {
     }
 
     /// The protocol version that it speaks, while the connection stands.
-    fn protocol(&self) -> Option<u8> {
+    pub(crate) fn protocol(&self) -> Option<u8> {
         self.peer.as_ref()?.link.protocol()
     }
 

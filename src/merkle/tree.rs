@@ -63,7 +63,6 @@ impl Tree {
         self.root
     }
 
-    /// Records in it.
     pub fn records(&self) -> u64 {
         self.records
     }

@@ -93,7 +93,9 @@ mod tests {
         #[test]
         fn never_more_is_spent_than_was_earned(steps in prop::collection::vec((any::<bool>(), 1_u64..4, 0_u64..50), 0..300)) {
             let budget = Budget::new(RULE);
-            let (mut now, mut earned, mut spent) = (0, RULE.burst * TOKEN, 0);
+            let mut now = 0;
+            let mut earned = RULE.burst * TOKEN;
+            let mut spent = 0;
             for (earns, tokens, wait) in steps {
                 now += wait;
                 if earns {

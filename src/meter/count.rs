@@ -14,7 +14,6 @@ impl Counter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Adds to it.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }

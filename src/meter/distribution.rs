@@ -125,7 +125,8 @@ mod tests {
         let spread: Vec<u64> = (1..=1_000).collect();
         let read = of(&spread);
         for us in [0, 100, 500, 990, 2_000] {
-            let (estimate, exact) = (read.longer_than(Duration::from_micros(us)), 1_000_u64.saturating_sub(us));
+            let estimate = read.longer_than(Duration::from_micros(us));
+            let exact = 1_000_u64.saturating_sub(us);
             assert!(estimate.abs_diff(exact) < 30, "{us}: {estimate} for {exact}");
         }
         assert_eq!(of(&[60_000_000]).longer_than(Duration::from_secs(9)), 1);

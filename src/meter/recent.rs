@@ -10,7 +10,6 @@ use std::time::Duration;
 const STEP: u32 = 2;
 /// Octaves above the first: up to 134 s, more than any operation without a deadline of its own takes.
 const OCTAVES: usize = 26;
-/// Buckets in all.
 const BUCKETS: usize = (OCTAVES + 1) << STEP;
 /// Samples after which a percentile of late is computed anew.
 const REFRESH: u32 = 64;
@@ -41,7 +40,8 @@ fn beyond(bucket: usize) -> u64 {
     if bucket < small {
         return bucket as u64 + 1;
     }
-    let (octave, within) = (bucket / small - 1, bucket % small);
+    let octave = bucket / small - 1;
+    let within = bucket % small;
     ((small + within + 1) as u64) << octave
 }
 

@@ -77,7 +77,6 @@ pub struct PartyCount {
     pub direction: Direction,
     /// A node's name, or `clients`.
     pub peer: String,
-    /// Connections.
     pub connections: usize,
     /// Lanes on them that are open.
     pub lanes: usize,

@@ -53,9 +53,7 @@ pub struct Credential {
 /// A credential that was checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vouched {
-    /// The node.
     pub node: NodeName,
-    /// Its certificate.
     pub certificate: Certificate,
     /// The key that signs for it.
     pub key: [u8; 32],

@@ -44,7 +44,6 @@ pub(crate) enum Status {
     Broken = 3,
 }
 
-/// The head of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestHead {
     pub(crate) id: u64,

@@ -252,7 +252,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_connection_on_which_something_is_awaited_is_called_and_ended_when_nothing_comes() {
-        let (fake, began) = (Fake::default(), Instant::now());
+        let fake = Fake::default();
+        let began = Instant::now();
         assert_eq!(fake.after(began, 100), (0, false));
         fake.awaits.store(true, Ordering::Relaxed);
         assert_eq!([101, 102, 103].map(|at| fake.after(began, at)), [(1, false), (2, false), (3, false)]);
@@ -263,7 +264,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_keepalive_rests_until_the_bell_is_rung_or_signs_of_life_are_due() {
-        let (env, fake, keepalive) = (Env::real(), Arc::new(Fake::default()), Arc::new(Keepalive::default()));
+        let env = Env::real();
+        let fake = Arc::new(Fake::default());
+        let keepalive = Arc::new(Keepalive::default());
         keepalive.add(&fake);
         env.spawn("keepalive", keepalive.clone().keep(Duration::from_secs(1), Duration::from_secs(3), env.clone()));
         let called = || fake.called.load(Ordering::Relaxed);
@@ -285,7 +288,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_forgets_the_silence_before_it() {
-        let (fake, began) = (Fake::default(), Instant::now());
+        let fake = Fake::default();
+        let began = Instant::now();
         fake.awaits.store(true, Ordering::Relaxed);
         fake.after(began, 0);
         fake.awaits.store(false, Ordering::Relaxed);
@@ -296,7 +300,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn doubt_calls_at_once_and_ends_with_a_sign_of_life_or_the_connection() {
-        let (fake, began) = (Fake::default(), Instant::now());
+        let fake = Fake::default();
+        let began = Instant::now();
         fake.silence.doubt(&fake, began);
         assert_eq!(fake.called.load(Ordering::Relaxed), 1);
         fake.heard.store(1, Ordering::Relaxed);

@@ -100,7 +100,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_count_of_milliseconds_begins_anew_unnoticed() {
-        let (sender, transit) = (Instant::now(), Transit::new());
+        let sender = Instant::now();
+        let transit = Transit::new();
         tokio::time::advance(Duration::from_millis(u64::from(u32::MAX) - 5)).await;
         for _ in 0..10 {
             let id = stamped(u32::MAX, sender);

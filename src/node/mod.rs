@@ -302,7 +302,8 @@ impl Node {
     /// When it contradicts itself, or is of another cluster than the node was started in; nothing has changed then.
     pub fn update(&self, cluster: ClusterInfo) -> Result<(), StartError> {
         let view = self.core.view();
-        let (old, new) = (view.info(), &cluster);
+        let old = view.info();
+        let new = &cluster;
         if (&old.cluster, old.partitions, &old.node) != (&new.cluster, new.partitions, &new.node) {
             return Err(StartError::Another(new.cluster.clone()));
         }

@@ -56,7 +56,6 @@ impl Observer {
         readiness::obstacles(&self.0)
     }
 
-    /// How the node is.
     pub async fn status(&self) -> NodeStatus {
         status::status(&self.0).await
     }

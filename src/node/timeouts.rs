@@ -57,7 +57,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn parts_that_each_take_their_share_stay_within_the_whole() {
-        let (whole, began) = (Duration::from_secs(10), Instant::now());
+        let whole = Duration::from_secs(10);
+        let began = Instant::now();
         let budget = Budget::new(whole);
         for share in [2, 4, 2, 2, 1, 1] {
             tokio::time::sleep(budget.left() / share).await;

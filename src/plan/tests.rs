@@ -115,7 +115,8 @@ fn a_plan_while_a_change_is_under_way_shows_both() {
 #[test]
 fn a_split_moves_part_of_the_data_once_and_is_counted_in_the_parts() {
     let nodes = [("n1", "a"), ("n2", "a"), ("n3", "a"), ("n4", "a"), ("n5", "a"), ("n6", "a")];
-    let (view, facts) = (view(&nodes), facts(&nodes.map(|(name, _)| name)));
+    let view = view(&nodes);
+    let facts = facts(&nodes.map(|(name, _)| name));
     let split = Change::Split { partitions: Partitions::new(128).unwrap() };
     let plan = Plan::of(&view, &split, &facts).unwrap();
     assert!(plan.dangers.is_empty() && plan.notes.len() == 1, "{:?} {:?}", plan.dangers, plan.notes);

@@ -274,7 +274,8 @@ mod tests {
             let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
             let stand_ins = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
             let (mut put, mut queue) = PutQuorum::start(needed, &owners, is_up, stand_ins);
-            let (mut decisions, mut fates) = (Vec::new(), fates.into_iter().cycle());
+            let mut decisions = Vec::new();
+            let mut fates = fates.into_iter().cycle();
             let nothing_sent = queue.is_empty();
             while let Some(send) = queue.pop() {
                 let step = if fates.next() == Some(true) {
@@ -344,7 +345,9 @@ mod tests {
             let is_met = |sends: &[SendTo]| {
                 groups.iter().all(|(needed, group)| have(group, sends.iter()) >= usize::from(*needed).min(group.len()))
             };
-            let (mut decisions, mut fates, any) = (Vec::new(), fates.into_iter().cycle(), !queue.is_empty());
+            let mut decisions = Vec::new();
+            let mut fates = fates.into_iter().cycle();
+            let any = !queue.is_empty();
             while !queue.is_empty() {
                 let (succeeds, at) = fates.next().unwrap();
                 let send = queue.swap_remove(at.index(queue.len()));

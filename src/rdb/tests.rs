@@ -9,7 +9,10 @@ use crate::collection::{Value, by_score};
 
 /// All keys of a dump, which arrives in pieces of this size.
 fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, Fault> {
-    let (mut reader, mut items, mut from, mut given) = (Dump::default(), Vec::new(), 0, piece);
+    let mut reader = Dump::default();
+    let mut items = Vec::new();
+    let mut from = 0;
+    let mut given = piece;
     loop {
         match reader.next(&Bytes::copy_from_slice(&dump[from..dump.len().min(given)])) {
             Ok((item @ Item::End(_), _)) => {

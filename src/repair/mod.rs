@@ -44,8 +44,8 @@ pub(crate) struct Repairer {
     pub(crate) recovery: Recovery,
     /// How long the answer of one replica is waited for.
     pub(crate) patience: Duration,
-    /// Tells this life of the process from any other.
-    pub(crate) process_id: u64,
+    /// Drawn at random: tells this life of the process from any other.
+    pub(crate) nonce: u64,
     pub(crate) started: Instant,
 }
 
@@ -65,7 +65,7 @@ impl Repairer {
             sync: Arc::new(SyncState::new(env.rng("sync"))),
             recovery: Recovery::default(),
             patience,
-            process_id: env.rng("life").next_u64(),
+            nonce: env.rng("life").next_u64(),
             started: Instant::now(),
         })
     }

@@ -92,7 +92,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_who_ask_at_once_share_one_count_that_lasts_a_while() {
-        let (gauge, env, asked) = (Arc::new(SizeGauge::default()), Env::real(), Arc::new(AtomicU64::new(0)));
+        let gauge = Arc::new(SizeGauge::default());
+        let env = Env::real();
+        let asked = Arc::new(AtomicU64::new(0));
         let read = || gauge.read(&env, || slow(&asked, Duration::from_millis(10)));
         let sizes = futures_util::future::join_all((0..100).map(|_| read())).await;
         assert!(sizes.iter().all(|size| size.is_some_and(|size| size.keys == 1)), "{sizes:?}");
@@ -103,7 +105,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_count_that_takes_too_long_is_not_begun_again_beside_itself() {
-        let (gauge, env, asked) = (Arc::new(SizeGauge::default()), Env::real(), Arc::new(AtomicU64::new(0)));
+        let gauge = Arc::new(SizeGauge::default());
+        let env = Env::real();
+        let asked = Arc::new(AtomicU64::new(0));
         let takes = limits::STORE_SIZE_PATIENCE * 5 / 2;
         for _ in 0..2 {
             assert_eq!(gauge.read(&env, || slow(&asked, takes)).await.map(|size| size.keys), None);

@@ -264,7 +264,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn beside_nobody_there_is_no_rest_and_beside_requests_work_begins_at_the_floor() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         assert_eq!(throttle(&pace, &meters, WORK).await, Duration::ZERO);
         window(&pace, &meters, WORK, 1).await;
         assert_eq!(pace.share(), FLOOR, "the first request in the midst of work");
@@ -280,7 +281,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_served_for_another_node_is_somebody_too() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         meters.requests(Kind::Apply).record(WORK);
         window(&pace, &meters, WORK, 0).await;
         assert_eq!(pace.share(), FLOOR);
@@ -288,7 +290,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_worked_on_at_once_has_one_share_together() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         pace.state().share = FLOOR;
         let began = Instant::now();
         tokio::join!(throttle(&pace, &meters, WORK), throttle(&pace, &meters, WORK), throttle(&pace, &meters, WORK));
@@ -297,7 +300,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_somebody_asks_for_is_answered_at_once_and_the_next_piece_waits() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         pace.state().share = FLOOR;
         let began = Instant::now();
         let piece = || pace.in_turn(&meters, async { tokio::time::sleep(WORK).await });
@@ -309,7 +313,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_fills_a_missing_copy_has_half_of_the_time_and_waits_for_nothing_else() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         pace.state().share = FLOOR;
         let began = Instant::now();
         let urgent = async {
@@ -326,7 +331,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_share_grows_while_requests_take_what_they_take_undisturbed_and_shrinks_when_they_take_longer() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         calm(&pace, &meters, TARGET / 10).await;
         for _ in 0..30 {
             window(&pace, &meters, TARGET / 10, ENOUGH).await;
@@ -342,7 +348,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_takes_longer_at_the_floor_too_is_not_the_work_s_doing() {
-        let (pace, meters) = (Pace::new(TARGET), Meters::default());
+        let pace = Pace::new(TARGET);
+        let meters = Meters::default();
         calm(&pace, &meters, TARGET / 10).await;
         for _ in 0..30 {
             window(&pace, &meters, TARGET / 3, ENOUGH).await;

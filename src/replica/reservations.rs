@@ -156,7 +156,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_reserved_for_one_until_it_lapses_or_is_released() {
-        let (table, key) = (Reservations::default(), slot("k"));
+        let table = Reservations::default();
+        let key = slot("k");
         let reserve = |key: &Slot, token| table.reserve(key, at(token), LEASE).unwrap();
         assert!(reserve(&key, 1) && reserve(&key, 1));
         assert!(!reserve(&key, 2));
@@ -172,7 +173,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_write_that_has_begun_keeps_its_reservation_and_ends_it() {
-        let (table, key) = (Reservations::default(), slot("k"));
+        let table = Reservations::default();
+        let key = slot("k");
         assert!(table.reserve(&key, at(1), LEASE).unwrap());
         let writing = table.begin(key.clone(), 1).unwrap();
         tokio::time::advance(LEASE * 2).await;
@@ -185,7 +187,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn another_attempt_at_the_same_write_takes_the_place_of_one_that_has_not_begun() {
-        let (table, key, write) = (Reservations::default(), slot("k"), RequestId { client: 1, sequence: 1 });
+        let table = Reservations::default();
+        let key = slot("k");
+        let write = RequestId { client: 1, sequence: 1 };
         assert!(table.reserve(&key, (write, 1), LEASE).unwrap() && table.reserve(&key, (write, 2), LEASE).unwrap());
         assert!(table.begin(key.clone(), 1).is_err() && table.go_on(key.clone(), 1).is_err());
         let _writing = table.begin(key.clone(), 2).unwrap();
@@ -194,7 +198,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_comes_late_is_taken_while_nobody_else_has_reserved_the_key() {
-        let (table, key) = (Reservations::default(), slot("k"));
+        let table = Reservations::default();
+        let key = slot("k");
         assert!(table.reserve(&key, at(1), LEASE).unwrap());
         tokio::time::advance(LEASE * 2).await;
         assert!(table.begin(key.clone(), 1).is_err(), "its coordinator must not begin so late");

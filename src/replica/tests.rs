@@ -58,8 +58,10 @@ pub(crate) fn key(name: &'static str) -> Slot {
 impl Bench {
     pub(crate) fn new(node: u64) -> Self {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
-        let (clock, sequence) = (Clock::new(1_000), node * 1_000);
-        let (stored, forgotten) = (BTreeMap::new(), Forgotten::default());
+        let clock = Clock::new(1_000);
+        let sequence = node * 1_000;
+        let stored = BTreeMap::new();
+        let forgotten = Forgotten::default();
         Self {
             hash,
             node: NodeId(node),
@@ -285,7 +287,8 @@ fn what_waited_while_the_storage_went_back_is_named_only_where_nobody_else_can()
     bench.is_whole = false;
     for needs_whole in [true, false] {
         let Op::Mint(mint, reply) = bench.mint_op(&slot, Some(Context::new()), &[]) else { unreachable!() };
-        let (mint, before) = (Mint { needs_whole, ..mint }, bench.state(&slot));
+        let mint = Mint { needs_whole, ..mint };
+        let before = bench.state(&slot);
         let minted = bench.run(&[Op::Mint(mint, reply)]).pop().unwrap();
         assert_eq!(matches!(minted, Err(ServeError::Unavailable(_))), needs_whole);
         assert_eq!(bench.state(&slot) == before, needs_whole);
@@ -320,7 +323,8 @@ fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked(
 #[test]
 fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sent() {
     let left = |came_late| {
-        let (mut bench, slot) = (Bench::new(1), key("a"));
+        let mut bench = Bench::new(1);
+        let slot = key("a");
         let mut write = |at, node| {
             let mut other = Bench { wall_ms: at, ..Bench::new(node) };
             other.sequence += at;
@@ -348,7 +352,8 @@ fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sen
 #[test]
 fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
     let mut bench = Bench::new(9);
-    let (slot, owners) = (key("a"), [NodeId(1), NodeId(2)]);
+    let slot = key("a");
+    let owners = [NodeId(1), NodeId(2)];
     let mut dots: Vec<Dot> = Vec::new();
     for _ in 0..3 {
         dots.push(bench.mint(&slot, &owners).dot);
@@ -370,7 +375,8 @@ fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
 #[test]
 fn a_hint_renewed_while_it_was_delivered_stays() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let (slot, owners) = (key("a"), [NodeId(1)]);
+    let slot = key("a");
+    let owners = [NodeId(1)];
     let first = owner.mint(&slot, &[]).record;
     bench.apply(&slot, &first, &owners).unwrap();
     let hint_digest =
@@ -409,7 +415,8 @@ fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stor
 #[test]
 fn a_record_that_a_new_hint_needs_does_not_go_with_the_old_one() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let (slot, owners) = (key("a"), [NodeId(1), NodeId(2)]);
+    let slot = key("a");
+    let owners = [NodeId(1), NodeId(2)];
     let record = owner.mint(&slot, &[]).record;
     bench.apply(&slot, &record, &owners[..1]).unwrap();
     let digest = record::digest(&record);
@@ -485,7 +492,8 @@ fn records_that_came_together_are_one_operation_as_far_as_they_fit() {
 #[test]
 fn a_damaged_hint_is_made_anew_or_goes_when_there_is_nothing_to_hand_over() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let (slot, target) = (key("a"), NodeId(1));
+    let slot = key("a");
+    let target = NodeId(1);
     let record = owner.mint(&slot, &[]).record;
     bench.apply(&slot, &record, &[target]).unwrap();
     let place = hint_record::slot(target, &slot);

@@ -152,7 +152,8 @@ async fn page(
     }
 
     // Whoever wants only a few would have the storage asked again and again.
-    let (limit, bytes) = (most.max(limits::TREE_PAGE_MAX), bytes.max(limits::TREE_PAGE_BYTES));
+    let limit = most.max(limits::TREE_PAGE_MAX);
+    let bytes = bytes.max(limits::TREE_PAGE_BYTES);
     let mut after = after.map(<[u8]>::to_vec);
     let mut damaged = 0;
     loop {

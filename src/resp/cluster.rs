@@ -30,7 +30,8 @@ struct Seen {
 }
 
 pub(super) async fn cluster(ask: CommandScope, words: Words) -> Answer {
-    let (what, rest) = (&words[1], &words[2..]);
+    let what = &words[1];
+    let rest = &words[2..];
     let server = &ask.server;
     match rest {
         [] if is(what, "slots") => Ok(Reply::Array(nodes(server).iter().map(slots_row).collect())),

@@ -234,7 +234,9 @@ mod tests {
     use super::*;
 
     fn all(bytes: &[u8], known: bool) -> Result<Vec<Vec<String>>, Malformed> {
-        let (mut parser, mut from, mut commands) = (Parser::default(), BytesMut::from(bytes), Vec::new());
+        let mut parser = Parser::default();
+        let mut from = BytesMut::from(bytes);
+        let mut commands = Vec::new();
         while let Some(words) = parser.next(&mut from, known)? {
             commands.push(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect());
         }
@@ -287,7 +289,8 @@ mod tests {
                 bytes.extend(b"\r\n");
             }
             let at = at.index(bytes.len());
-            let (mut parser, mut from) = (Parser::default(), BytesMut::from(&bytes[..at]));
+            let mut parser = Parser::default();
+            let mut from = BytesMut::from(&bytes[..at]);
             prop_assert_eq!(parser.next(&mut from, true).unwrap(), None);
             from.extend_from_slice(&bytes[at..]);
             prop_assert_eq!(parser.next(&mut from, true).unwrap().unwrap(), words);

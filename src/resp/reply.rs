@@ -18,7 +18,6 @@ pub(super) enum Reply {
     Integer(i64),
     /// A score.
     Double(f64),
-    /// Bytes.
     Bulk(Bytes),
     /// Text for people.
     Text(String),

@@ -10,9 +10,7 @@ use crate::types::NodeId;
 /// What one node holds, against what it ought to hold.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeLoad {
-    /// The node.
     pub node: NodeId,
-    /// Its weight.
     pub weight: u32,
     /// Partitions it owns, in any position.
     pub owned: u32,

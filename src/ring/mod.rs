@@ -64,7 +64,6 @@ use crate::types::Zone;
 /// A member as far as placement is concerned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingMember {
-    /// The node.
     pub id: NodeId,
     /// Whom it is placed like: itself, or the node whose place it has taken. With another node in the same seat, a ring is
     /// the same but for that node.
@@ -90,7 +89,6 @@ pub enum RingError {
     /// A weight is above the limit.
     #[error("node {node} has weight {weight}: choose 0 to {}", limits::WEIGHT_MAX)]
     Weight {
-        /// The node.
         node: NodeId,
         /// The weight that was refused.
         weight: u32,
@@ -219,7 +217,6 @@ impl Ring {
         &self.members
     }
 
-    /// The partition of a key.
     pub fn partition(&self, namespace: &Namespace, key: &[u8]) -> PartitionId {
         self.partitions.of(self.hash.position(namespace, key))
     }

@@ -235,7 +235,8 @@ impl<'a> Chains<'a> {
             return false;
         }
 
-        let (old, new) = (self.shares.zone_of[from], self.shares.zone_of[to]);
+        let old = self.shares.zone_of[from];
+        let new = self.shares.zone_of[to];
         if old == new {
             return true;
         }

@@ -85,7 +85,8 @@ fn check_balance(ring: &Ring, what: &str) {
         let owned = f64::from(load.owned);
         assert!(owned <= (load.ideal * 1.05).max(load.ideal + 1.0) + 1e-6, "{what}: {load:?} owns too much");
         // First positions follow what is owned, which may itself be 5 % above the ideal.
-        let (first, ideal) = (f64::from(load.first), load.ideal.max(owned) / width as f64);
+        let first = f64::from(load.first);
+        let ideal = load.ideal.max(owned) / width as f64;
         assert!(first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6, "{what}: {load:?} is first too often");
     }
 }
@@ -114,7 +115,8 @@ fn movement_of(large: &Ring, nodes: u32) -> f64 {
         let node = id(&format!("n{n}"));
         let small = large.remove(node).unwrap();
         let load = large.balance().nodes.into_iter().find(|load| load.node == node).unwrap();
-        let (join, leave) = (small.moves_to(large), large.moves_to(&small));
+        let join = small.moves_to(large);
+        let leave = large.moves_to(&small);
         assert!(join.total >= join.least && leave.total >= leave.least);
         let join = join.total as f64 / load.ideal.max(f64::from(load.owned));
         join.max(leave.total as f64 / f64::from(load.owned))
@@ -198,7 +200,8 @@ fn moves_count_copies_and_know_the_least() {
     let moves = small.moves_to(&large);
     let mut gained = BTreeMap::new();
     for partition in small.partitions().iter() {
-        let (before, after) = (small.preference_list(partition)[0], large.preference_list(partition)[0]);
+        let before = small.preference_list(partition)[0];
+        let after = large.preference_list(partition)[0];
         if before != after {
             *gained.entry(after).or_insert(0_u32) += 1;
         }
@@ -261,7 +264,8 @@ fn stand_ins_are_all_others_with_unused_zones_first_and_spread_by_partition() {
     let ring = ring(256, 3, &members);
     let mut first: BTreeMap<NodeId, u32> = BTreeMap::new();
     for partition in ring.partitions().iter() {
-        let (owners, others) = (ring.preference_list(partition), ring.stand_ins(partition));
+        let owners = ring.preference_list(partition);
+        let others = ring.stand_ins(partition);
         let all: BTreeSet<NodeId> = owners.iter().chain(&others).copied().collect();
         assert_eq!((all.len(), others.len()), (12, 9));
         let zone = |node: &NodeId| &members.iter().find(|m| m.id == *node).unwrap().zone;
@@ -338,7 +342,8 @@ proptest! {
     ) {
         prop_assume!(!members.is_empty());
         let mut replaced = members.clone();
-        let (old, new) = (at.get(&members).id, id("newcomer"));
+        let old = at.get(&members).id;
+        let new = id("newcomer");
         replaced[at.index(members.len())].id = new;
         let (before, after) = (ring(1 << bits, replicas, &members), ring(1 << bits, replicas, &replaced));
         for partition in before.partitions().iter() {

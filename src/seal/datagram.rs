@@ -61,7 +61,8 @@ impl Binding {
     /// The key of one sender in one boot.
     fn derive(&self, key: &Key, sender: NodeId, boot: Boot) -> LessSafeKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &self.id).extract(&key.0);
-        let (sender, boot) = (sender.0.to_be_bytes(), boot.0.to_be_bytes());
+        let sender = sender.0.to_be_bytes();
+        let boot = boot.0.to_be_bytes();
         let info = [b"dynamomini gossip seal 1".as_slice(), &sender, &boot];
         let okm = secret.expand(&info, ALGORITHM).expect("the length is the algorithm's own");
         LessSafeKey::new(UnboundKey::from(okm))

@@ -39,7 +39,8 @@ fn opener() -> Opener {
 #[test]
 fn what_was_sealed_opens_once() {
     let ring = ring_of(&[1]);
-    let (mut sealer, mut opener) = (sealer("a", 1, 1, &ring), opener());
+    let mut sealer = sealer("a", 1, 1, &ring);
+    let mut opener = opener();
     let datagram = sealer.seal(b"hello").unwrap();
     assert_eq!(datagram.len(), 5 + OVERHEAD);
     let opened = opener.open(&datagram, &ring, NOW).unwrap();
@@ -104,7 +105,8 @@ fn senders_are_bounded_and_the_silent_are_forgotten_first() {
 #[test]
 fn a_new_key_seals_only_once_it_has_settled_and_old_ones_open_until_removed() {
     let mut ring = ring_of(&[1]);
-    let (mut sealer, mut opener) = (sealer("a", 1, 1, &ring), opener());
+    let mut sealer = sealer("a", 1, 1, &ring);
+    let mut opener = opener();
     let second = ring.add(key(2), 2).unwrap();
     ring.use_key(second).unwrap();
     sealer.follow(&ring, NOW);
@@ -239,7 +241,8 @@ proptest! {
     #[test]
     fn each_datagram_is_opened_at_most_once_in_any_order(order in proptest::collection::vec(0..60usize, 0..200)) {
         let ring = ring_of(&[1]);
-        let (mut sealer, mut opener) = (sealer("a", 1, 1, &ring), opener());
+        let mut sealer = sealer("a", 1, 1, &ring);
+        let mut opener = opener();
         let datagrams: Vec<_> = (0..60).map(|_| sealer.seal(b"x").unwrap()).collect();
         let mut seen = std::collections::BTreeSet::new();
         for at in order {

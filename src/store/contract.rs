@@ -35,12 +35,10 @@ pub(crate) fn identity(node: &str) -> StoreIdentity {
     }
 }
 
-/// A slot.
 pub(crate) fn slot(bucket: u32, key: impl AsRef<[u8]>) -> Slot {
     Slot { bucket: Bucket(bucket), key: Bytes::copy_from_slice(key.as_ref()) }
 }
 
-/// A put.
 pub(crate) fn put(bucket: u32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Mutation {
     Mutation::Put { slot: slot(bucket, key), value: Bytes::copy_from_slice(value.as_ref()) }
 }
@@ -78,7 +76,8 @@ fn copied_whole(from: &Path, to: &Path) -> io::Result<bool> {
     fs::create_dir_all(to)?;
     let before = names()?;
     for name in &before {
-        let (file, copy) = (from.join(name), to.join(name));
+        let file = from.join(name);
+        let copy = to.join(name);
         if file.is_dir() {
             copy_all(&file, &copy);
         } else if let Err(error) = fs::copy(file, copy) {

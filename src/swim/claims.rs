@@ -167,7 +167,8 @@ impl Swim {
     }
 
     fn look_for_conflict(&mut self, node: NodeId, old: &Signed, new: &Signed) {
-        let (old, new) = (old.record(), new.record());
+        let old = old.record();
+        let new = new.record();
         let mutual = new.rival == Some(old.process_id) && old.rival == Some(new.process_id);
         if mutual && old.process_id != new.process_id {
             self.events.push(Event::Conflict { node, addresses: [old.gossip, new.gossip], yields: false });

@@ -105,7 +105,8 @@ impl Config {
     /// How long a suspicion lasts with this many accusers out of those that are enough: from the longest time down to
     /// the shortest with the logarithm of their number, as in Lifeguard.
     pub(super) fn suspicion(&self, accusers: usize, enough: usize) -> Duration {
-        let (min, max) = (self.suspicion_min, self.suspicion_max.max(self.suspicion_min));
+        let min = self.suspicion_min;
+        let max = self.suspicion_max.max(self.suspicion_min);
         if enough <= 1 {
             // Nobody else can confirm it, so it is given the time of several rounds of probes instead.
             return (2 * min).min(max);

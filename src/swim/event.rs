@@ -129,7 +129,6 @@ pub struct Seen {
     pub node: NodeId,
     /// What it says about itself.
     pub record: Arc<Record>,
-    /// How it is.
     pub standing: Standing,
     /// Since when, on the driver's clock.
     pub since: Duration,

@@ -120,7 +120,8 @@ impl Swim {
             }
         };
 
-        let (own, other) = (self.own.record(), other.record());
+        let own = self.own.record();
+        let other = other.record();
         if conflict {
             // Only a process that lived after this one began can name this one's instance.
             let yields = yields(own, other);

@@ -120,7 +120,6 @@ pub struct Record {
     pub protocol: u16,
     /// Where it stands in the life of the cluster.
     pub state: ClusterState,
-    /// How its storage is.
     pub storage: StorageHealth,
     /// How far its wall clock is ahead of the median of the others, in milliseconds. `None` when it does not know.
     pub clock_offset_ms: Option<i32>,

@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn whatever_the_numbers_of_copies_no_quorum_of_the_next_owners_lacks_a_write() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {
-            let (now, next) = (pair / 5 + 1, pair % 5 + 1);
+            let now = pair / 5 + 1;
+            let next = pair % 5 + 1;
             let view = view(nodes, now, next);
             let copies = Copies { now, next };
             let (quorum, r) = (usize::from(now / 2 + 1), usize::from(next / 2 + 1));

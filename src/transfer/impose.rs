@@ -102,7 +102,8 @@ mod tests {
             let zone = "default".parse().unwrap();
             (name(seat), Role { quic: String::new(), zone, weight: 100, seat: name(seat) })
         };
-        let (roles, partitions) = (names.iter().map(role).collect(), Partitions::new(64).unwrap());
+        let roles = names.iter().map(role).collect();
+        let partitions = Partitions::new(64).unwrap();
         Layout::founding(Placement { roles, copies: Default::default(), partitions })
     }
 

@@ -49,14 +49,15 @@ const ABSTINENCE: Duration = Duration::from_secs(30);
 
 /// What it takes to move data to those who are to own it.
 pub(crate) struct Mover {
+    /// Records move by its exchanges.
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) ownership: Arc<Ownership>,
 }
 
 impl Deref for Mover {
-    type Target = Repairer;
+    type Target = Base;
 
-    fn deref(&self) -> &Repairer {
+    fn deref(&self) -> &Base {
         &self.repairer
     }
 }
@@ -134,7 +135,7 @@ impl Mover {
             state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
             // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running when
             // the first layout came has no such vote, nor has one that has just got its share.
-            let is_late = layout.version > 1 || self.started.elapsed() < ABSTINENCE;
+            let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
             let may_have_voted = layout.current.has(&own);
             if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
                 state.abstains_until = Some(Instant::now() + ABSTINENCE);

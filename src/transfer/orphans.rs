@@ -57,6 +57,7 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             let Some(slot) = hint_record::record_slot(&key) else { continue };
             let view = base.view();
             let tree = base.places.tree_of(&view, &slot);
+            // Those whom a later change adds copy from these.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
             // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it compares with

@@ -76,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_layout_that_is_whole_and_not_understood_gives_way_to_the_one_before() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
         let (files, ..) = Files::open(Some(dir.path())).unwrap();
         let kept = SavedLayout { layout: Layout::default(), was_member: true, copied: 3, copied_in: None };
         let turn = Arc::new(tokio::sync::Mutex::default()).lock_owned().await;
@@ -90,7 +91,8 @@ mod tests {
     async fn whoever_writes_next_waits_for_a_write_that_nobody_waits_for_any_more() {
         let dir = tempfile::tempdir().unwrap();
         let (files, ..) = Files::open(Some(dir.path())).unwrap();
-        let (writing, env) = (Arc::new(tokio::sync::Mutex::default()), Env::real());
+        let writing = Arc::new(tokio::sync::Mutex::default());
+        let env = Env::real();
         let turn = writing.clone().lock_owned().await;
         assert!(save(&files.vote, &Vote::default(), turn, &env).now_or_never().is_none(), "begun, and given up");
         let _turn = writing.lock_owned().await;

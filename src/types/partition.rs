@@ -205,7 +205,8 @@ mod tests {
         assert_eq!(before.halved(), Some(after));
         assert_eq!(Partitions::new(limits::PARTITIONS_MAX).unwrap().halved(), None);
         for position in (0..1000_u64).map(|step| step.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
-            let (old, new) = (before.of(position), after.of(position));
+            let old = before.of(position);
+            let new = after.of(position);
             assert_eq!((new.parent(), before.around(new), after.around(old)), (old, Some(old), None));
             assert!(old.holds(position) && new.holds(position));
             assert_eq!(before.iter().filter(|other| other.holds(position)).collect::<Vec<_>>(), [old]);

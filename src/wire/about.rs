@@ -176,7 +176,31 @@ impl Reply {
             Self::Apply(outcomes) => first(outcomes),
             Self::Fetch(outcomes) => first(outcomes),
             Self::Replaced(outcomes) => first(outcomes),
-            _ => None,
+            // Named, so that a new reply with an outcome for each key is not taken for a success.
+            Self::Scan(_)
+            | Self::View(_)
+            | Self::Status(_)
+            | Self::Reserved(_)
+            | Self::Gossip(_)
+            | Self::Members(_)
+            | Self::Keys(_)
+            | Self::Log(_)
+            | Self::SyncRoots(_)
+            | Self::SyncSums(_)
+            | Self::SyncRecords(_)
+            | Self::Repair(_)
+            | Self::Reap(_)
+            | Self::Checkpoint(_)
+            | Self::Dropped(_)
+            | Self::Layout(_)
+            | Self::Tasks(_)
+            | Self::WasReplaced(_)
+            | Self::Examined(_)
+            | Self::Backup(_)
+            | Self::Changes(_)
+            | Self::FetchPage { .. }
+            | Self::Done
+            | Self::Unchanged => None,
         }
     }
 }

@@ -80,7 +80,6 @@ impl Moment {
         self.marks.binary_search_by_key(&node, |mark| mark.node).ok().map(|at| &self.marks[at])
     }
 
-    /// All marks.
     pub fn marks(&self) -> &[NodeCursor] {
         &self.marks
     }
@@ -189,7 +188,8 @@ mod tests {
 
     #[test]
     fn messages_are_pinned_because_other_versions_read_them() {
-        let (namespace, prefix) = (Namespace::new("n").unwrap(), Blob::copy(b"p"));
+        let namespace = Namespace::new("n").unwrap();
+        let prefix = Blob::copy(b"p");
         let begin = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
         assert_eq!(hex(&begin), "016e0170000001");
         let mark = mark(7, 2, 3, 4);

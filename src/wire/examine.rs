@@ -66,7 +66,6 @@ pub enum Examined {
 /// How a node is, and how it sees the others.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Checkup {
-    /// Its name.
     pub node: NodeName,
     /// Its program's version.
     pub version: String,
@@ -103,7 +102,6 @@ pub struct Checkup {
     pub tasks: Vec<Task>,
 }
 
-/// How a storage is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageState {
     /// The kind of engine.
@@ -134,7 +132,6 @@ pub struct DiskSpace {
 /// Files of a process, sockets among them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFiles {
-    /// That are open.
     pub open: u64,
     /// That may be.
     pub most: u64,

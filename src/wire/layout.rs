@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn messages_are_pinned_because_other_versions_read_them() {
-        let (name, namespace) = (NodeName::new("a").unwrap(), Namespace::new("s").unwrap());
+        let name = NodeName::new("a").unwrap();
+        let namespace = Namespace::new("s").unwrap();
         let role = Role { quic: "q".to_owned(), zone: "z".parse().unwrap(), weight: 100, seat: name.clone() };
         let partitions = Partitions::new(2048).unwrap();
         let placement = |n| Placement {

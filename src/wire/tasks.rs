@@ -80,7 +80,7 @@ pub enum TaskKind {
     Rebalance,
     /// One node's fetching of what it is to own.
     Copy,
-    /// One node's dropping of what it owns no more.
+    /// One node's cleanup: its dropping of what it owns no more.
     Shed,
     /// A comparison with all other owners that an administrator asked for.
     Repair,

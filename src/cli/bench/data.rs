@@ -51,7 +51,6 @@ pub(super) struct DataArgs {
 }
 
 impl DataArgs {
-    /// The data set.
     pub(super) fn data(&self) -> Result<DataSet, Usage> {
         DataSet::new(self.seed, self.key_size, self.value_size)
     }

@@ -30,7 +30,6 @@ use crate::cli::bench::workload::Source;
 pub(super) struct Shared(Arc<Mutex<Recorder>>);
 
 impl Shared {
-    /// The recorder.
     pub(super) fn lock(&self) -> MutexGuard<'_, Recorder> {
         // A panic elsewhere leaves the counts as good as they were.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

@@ -158,7 +158,8 @@ async fn what_was_never_begun_is_told() {
 async fn what_was_due_at_the_very_end_was_not_kept_from_being_begun() {
     let plan = Plan { rate: Some(1_000), ..closed(64, Length::Time(Duration::from_secs(60))) };
     for stopped_after in (1_000..1_010).map(Duration::from_millis) {
-        let (env, targets) = (Env::real(), vec![Stepped::default()]);
+        let env = Env::real();
+        let targets = vec![Stepped::default()];
         let measured = measure(&env, targets, &workload(), plan, false, sleep(stopped_after), |_| {}).await.unwrap();
         assert_eq!(measured.total.unsent, 0, "stopped after {stopped_after:?}");
         assert!(measured.total.all().count() > 900);

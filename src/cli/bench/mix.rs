@@ -58,7 +58,6 @@ impl Mix {
         Self { shares, total, name: name.to_owned(), ycsb: None }
     }
 
-    /// Draws a kind.
     pub(super) fn draw(&self, rng: &mut impl Rng) -> Kind {
         let mut left = rng.random_range(0..self.total);
         let chosen = self.shares.iter().find(|(_, share)| {
@@ -134,7 +133,8 @@ mod tests {
     use crate::cli::bench::draw;
 
     fn counts(mix: &str) -> Vec<(Kind, u32)> {
-        let (mix, mut rng) = (mix.parse::<Mix>().unwrap(), draw::stream(&[3]));
+        let mix = mix.parse::<Mix>().unwrap();
+        let mut rng = draw::stream(&[3]);
         let drawn: Vec<Kind> = (0..10_000).map(|_| mix.draw(&mut rng)).collect();
         let count = |kind| u32::try_from(drawn.iter().filter(|other| **other == kind).count()).unwrap();
         Kind::ALL.map(|kind| (kind, count(kind))).into_iter().filter(|(_, count)| *count > 0).collect()

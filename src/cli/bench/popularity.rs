@@ -110,7 +110,8 @@ mod tests {
     const DRAWS: u32 = 100_000;
 
     fn counts(popularity: Popularity) -> Vec<(u64, u32)> {
-        let (mut chooser, mut rng) = (Chooser::new(popularity, KEYS, 0, 1), draw::stream(&[5]));
+        let mut chooser = Chooser::new(popularity, KEYS, 0, 1);
+        let mut rng = draw::stream(&[5]);
         let mut counts = BTreeMap::new();
         for _ in 0..DRAWS {
             *counts.entry(chooser.choose(KEYS, &mut rng)).or_insert(0_u32) += 1;
@@ -141,7 +142,8 @@ mod tests {
     fn latest_likes_the_newest_most_also_as_keys_are_added() {
         let counts = counts(Popularity::Latest(0.99));
         assert_eq!((counts[0].0, counts[1].0), (KEYS - 1, KEYS - 2));
-        let (mut chooser, mut rng) = (Chooser::new(Popularity::Latest(0.99), 10, 0, 1), draw::stream(&[5]));
+        let mut chooser = Chooser::new(Popularity::Latest(0.99), 10, 0, 1);
+        let mut rng = draw::stream(&[5]);
         let newest = (0..1_000).filter(|_| chooser.choose(50, &mut rng) == 49).count();
         assert!(newest > 200, "{newest}");
     }

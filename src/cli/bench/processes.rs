@@ -73,7 +73,6 @@ fn find(node: &str, pid: u32) -> Option<Process> {
     known.then(|| Process { node: node.to_owned(), program, pid, started })
 }
 
-/// This process.
 pub(super) fn own() -> Option<Process> {
     let pid = std::process::id();
     let Stat { program, started, .. } = stat(pid)?;

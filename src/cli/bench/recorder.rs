@@ -181,7 +181,8 @@ mod tests {
         recorder.record(Kind::Put, Duration::from_millis(3), Ok(Answer::default()));
         recorder.record(Kind::Put, Duration::from_secs(5), failure("timeout", "first"));
         recorder.record(Kind::Put, Duration::from_secs(5), failure("timeout", "second"));
-        let (mut total, mut interval) = (recorder.clone(), Interval::default());
+        let mut total = recorder.clone();
+        let mut interval = Interval::default();
         recorder.take_interval(&mut interval);
         assert_eq!((interval.latencies.count(), interval.errors), (2, 2));
         recorder.take_interval(&mut interval);

@@ -70,7 +70,8 @@ async fn serve(stream: TcpStream, turns: Arc<AtomicU64>) {
 
 async fn server(env: &Env) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, env) = (listener.local_addr().unwrap().port(), env.clone());
+    let port = listener.local_addr().unwrap().port();
+    let env = env.clone();
     let scope = env.clone();
     env.spawn("server", async move {
         let turns: Arc<AtomicU64> = Arc::default();

@@ -21,7 +21,6 @@ use crate::cli::bench::popularity::Popularity;
 /// Stream of the choices of one driver.
 const FOR_CHOICES: u64 = 4;
 
-/// One operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Operation {
     /// What is done.
@@ -81,7 +80,6 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The next operation.
     pub(super) fn next(&mut self) -> Operation {
         let kind = self.mix.draw(&mut self.rng);
         let number = match kind {

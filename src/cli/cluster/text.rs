@@ -15,7 +15,6 @@ use crate::plan::NodePlan;
 use crate::plan::Plan;
 use crate::plan::RingPlan;
 
-/// The plan as text.
 pub(super) fn text(plan: &Plan, situation: &Situation) -> String {
     let mut text = String::new();
     match plan.changes.as_slice() {
@@ -106,7 +105,6 @@ fn minutes(takes: Duration) -> String {
     if takes < Duration::from_secs(60) { "a minute or less".to_owned() } else { span(takes) }
 }
 
-/// The plan as one object.
 pub(super) fn object(plan: &Plan, situation: &Situation) -> Value {
     let node = |node: &NodePlan| {
         json!({

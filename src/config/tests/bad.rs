@@ -242,8 +242,10 @@ fn an_address_that_nobody_can_reach_must_not_be_advertised() {
 
 #[test]
 fn ports_in_use_are_found() {
-    let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-    let (udp, tcp) = (udp.local_addr().map(|at| (udp, at)).unwrap(), tcp.local_addr().map(|at| (tcp, at)).unwrap());
+    let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+    let udp = udp.local_addr().map(|at| (udp, at)).unwrap();
+    let tcp = tcp.local_addr().map(|at| (tcp, at)).unwrap();
     let text = NODE.replacen("127.0.0.1:0", &udp.1.to_string(), 1);
     let text = text.replace("admin = \"127.0.0.1:0\"", &format!("admin = \"{}\"", tcp.1));
     let fix = "is in use; stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port";

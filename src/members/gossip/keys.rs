@@ -133,7 +133,8 @@ mod tests {
 
     #[tokio::test]
     async fn keys_survive_a_restart_and_removed_ones_stay_removed() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
         let keys = Arc::new(Keys::open(Some(dir.path())).unwrap());
         let (first, second) = (keys.make(&env).unwrap(), keys.make(&env).unwrap());
         keys.change(|ring| ring.use_key(second)).unwrap();
@@ -149,7 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_of_many_changes_is_what_is_kept_and_nothing_else() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
         let keys = Arc::new(Keys::open(Some(dir.path())).unwrap());
         let saves = (0..20).map(|_| {
             keys.make(&env).unwrap();

@@ -64,7 +64,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_that_does_not_decode_is_kept_aside_and_the_one_before_it_used() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
         let (file, kept) = SavedMembers::load(Some(dir.path())).unwrap();
         assert_eq!(kept, SavedMembers::default());
         SavedMembers { incarnation: 7, ..kept }.save(&file, &env).await;

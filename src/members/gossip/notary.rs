@@ -236,7 +236,8 @@ mod tests {
     }
 
     fn record(notary: &CertificateNotary, name: &str) -> Record {
-        let (certificate, key) = (notary.certificate(), notary.public_key());
+        let certificate = notary.certificate();
+        let key = notary.public_key();
         Record { certificate, key, ..fixture::record(name) }
     }
 

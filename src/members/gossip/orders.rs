@@ -13,7 +13,6 @@ use crate::seal::{Boot, KeyId};
 use crate::swim::Record;
 use crate::types::NodeId;
 
-/// One order.
 pub(crate) enum Order {
     /// Answer a peer's ping over a connection.
     AnswerPing(Bytes, oneshot::Sender<Option<Vec<u8>>>),

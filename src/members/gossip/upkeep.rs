@@ -156,7 +156,8 @@ fn clocks(gossip: &Gossip) -> Vec<i64> {
 fn offset_among(mut ahead: Vec<i64>) -> i32 {
     ahead.push(0);
     ahead.sort_unstable();
-    let (low, high) = (ahead[(ahead.len() - 1) / 2], ahead[ahead.len() / 2]);
+    let low = ahead[(ahead.len() - 1) / 2];
+    let high = ahead[ahead.len() / 2];
     let bound = i64::from(i32::MAX);
     let offset = -(low.clamp(-bound, bound) + high.clamp(-bound, bound)) / 2;
     i32::try_from(offset).unwrap_or(i32::MAX)

@@ -135,7 +135,9 @@ mod tests {
 
     #[test]
     fn each_disagreement_is_warned_of_once_until_it_changes() {
-        let (own, mut other, mut warnings) = (record("n1"), record("n2"), Warnings::default());
+        let own = record("n1");
+        let mut other = record("n2");
+        let mut warnings = Warnings::default();
         let mut look = |other: &Record| warnings.look(Duration::ZERO, &own, other, None);
         assert_eq!(look(&other), 0);
         other.clock_offset_ms = Some(-5_000);
@@ -150,7 +152,9 @@ mod tests {
 
     #[test]
     fn settings_are_warned_of_when_they_still_differ_after_a_while() {
-        let (mut own, mut other, mut warnings) = (record("n1"), record("n2"), Warnings::default());
+        let mut own = record("n1");
+        let mut other = record("n2");
+        let mut warnings = Warnings::default();
         other.config = 8;
         warnings.look(Duration::ZERO, &own, &other, None);
         let ripen = |warnings: &mut Warnings, own: &Record, other: &Record, seconds| {
@@ -170,7 +174,9 @@ mod tests {
     #[test]
     fn a_certificate_that_lives_for_a_day_is_warned_of_once_it_should_have_been_renewed() {
         const DAY: u64 = 86_400;
-        let (own, mut other, mut warnings) = (record("n1"), record("n2"), Warnings::default());
+        let own = record("n1");
+        let mut other = record("n2");
+        let mut warnings = Warnings::default();
         let mut after = |hours: u64, begins: u64, change: bool| {
             other.certificate.expires_s = begins + DAY;
             if change {

@@ -41,7 +41,8 @@ fn dead_address() -> String {
 
 /// A node in a scope of its own, with keys that another may be started with.
 fn node(socket: Socket, keys: &EndpointKeys, env: &Env) -> Endpoint {
-    let (material, settings) = (material(NODE), TransportSettings::default());
+    let material = material(NODE);
+    let settings = TransportSettings::default();
     let config = BindConfig { socket, material, provider: ring_provider(), keys: keys.clone(), settings };
     let server = Endpoint::bind(config, env).unwrap();
     server.serve(Echo);

@@ -8,7 +8,8 @@ fn error(issued: &Issued, root: &str) -> String {
 
 #[test]
 fn unusable_files_are_named() {
-    let (good, root) = (authority().issue(&[NODE]), &authority().root);
+    let good = authority().issue(&[NODE]);
+    let root = &authority().root;
     let changed = |chain: Option<&str>, key: Option<&str>| Issued {
         chain: chain.map_or_else(|| good.chain.clone(), str::to_owned),
         key: key.map_or_else(|| good.key.clone(), str::to_owned),
@@ -42,7 +43,8 @@ fn a_certificate_says_who_it_is_and_how_long_it_lasts() {
 #[tokio::test]
 async fn a_port_in_use_is_named() {
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let (env, address) = (Env::real(), taken.local_addr().unwrap());
+    let env = Env::real();
+    let address = taken.local_addr().unwrap();
     let config = BindConfig {
         socket: Socket::Address(address),
         material: material(NODE),

@@ -16,8 +16,11 @@ pub(super) struct RawPeer {
 
 /// The configuration of a peer that offers these protocols.
 pub(super) fn config(uri: &str, alpn: &[&[u8]]) -> QuicConfig {
-    let (material, provider, env) = (material(uri), ring_provider(), Env::real());
-    let (keys, settings) = (EndpointKeys::generate(&env), TransportSettings::default());
+    let material = material(uri);
+    let provider = ring_provider();
+    let env = Env::real();
+    let keys = EndpointKeys::generate(&env);
+    let settings = TransportSettings::default();
     let source = QuicSource::new(&material, &provider, &keys, &settings, &env);
     QuicSource { alpn, ..source }.build().unwrap()
 }

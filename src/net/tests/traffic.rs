@@ -159,7 +159,8 @@ async fn a_small_request_does_not_wait_for_a_large_one() {
     let connection = connect(&client, address).await.unwrap();
     let large = Bytes::from(vec![1; 20_000_000]);
     let in_bulk = background({
-        let (connection, large) = (connection.clone(), large.clone());
+        let connection = connection.clone();
+        let large = large.clone();
         async move { connection.request_bytes(PATIENCE, large).await }
     });
     until("the large request is on its way", || connection.peer().stats().udp_tx.bytes > 100_000).await;

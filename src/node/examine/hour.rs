@@ -121,7 +121,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_hour_of_spells_is_kept_and_damage_is_forgotten_with_it() {
-        let (hour, meters) = (Hour::new(), Meters::default());
+        let hour = Hour::new();
+        let meters = Meters::default();
         meters.records_damaged.one();
         for number in 0..KEPT {
             meters.puts.count(number);

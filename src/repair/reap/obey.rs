@@ -36,7 +36,7 @@ pub(crate) fn dead(base: &Base, slot: &Slot, record: &bytes::Bytes) -> Option<De
 
 /// This life of the node.
 fn process_epoch(repairer: &Repairer) -> ProcessEpoch {
-    ProcessEpoch { process: repairer.process_id, epoch: repairer.replica.epoch() }
+    ProcessEpoch { process: repairer.nonce, epoch: repairer.replica.epoch() }
 }
 
 /// Takes a step that the first owner of some dead records asks for.

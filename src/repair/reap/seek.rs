@@ -60,5 +60,6 @@ fn is_first_somewhere(base: &Base, partition: PartitionId) -> bool {
 }
 
 fn is_first(base: &Base, view: &ClusterView, tree: TreeId) -> bool {
+    // Nothing is dropped while owners change, so the other layout has no say.
     Owners::of(view, tree).read.first() == Some(&base.id)
 }

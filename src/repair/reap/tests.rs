@@ -234,7 +234,8 @@ impl World {
         let at = self.rng.random_range(OWNERS);
         if matches!(self.kind, Kind::StoodIn | Kind::OnItsWay) {
             self.write(at, false);
-            let (record, target) = (self.stored(at).unwrap(), self.rng.random_range(OWNERS));
+            let record = self.stored(at).unwrap();
+            let target = self.rng.random_range(OWNERS);
             self.hold(at, STRANGER, record, Some(target), false);
             if self.kind == Kind::StoodIn {
                 self.arrive(self.pieces.len() - 1);
@@ -327,7 +328,8 @@ impl World {
         let delivered = record::digest(&piece.record);
         let of_record = if self.nodes[STRANGER].bucket_hints { delivered.unwrap() } else { hint.digest };
         let done = |slot, hint_digest, delivered| {
-            let (target, drop_with) = (id(piece.to), Some(OWNERS.map(id).collect()));
+            let target = id(piece.to);
+            let drop_with = Some(OWNERS.map(id).collect());
             Op::RemoveHint(RemoveHint { slot, target, hint_digest, delivered, drop_with }, oneshot::channel().0)
         };
         self.nodes[STRANGER].run(&[done(slot(), of_record, delivered)]);

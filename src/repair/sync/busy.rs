@@ -93,7 +93,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_partition_is_worked_on_with_one_peer_at_a_time() {
-        let (busy, at) = (Busy::default(), PartitionId(1));
+        let busy = Busy::default();
+        let at = PartitionId(1);
         let hold = busy.hold(at).unwrap();
         assert!(busy.hold(at).is_none());
         assert!(!busy.lend(at, NodeId(1)));

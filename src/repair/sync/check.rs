@@ -109,7 +109,8 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
 }
 
 async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), StoreError> {
-    let (most, bytes) = (limits::TREE_PAGE_MAX, limits::TREE_PAGE_BYTES);
+    let most = limits::TREE_PAGE_MAX;
+    let bytes = limits::TREE_PAGE_BYTES;
     let page = base.replica.scan(window.partition, &[], window.after.as_deref(), (most, bytes)).await?;
     let copies = base.replica.trees().copies();
     let mut items = Vec::with_capacity(page.items.len());

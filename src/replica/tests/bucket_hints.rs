@@ -36,7 +36,8 @@ impl Bench {
 
 /// A record was delivered, as its hint or as the bucket hint of its bucket has it.
 fn done(slot: &Slot, target: NodeId, hint_digest: u64, record: &Bytes) -> Op {
-    let (slot, delivered) = (slot.clone(), record::digest(record));
+    let slot = slot.clone();
+    let delivered = record::digest(record);
     let done = RemoveHint { slot, target, hint_digest, delivered, drop_with: Some(OWNERS.to_vec()) };
     Op::RemoveHint(done, oneshot::channel().0)
 }
@@ -143,7 +144,8 @@ enum Act {
 }
 
 fn acts() -> impl Strategy<Value = Vec<Act>> {
-    let (key, flag) = (0..KEYS.len(), any::<bool>);
+    let key = 0..KEYS.len();
+    let flag = any::<bool>;
     let act = prop_oneof![
         4 => (key.clone(), flag(), flag(), flag())
             .prop_map(|(key, named, for_both, bucket_hints)| Act::Write { key, named, for_both, bucket_hints }),

@@ -74,7 +74,8 @@ fn a_write_in_the_same_batch_stays_on_whichever_side_of_the_shedding_it_is() {
         let slot = key("a");
         bench.mint(&slot, &[]);
         let digest = bench.digest(&slot);
-        let (put, cleaned_up) = (bench.mint_op(&slot, Some(Context::new()), &[]), clean_up(&slot, digest));
+        let put = bench.mint_op(&slot, Some(Context::new()), &[]);
+        let cleaned_up = clean_up(&slot, digest);
         bench.run(&if first { [put, cleaned_up] } else { [cleaned_up, put] });
         assert!(bench.stored.contains_key(&slot), "a write was lost");
     }
@@ -86,8 +87,10 @@ proptest! {
     /// A key that is owned and cleaned up in turns, over restarts too: no dot is given twice, whatever comes back from others.
     #[test]
     fn shedding_again_and_again_names_no_two_values_alike(steps in prop::collection::vec(0_u8..5, 1..30)) {
-        let (mut bench, slot) = (Bench::new(1), key("a"));
-        let (mut named, mut elsewhere) = (std::collections::BTreeSet::new(), Vec::new());
+        let mut bench = Bench::new(1);
+        let slot = key("a");
+        let mut named = std::collections::BTreeSet::new();
+        let mut elsewhere = Vec::new();
         for step in steps {
             match step {
                 0 | 1 => {

@@ -58,7 +58,8 @@ fn only_a_record_that_is_dead_for_long_just_as_told_and_without_hints_is_dropped
     bench.mint(&slot, &[]);
     assert!(!bench.drop_dead(&slot), "it is live");
     let record = bench.delete(&slot, None);
-    let (digest, seen) = (record::digest(&record).unwrap(), bench.state(&slot).context().clone());
+    let digest = record::digest(&record).unwrap();
+    let seen = bench.state(&slot).context().clone();
     assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 1 }, seen.clone()), "it died just now");
     assert!(!bench.reap(&slot, Step::Drop { digest: digest + 1, dead_ms: 0 }, seen.clone()), "it is another");
     assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 0 }, Context::new()), "it has seen something else");
@@ -251,7 +252,8 @@ proptest! {
             keeps.act(act);
             drops.act(act);
             for owner in 0..2 {
-                let (kept, dropped) = (keeps.owners[owner].values(&key("a")), drops.owners[owner].values(&key("a")));
+                let kept = keeps.owners[owner].values(&key("a"));
+                let dropped = drops.owners[owner].values(&key("a"));
                 prop_assert_eq!(kept, dropped, "at owner {} after {:?}", owner, act);
             }
         }

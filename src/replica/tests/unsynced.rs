@@ -15,7 +15,8 @@ use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
 /// The loops of a replica on this disk.
 pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
-    let (cluster, name) = (ClusterName::new("demo").unwrap(), "n1".parse().unwrap());
+    let cluster = ClusterName::new("demo").unwrap();
+    let name = "n1".parse().unwrap();
     let buckets = Partitions::new(16).unwrap();
     let identity = StoreIdentity { cluster: cluster.clone(), node: "n1".parse().unwrap(), buckets };
     let engine = disk.open(Durability::EveryBatch, &identity, env).unwrap().0;
@@ -37,8 +38,10 @@ pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
 
 #[tokio::test(start_paused = true)]
 async fn what_came_unsynced_is_on_disk_once_somebody_else_is_told_that_it_is_here() {
-    let (disk, env) = (Disk::new([1; 32]), Env::real().child());
-    let (replica, slot) = (replica(&disk, &env), key("a"));
+    let disk = Disk::new([1; 32]);
+    let env = Env::real().child();
+    let replica = replica(&disk, &env);
+    let slot = key("a");
     let record = Bench::new(2).mint(&slot, &[]).record;
     let apply = async |unsynced: bool| {
         let apply = Apply { slot: slot.clone(), record: record.clone(), hints: Vec::new(), unsynced };

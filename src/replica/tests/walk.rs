@@ -27,7 +27,8 @@ async fn pages(mut walk: Walk<'_>) -> Vec<Vec<Bytes>> {
 
 #[tokio::test(start_paused = true)]
 async fn each_record_is_on_one_page_and_a_walk_may_begin_in_the_middle() {
-    let (disk, env) = (Disk::new([1; 32]), Env::real().child());
+    let disk = Disk::new([1; 32]);
+    let env = Env::real().child();
     let replica = replica(&disk, &env);
     let partition = partition();
     let walk = || replica.walk(partition, (2, limits::SYNC_BYTES));
@@ -56,7 +57,8 @@ async fn each_record_is_on_one_page_and_a_walk_may_begin_in_the_middle() {
 
 #[tokio::test(start_paused = true)]
 async fn beside_requests_a_paced_walk_rests_for_each_page_once() {
-    let (disk, env) = (Disk::new([1; 32]), Env::real().child());
+    let disk = Disk::new([1; 32]);
+    let env = Env::real().child();
     let replica = replica(&disk, &env);
     let pace = Pace::new(Duration::from_millis(50));
     tokio::time::advance(Duration::from_secs(1)).await;

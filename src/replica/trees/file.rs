@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn trees_that_cannot_be_removed_are_emptied_or_no_node_starts_on_them() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, view) = (dir.path().join("trees"), view(3));
+        let path = dir.path().join("trees");
+        let view = view(3);
         // A directory with something in it can be neither emptied nor removed like a file.
         fs::create_dir_all(path.join("stuck")).unwrap();
         load(&path, view.hash(), &Trees::new(&view, Epoch(7))).unwrap_err();
@@ -186,7 +187,8 @@ mod tests {
     fn kept_trees_count_once_in_their_epoch_and_only_undamaged() {
         let dir = tempfile::tempdir().unwrap();
         let (path, view, other) = (dir.path().join("trees"), view(3), view(2));
-        let (hash, grown) = (*view.hash(), grown(&view));
+        let hash = *view.hash();
+        let grown = grown(&view);
         let tree = TreeId { partition: PARTITION, copies: Copies::settled(3) };
         save(&path, &hash, &grown).unwrap();
         let whole = fs::read(&path).unwrap();

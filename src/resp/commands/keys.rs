@@ -65,7 +65,8 @@ pub(in crate::resp) async fn kind(ask: CommandScope, words: Words) -> Answer {
 }
 
 pub(in crate::resp) async fn copy(ask: CommandScope, words: Words) -> Answer {
-    let (from, to) = (&words[1], &words[2]);
+    let from = &words[1];
+    let to = &words[2];
     let mut replaces = false;
     let mut target = ask.clone();
     let mut rest = &words[3..];

@@ -68,7 +68,8 @@ fn runs(one: &[u8], other: &[u8]) -> Result<Vec<Run>, Refusal> {
         }
     }
 
-    let (mut row, mut column) = (one.len(), other.len());
+    let mut row = one.len();
+    let mut column = other.len();
     let mut length = 0;
     let mut runs = Vec::new();
 

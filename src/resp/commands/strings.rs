@@ -105,7 +105,8 @@ impl SetOptions {
 }
 
 pub(in crate::resp) async fn set(ask: CommandScope, words: Words) -> Answer {
-    let (key, value) = (&words[1], &words[2]);
+    let key = &words[1];
+    let value = &words[2];
     let options = SetOptions::read(&words[3..])?;
     let life = options.life.as_ref().map(|(span, amount)| span.life(&ask, amount, "set"));
     let life = life.transpose()?.unwrap_or(Life::Usual);

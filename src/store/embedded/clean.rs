@@ -155,7 +155,8 @@ impl Cleaner {
         let offset = self.at - head + listed.offset;
         let place = shared.read().place(listed.bucket, listed.key);
         if place.is_some_and(|place| (place.file, u64::from(place.offset)) == (self.file, offset)) {
-            let (bucket, key) = (listed.bucket, Key::from_slice(listed.key));
+            let bucket = listed.bucket;
+            let key = Key::from_slice(listed.key);
             if let Some(value) = read(shared, bucket, &key, &mut self.failures)? {
                 moved.push(Moved { bucket, key, value });
             }

@@ -255,7 +255,6 @@ pub(crate) enum Kind {
     Lost = 3,
 }
 
-/// The checksum of a value.
 pub(crate) fn checksum(value: &[u8]) -> u64 {
     xxh3_64(value)
 }
@@ -429,7 +428,8 @@ mod tests {
         assert_eq!((head.trailer, head.previous, head.durable, head.length()), (SEAL, 1, 0, whole.len() as u64));
         let listed = &whole[..HEAD + usize::try_from(head.entries).unwrap()];
         assert!(is_whole(listed));
-        let (mut reading, mut found) = (Entries::new(&head), Vec::new());
+        let mut reading = Entries::new(&head);
+        let mut found = Vec::new();
         while let Some(entry) = reading.next(listed) {
             let value = &whole[usize::try_from(entry.offset).unwrap()..][..entry.length as usize];
             found.push((entry.bucket, entry.key, entry.kind, value, entry.checksum));

@@ -13,7 +13,6 @@ use crate::store::embedded::walk::Chain;
 use crate::store::embedded::walk::Reader;
 use crate::store::embedded::walk::walk;
 
-/// Bytes of a place.
 const PLACE: u64 = PLACE_BYTES as u64;
 const PLACE_BYTES: usize = 8;
 /// Written at once.

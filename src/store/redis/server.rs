@@ -16,7 +16,6 @@ pub(super) struct Facts {
     info: BTreeMap<String, String>,
     /// `None` when the server does not let us ask.
     config: Option<BTreeMap<String, String>>,
-    /// Keys in the database.
     pub(super) database_keys: u64,
 }
 

@@ -282,8 +282,10 @@ async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
         engine.write(engine.epoch(), vec![put(n % 4, (n % 90).to_be_bytes(), vec![7; 2_000])]).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let (whole, epoch) = (contents(&engine).await, engine.epoch());
-    let (copy, note) = (disk.copy(), disk.lock().note.clone());
+    let whole = contents(&engine).await;
+    let epoch = engine.epoch();
+    let copy = disk.copy();
+    let note = disk.lock().note.clone();
     let mut noticed = 0;
     for name in copy.files.names() {
         for gone in [true, false] {
@@ -326,19 +328,24 @@ struct Model {
 impl Model {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (disk, durability) = (Disk::new(rng.random()), DURABILITIES[rng.random_range(0..3)]);
+        let disk = Disk::new(rng.random());
+        let durability = DURABILITIES[rng.random_range(0..3)];
         let engine = open(&disk, durability);
-        let (now, later, ever) = (Contents::new(), vec![Contents::new()], BTreeMap::new());
+        let now = Contents::new();
+        let later = vec![Contents::new()];
+        let ever = BTreeMap::new();
         let epochs = BTreeSet::from([engine.epoch()]);
         Self { rng, disk, durability, engine, now, later, ever, epochs }
     }
 
     fn batch(&mut self) -> Vec<Mutation> {
-        let (rng, ever) = (&mut self.rng, &mut self.ever);
+        let rng = &mut self.rng;
+        let ever = &mut self.ever;
         // Some delete only, which is taken while the disk is full.
         let deleting = if rng.random_bool(0.2) { 1.0 } else { 0.2 };
         let mut change = || {
-            let (bucket, key) = (rng.random_range(0..4u32), format!("k{}", rng.random_range(0..24)));
+            let bucket = rng.random_range(0..4u32);
+            let key = format!("k{}", rng.random_range(0..24));
             if rng.random_bool(deleting) {
                 return delete(bucket, key);
             }

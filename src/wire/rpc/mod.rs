@@ -278,8 +278,8 @@ mod tests {
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
         assert_eq!(hex(&Reply::Checkpoint(Sight::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
-        let (slot, request) =
-            (SlotRef { bucket: Bucket(1), key: Blob::copy(b"k") }, RequestId { client: 1, sequence: 2 });
+        let slot = SlotRef { bucket: Bucket(1), key: Blob::copy(b"k") };
+        let request = RequestId { client: 1, sequence: 2 };
         assert_eq!(hex(&Request::WasReplaced { slot, request }), "1b01016b0102");
         assert_eq!(hex(&Reply::WasReplaced(true)), "1a01");
         assert_eq!(hex(&Reply::Replaced(vec![Ok(None)])), "19010000");
@@ -293,7 +293,8 @@ mod tests {
         assert_eq!(hex(&Request::Digests(vec![(TraceId(300), slot.clone())])), "2101ac0201016b");
         let write = ReplicaWrite { slot, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
         assert_eq!(hex(&Request::Together(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
-        let (namespace, prefix) = (Namespace::new("n").unwrap(), Blob::copy(b"p"));
+        let namespace = Namespace::new("n").unwrap();
+        let prefix = Blob::copy(b"p");
         let changes = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
         assert_eq!(hex(&Request::Changes(changes)), "20016e0170000001");
     }
