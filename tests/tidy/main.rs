@@ -20,8 +20,17 @@ use crate::source::{Fault, Source};
 /// Folders with Rust files beside `src`.
 const BESIDE: &[&str] = &["tests", "benches", "examples", "netem"];
 /// What is written for people, and run by them: free of folders of one machine, too.
-const DOCUMENTS: &[&str] =
-    &["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs", "certs", "netem", ".ci", "tests/run"];
+const DOCUMENTS: &[&str] = &[
+    "README.md",
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "docs",
+    "benches/README.md",
+    "certs",
+    "netem",
+    ".ci",
+    "tests/run",
+];
 /// Most lines of a page of the manual, and most bytes of the README and all pages together.
 const PAGE_LINES_MAX: usize = 300;
 const MANUAL_BYTES_MAX: usize = 120 * 1024;
