@@ -16,6 +16,9 @@ use crate::replicas::converged;
 use crate::world::{Simulation, asked_for, each, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
+/// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client waits before it
+/// sends a second copy.
+const SLACK: Duration = Duration::from_millis(10);
 
 /// How much happens.
 #[derive(Debug, Clone, Copy)]
@@ -75,12 +78,16 @@ async fn tell(story: Story, key: String, later_writes: usize, first: &Client, la
         Story::Reserved => PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() },
         _ => PutOptions::default(),
     };
+    let asked = Instant::now();
     let written = match story {
         Story::Overwritten => first.set(key.clone(), "first").await,
         _ => first.put(key.clone(), "first", options).await,
     };
     let Ok(mut written) = written else { return false };
     if story == Story::Expired {
+        tokio::time::sleep_until(asked + TTL + SLACK).await;
+        let left = values(later, &key).await.unwrap_or_default();
+        assert_eq!(left, [""; 0], "{key} outlives its time");
         return true;
     }
     for turn in 0..later_writes {
