@@ -14,6 +14,7 @@ use tracing::Instrument;
 
 use crate::client::error::{ClientError, Unreachable};
 use crate::client::hedge::{Patience, Size};
+use crate::client::lives::Lives;
 use crate::client::metrics::Kind;
 use crate::client::order::Order;
 use crate::client::race::{Attempt, Lost, Race, Reason, Sent};
@@ -24,7 +25,6 @@ use crate::limits;
 use crate::net::NetError;
 use crate::net::link::LinkState;
 use crate::types::{Namespace, TraceId};
-use crate::view::ClusterView;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
 /// Least patience with a node that is not connected yet. A dead node must not hold up a client that has just begun.
@@ -122,6 +122,7 @@ impl<'a> Call<'a> {
     /// # Errors
     /// Why what is not settled yet cannot be.
     pub(crate) async fn run(&self, order: Order<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
+        let asked = Instant::now();
         let size = operation.size();
         let _room = self.calls.enter(size.bytes, self.deadline).await?;
         let began = Instant::now();
@@ -129,7 +130,7 @@ impl<'a> Call<'a> {
 
         let (verb, namespace) = operation.about();
         let span = tracing::debug_span!("operation", request = %self.trace, verb, namespace = namespace.map(display));
-        let outcome = OperationDriver::new(*self, order, size).run(operation).instrument(span).await;
+        let outcome = OperationDriver::new(*self, order, size, asked).run(operation).instrument(span).await;
         self.calls.routes.meter.ended(size.kind, began.elapsed(), &outcome);
         outcome
     }
@@ -153,8 +154,8 @@ struct OperationDriver<'a> {
     size: Size,
     race: Race,
     record: Record,
-    /// When the first request was sent.
-    began: Instant,
+    /// When the caller asked for it.
+    asked: Instant,
     /// When to do something though nothing was answered, and what.
     wake: Instant,
     due: Due,
@@ -166,14 +167,14 @@ struct OperationDriver<'a> {
 }
 
 impl<'a> OperationDriver<'a> {
-    fn new(call: Call<'a>, order: Order<'a>, size: Size) -> Self {
+    fn new(call: Call<'a>, order: Order<'a>, size: Size, asked: Instant) -> Self {
         Self {
             call,
             order,
             size,
             race: Race::default(),
             record: Record::default(),
-            began: Instant::now(),
+            asked,
             wake: call.deadline,
             due: Due::Slow,
             round: 1,
@@ -316,14 +317,15 @@ impl<'a> OperationDriver<'a> {
         };
     }
 
-    fn send(&mut self, target: Arc<Target>, reason: Reason, (mut request, sent): (Request, Sent), now: Instant) {
-        shorten_lives(&mut request, now - self.began, self.order.view());
+    fn send(&mut self, target: Arc<Target>, reason: Reason, (request, sent): (Request, Sent), now: Instant) {
+        let lives = Lives::of(&request, self.asked, self.order.view());
         let is_repeated = !self.race.is_empty() || self.record.maybe;
         self.routes().meter.attempts.one();
         self.race.start(
             Attempt::new(target, reason, sent, is_repeated, self.routes().now_us()),
             self.call.deadline.saturating_duration_since(now),
             Traced { trace: self.call.trace, layout: None, request },
+            lives,
         );
     }
 
@@ -534,21 +536,6 @@ impl Record {
                 ClientError::Unreachable(Unreachable { timed_out, maybe, tried, trace: None })
             }
         }
-    }
-}
-
-/// Takes from the lives of values what has passed since they were first asked for: whichever attempt is answered, they end at the
-/// same moment.
-fn shorten_lives(request: &mut Request, passed: Duration, view: Option<&ClusterView>) {
-    let (Request::Put(put) | Request::Set(put)) = request else { return };
-    if passed < Duration::from_millis(1) {
-        return;
-    }
-
-    let standard = view.and_then(|view| view.policy(&put.namespace)?.ttl);
-    for item in &mut put.items {
-        let life = item.ttl.or(standard.filter(|_| item.value.is_some()));
-        item.ttl = life.map(|life| life.saturating_sub(passed).max(Duration::from_millis(1)));
     }
 }
 

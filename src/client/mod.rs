@@ -82,6 +82,7 @@ mod config;
 mod error;
 mod explain;
 mod hedge;
+mod lives;
 mod load;
 mod metrics;
 mod order;

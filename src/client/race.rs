@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::client::error::ClientError;
+use crate::client::lives::Lives;
 use crate::client::route::encode;
 use crate::client::target::Target;
 use crate::limits;
@@ -115,9 +116,9 @@ impl Race {
     }
 
     /// Sends a request. There must be room.
-    pub(crate) fn start(&mut self, attempt: Attempt, patience: Duration, request: Traced) {
+    pub(crate) fn start(&mut self, attempt: Attempt, patience: Duration, request: Traced, lives: Option<Lives>) {
         let span = tracing::debug_span!("attempt", node = %attempt.target.label, reason = ?attempt.reason);
-        let answer = Box::pin(ask(attempt.target.clone(), patience, request).instrument(span));
+        let answer = Box::pin(ask(attempt.target.clone(), patience, request, lives).instrument(span));
         if let Some(free) = self.0.iter_mut().find(|place| place.is_none()) {
             *free = Some((attempt, answer));
         }
@@ -141,10 +142,16 @@ impl Race {
 }
 
 /// Asks one node once.
-async fn ask(target: Arc<Target>, patience: Duration, request: Traced) -> Answer {
+async fn ask(target: Arc<Target>, patience: Duration, mut request: Traced, lives: Option<Lives>) -> Answer {
     let _under_way = target.load.begin();
     let protocol = request.request.protocol();
     let deadline = Instant::now() + patience;
+
+    if let Some(lives) = lives {
+        // A handshake may take long, and no node knows of that wait.
+        target.link.connection(deadline).await.map_err(Lost::Link)?;
+        lives.shorten(&mut request.request);
+    }
 
     match target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await {
         Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {

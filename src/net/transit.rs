@@ -1,7 +1,7 @@
 //! How long requests were on their way. The two ends have no clock in common, so each is measured by the quickest of its connection.
 //!
 //! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever asked may
-//! have gone on elsewhere meanwhile.
+//! have gone on elsewhere meanwhile. Of the first requests of a connection that is not known: there is no quicker one yet.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
