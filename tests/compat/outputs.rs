@@ -174,7 +174,8 @@ async fn scripts_find_every_key_status_route_and_metric() {
     for asked in ASKED {
         ask(&cluster, asked, &mut found);
     }
-    // Each tells of the kinds of requests that it was asked.
+    // Each tells of the kinds of requests that it was asked, and some were perhaps asked of n3 alone.
+    ask(&cluster, "status --json", &mut found);
     (0..cluster.size()).for_each(|node| visit(cluster.text(node, "admin"), &mut found));
     cluster.kill(2).await;
     eventually("n3 is held failed", async || {
