@@ -1,7 +1,8 @@
 //! The one place where SipHash keys live: positions in the hash space, record checksums, node identifiers, hash trees.
 //!
 //! All hashes of a cluster are keyed by its name, so that a client can compute positions from the start and nobody who does
-//! not know the name can prepare colliding keys. Each use has a domain of its own, so that equal bytes in two uses give unrelated hashes.
+//! not know the name can prepare colliding keys. Each use has a domain of its own, so that equal bytes in two uses give
+//! unrelated hashes.
 
 use std::hash::{BuildHasherDefault, Hasher};
 

@@ -123,7 +123,11 @@ impl Config {
     /// How long a ping to a member with this round-trip time may take.
     pub(super) fn patience(&self, rtt: Option<Duration>) -> Duration {
         let far = rtt.map_or(Duration::ZERO, |rtt| 4 * rtt);
-        far.clamp(self.ping_timeout, 5 * self.ping_timeout)
+        far.clamp(self.ping_timeout, self.patience_max())
+    }
+
+    pub(super) fn patience_max(&self) -> Duration {
+        5 * self.ping_timeout
     }
 }
 

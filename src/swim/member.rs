@@ -65,6 +65,8 @@ pub(super) struct Member {
     pub(super) detours: u32,
     /// When a probe by this member failed last, and whether by a closed port.
     pub(super) failed_probe: Option<(Duration, bool)>,
+    /// Number and beginning of a probe that failed, and whose answer may still come.
+    pub(super) given_up: Option<(u32, Duration)>,
     /// When a refusal last made this member probe it.
     pub(super) refused_at: Option<Duration>,
     /// How often in turn it answered by a stream after its port had been closed: where its address is wrong.
@@ -90,6 +92,7 @@ impl Member {
             heard: None,
             detours: 0,
             failed_probe: None,
+            given_up: None,
             refused_at: None,
             elsewhere: 0,
             told: None,
@@ -98,6 +101,10 @@ impl Member {
             deaths: VecDeque::new(),
             probation: None,
         }
+    }
+
+    pub(super) fn note_round_trip(&mut self, sample: Duration) {
+        self.rtt = Some(self.rtt.map_or(sample, |rtt| (7 * rtt + sample) / 8));
     }
 
     pub(super) fn edition(&self) -> Edition {

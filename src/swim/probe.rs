@@ -289,7 +289,20 @@ impl Swim {
         } else if seq != 0 {
             // Also the second answer to a ping that was sent twice, by far the most usual kind.
             self.counters.unasked += 1;
+            self.learn_from_late_ack(now, from, seq);
             self.answered(now, from);
+        }
+    }
+
+    /// A member whose round trip is longer than a probe waits answers none in time, so nothing else would tell how far away it is,
+    /// and each look at it would accuse it anew.
+    fn learn_from_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
+        let Some(member) = self.table.get_mut(from) else { return };
+        let took =
+            member.given_up.take_if(|(given_up, _)| *given_up == seq).map(|(_, began)| now.saturating_sub(began));
+        // A longer time is that of a process that stood still.
+        if let Some(took) = took.filter(|took| *took <= self.config.patience_max()) {
+            member.note_round_trip(took);
         }
     }
 
@@ -309,8 +322,7 @@ impl Swim {
         } else if probe.pings == 1
             && let Some(member) = self.table.get_mut(from)
         {
-            let sample = now.saturating_sub(probe.began);
-            member.rtt = Some(member.rtt.map_or(sample, |rtt| (7 * rtt + sample) / 8));
+            member.note_round_trip(now.saturating_sub(probe.began));
         }
         self.answered(now, probe.target);
     }
@@ -345,6 +357,9 @@ impl Swim {
 
         if !seen && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
+            // The earlier one stays while it may be answered: several can fail within one round trip.
+            let earlier = member.given_up.filter(|(_, began)| now < *began + self.config.patience_max());
+            member.given_up = earlier.or(Some((seq, probe.began)));
         }
         self.raise_suspicion(now, node, seen && witnessed);
 

@@ -49,6 +49,20 @@ fn across_continents_nobody_is_suspected_for_a_lost_packet_or_a_long_way() {
     }
 }
 
+/// The round trip is shorter than a first probe waits, and longer than a look at an accused member does.
+#[test]
+fn with_the_pace_of_a_site_members_beyond_a_satellite_are_not_suspected_over_and_over() {
+    let scenario = "presets::with_the_pace_of_a_site_members_beyond_a_satellite_are_not_suspected_over_and_over";
+    for seed in seeds(3) {
+        let mut net = near(Config::lan())(seed, 3);
+        net.conditions.latency = Duration::from_millis(290);
+        net.conditions.loss = FAR_LOSS;
+        net.run_for(Duration::from_secs(600));
+        judge::no_false_death(&net, scenario);
+        judge::at_most(&net, scenario, "suspicions", suspicions(&net) as f64, 40.0);
+    }
+}
+
 #[test]
 fn across_continents_a_death_is_seen_within_20_s() {
     let scenario = "presets::across_continents_a_death_is_seen_within_20_s";
