@@ -31,6 +31,8 @@ use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
 /// Most patience with one, however long its answer may take.
 const CONNECT_PATIENCE_MAX: Duration = Duration::from_millis(300);
+/// How long a slow write is not hedged for want of a connection to another owner.
+const HANDSHAKE_WAITED: Duration = Duration::from_secs(1);
 /// What a node that turns a request away counts as having taken for it, in microseconds.
 const OVERLOAD_US: u64 = 200_000;
 /// Mean of the first pause after all nodes were tried in vain; doubled each round, with full jitter.
@@ -189,6 +191,10 @@ impl<'a> OperationDriver<'a> {
         if attempt.is_repeated || self.race.is_empty() && !self.record.maybe {
             return None;
         }
+        // Nodes of the first protocol keep no names.
+        if self.routes().meets_old_nodes() {
+            return None;
+        }
 
         let (mut request, open) = operation.request();
         let (Request::Put(put) | Request::Set(put)) = &mut request else { return None };
@@ -203,29 +209,50 @@ impl<'a> OperationDriver<'a> {
 
     /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the name of a
     /// write for as long as that can be, but only if a copy tells them that there are several. So one that does has to be answered,
-    /// too: the second, or one more, first to the node that has just answered. The write is acknowledged whatever comes of this.
-    async fn give_notice(&mut self, target: Arc<Target>, request: Request) {
-        let now = Instant::now();
-        // Nodes of the first protocol keep no names.
-        if now >= self.call.deadline || self.routes().meets_old_nodes() {
-            return;
-        }
+    /// too: the second, or one more, first to the node that has just answered. Returns whether one was.
+    async fn give_notice(&mut self, target: Arc<Target>, request: Request) -> bool {
+        let mut next = Some(target);
+        loop {
+            if let Some(target) = next.take().filter(|_| Instant::now() < self.call.deadline) {
+                self.send(target, Reason::Notice, (request.clone(), None), Instant::now());
+            }
+            if !self.race.attempts().any(|attempt| attempt.reason == Reason::Notice) {
+                return false;
+            }
 
-        self.send(target, Reason::Notice, (request.clone(), None), now);
-        while !self.race.is_empty()
-            && let Ok((attempt, answer)) = timeout_at(self.call.deadline, self.race.next()).await
-        {
+            let Ok((attempt, answer)) = timeout_at(self.call.deadline, self.race.next()).await else { return false };
             if attempt.sent.is_none() && answer.is_ok_and(|reply| reply.error().is_none()) {
-                return;
+                return true;
             }
             if attempt.reason == Reason::Notice {
-                let Some(next) = std::iter::from_fn(|| self.order.next()).find(|next| !self.race.has(next)) else {
-                    break;
-                };
-                self.send(next, Reason::Notice, (request.clone(), None), Instant::now());
+                next = std::iter::from_fn(|| self.order.next()).find(|next| !self.race.has(next));
             }
         }
-        tracing::debug!(request = %self.call.trace, "the owners may not know that a write was sent twice");
+    }
+
+    /// Takes a reply that acknowledges writes once their owners have this notice; true when everything is settled. Without the
+    /// notice nothing would keep the other copy from coming back one day, so the reply counts as lost.
+    async fn answered_after_notice(
+        &mut self,
+        operation: &mut impl Operation,
+        attempt: &Attempt,
+        reply: Reply,
+        notice: Request,
+    ) -> Result<bool, ClientError> {
+        let answered_us = self.routes().now_us();
+        let is_given = self.give_notice(attempt.target.clone(), notice).await;
+        // What is left to do is asked for anew: replies to other attempts may have been used up.
+        self.race = Race::default();
+        self.record.maybe |= operation.unanswered();
+        if is_given {
+            return self.answered(operation, attempt, reply, answered_us);
+        }
+
+        let why = "stored the write, but no quorum could be told that it was sent twice";
+        self.record.note(&attempt.target, why.to_owned());
+        self.sent = true;
+        self.pause(Instant::now());
+        Ok(false)
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
@@ -241,19 +268,13 @@ impl<'a> OperationDriver<'a> {
 
             match ended {
                 Some((attempt, Ok(reply))) => {
-                    let notice = self.notice(operation, &attempt, &reply);
-                    let is_settled = self.answered(operation, &attempt, reply);
-                    if let Some(notice) = notice {
-                        // Where keys are left, the replies to other attempts are still needed for these.
-                        let needed = if matches!(is_settled, Ok(false)) {
-                            std::mem::take(&mut self.race)
-                        } else {
-                            Race::default()
-                        };
-                        Box::pin(self.give_notice(attempt.target, notice)).await;
-                        self.race = needed;
-                    }
-                    if is_settled? {
+                    let is_settled = match self.notice(operation, &attempt, &reply) {
+                        Some(notice) => {
+                            Box::pin(self.answered_after_notice(operation, &attempt, reply, notice)).await?
+                        }
+                        None => self.answered(operation, &attempt, reply, self.routes().now_us())?,
+                    };
+                    if is_settled {
                         return Ok(());
                     }
                 }
@@ -336,14 +357,14 @@ impl<'a> OperationDriver<'a> {
         (self.wake, self.due) = ((now + pause).min(self.call.deadline), Due::Again);
     }
 
-    /// Takes a reply; true when everything is settled.
+    /// Takes a reply that came at this time; true when everything is settled.
     fn answered(
         &mut self,
         operation: &mut impl Operation,
         attempt: &Attempt,
         reply: Reply,
+        now_us: u64,
     ) -> Result<bool, ClientError> {
-        let now_us = self.routes().now_us();
         let took = now_us.saturating_sub(attempt.started_us);
         self.routes().heard(&attempt.target, now_us);
         attempt.target.load.took(took, now_us / 1_000);
@@ -481,6 +502,7 @@ impl<'a> OperationDriver<'a> {
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
         let left = match self.call.calls.patience.with_slow(self.size) {
+            Some(slow) if self.size.kind == Kind::Write => slow.max(self.repeated_write()).saturating_sub(waited),
             Some(slow) => slow.saturating_sub(waited),
             // Only silence counts; that is looked for again and again, at growing intervals.
             None => waited.max(PAUSE),
@@ -489,6 +511,14 @@ impl<'a> OperationDriver<'a> {
         self.wake = (now + left).min(self.call.deadline);
         self.race.look(now_us);
         left.is_zero()
+    }
+
+    /// How long a second copy of a write takes at least: the way to another owner, its question to the others, and the write.
+    /// The first, which needs one of these round trips itself, is acknowledged no sooner once the second is out.
+    fn repeated_write(&self) -> Duration {
+        // Looked at again and again: the round trip is known as soon as a handshake ends.
+        let unknown = Duration::from_micros(self.routes().now_us().saturating_sub(self.race.latest_us())) + PAUSE;
+        self.order.nearest_trip().map_or(unknown.min(HANDSHAKE_WAITED), |trip| trip * 3)
     }
 
     /// The error after all tries.

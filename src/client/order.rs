@@ -1,13 +1,14 @@
 //! The nodes to ask for one thing, best first, each once in a round.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::client::choose::{Candidate, Pick, Standing, choose};
 use crate::client::route::Routes;
 use crate::client::table::Table;
 use crate::client::target::Target;
 use crate::limits;
-use crate::net::link::LinkState;
+use crate::net::link::{Link, LinkState};
 use crate::types::{Namespace, NodeName, PartitionId};
 use crate::view::ClusterView;
 
@@ -76,6 +77,21 @@ impl<'a> Order<'a> {
         self.rest.as_mut().and_then(Vec::pop)
     }
 
+    /// The round trip to the nearest owner that was not given out; zero where there is none. `None` while all of them are still
+    /// being connected to, which this begins.
+    pub(crate) fn nearest_trip(&self) -> Option<Duration> {
+        let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
+            return Some(Duration::ZERO);
+        };
+        let owners = table.owners(namespace, partition).iter().enumerate();
+        let left = owners.filter(|(at, _)| self.given & (1 << at) == 0);
+        let links = left.map(|(_, owner)| &table.targets[usize::from(*owner)].link);
+
+        links.clone().for_each(Link::start);
+        let is_connecting = links.clone().any(|link| matches!(link.state(), LinkState::Connecting));
+        links.filter_map(Link::rtt).min().or((!is_connecting).then_some(Duration::ZERO))
+    }
+
     fn owner(&mut self) -> Option<Arc<Target>> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else { return None };
         let owners = table.owners(namespace, partition);
@@ -94,7 +110,7 @@ impl<'a> Order<'a> {
         {
             // While one serves, the others are connected to, so that there is a choice.
             let targets = owners.iter().map(|owner| &table.targets[usize::from(*owner)].link);
-            targets.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(crate::net::link::Link::start);
+            targets.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(Link::start);
         }
 
         self.given |= 1 << at;

@@ -69,6 +69,7 @@ impl Door {
             return;
         };
 
+        let begun = tokio::time::Instant::now();
         let address = incoming.remote_address();
         let Some(quic) = self.shake_hands(incoming, address).await else { return };
         drop(shaking);
@@ -84,7 +85,7 @@ impl Door {
 
         self.counters.handshakes_ok.one();
         tracing::debug!(peer = %peer.label(), "connected");
-        Serving::new(quic, peer, handler, site).run().await;
+        Serving::new(quic, peer, begun, handler, site).run().await;
     }
 
     async fn shake_hands(&self, incoming: quinn::Incoming, address: SocketAddr) -> Option<quinn::Connection> {

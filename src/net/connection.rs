@@ -100,6 +100,8 @@ pub(crate) struct Shared {
 pub(crate) struct ConnectionParts {
     pub(crate) quic: quinn::Connection,
     pub(crate) peer: Arc<Peer>,
+    /// Before the first packet of its handshake was sent.
+    pub(crate) begun: Instant,
     /// How many, or 0 for as many as the path's length suggests.
     pub(crate) lanes: usize,
     pub(crate) counters: Arc<NetCounters>,
@@ -117,7 +119,7 @@ impl Connection {
             party,
             quic: parts.quic,
             peer: parts.peer,
-            pending: Pending::new(),
+            pending: Pending::new(parts.begun),
             bulk: Semaphore::new(limits::FRAME_MAX),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),

@@ -203,6 +203,7 @@ impl Endpoint {
         let label =
             expect.node().map_or_else(|| format!("node at {address}"), |name| format!("node {name} at {address}"));
         let client = self.config().client;
+        let begun = tokio::time::Instant::now();
         let connecting = match self.0.quic.connect_with(client, address, &server_name(expect.node())) {
             Ok(connecting) => connecting,
             Err(quinn::ConnectError::EndpointStopping) => return Err(NetError::Closed),
@@ -219,6 +220,7 @@ impl Endpoint {
         let connection = Connection::new(ConnectionParts {
             quic,
             peer: Arc::new(peer),
+            begun,
             lanes,
             counters: self.0.counters.clone(),
             patience: limits::DRAIN_MAX,

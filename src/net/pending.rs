@@ -22,7 +22,7 @@ pub(crate) type Outcome = Result<(Status, Bytes), NetError>;
 pub(crate) struct Pending(Mutex<Waiting>);
 
 struct Waiting {
-    /// When the connection was made.
+    /// When the connection was begun.
     born: Instant,
     count: u32,
     replies: BTreeMap<u64, oneshot::Sender<Outcome>>,
@@ -41,9 +41,9 @@ pub(crate) struct Ticket<'a> {
 }
 
 impl Pending {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(born: Instant) -> Self {
         let replies = BTreeMap::new();
-        Self(Mutex::new(Waiting { born: Instant::now(), count: 0, replies, ended: None, draining: false }))
+        Self(Mutex::new(Waiting { born, count: 0, replies, ended: None, draining: false }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -143,7 +143,7 @@ mod tests {
 
     #[tokio::test]
     async fn replies_find_their_requests_in_any_order() {
-        let pending = Pending::new();
+        let pending = Pending::new(Instant::now());
         let (mut first, mut second) = (pending.register().unwrap(), pending.register().unwrap());
         let reply = |id, text| (id, Status::Done, Bytes::from_static(text));
         let replies = &mut vec![reply(second.id, b"second"), reply(first.id, b"first"), reply(99, b"nobody's")];
@@ -154,7 +154,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_end_of_the_connection_fails_those_who_wait_and_those_who_come() {
-        let pending = Pending::new();
+        let pending = Pending::new(Instant::now());
         let mut waits = pending.register().unwrap();
         pending.end(NetError::unanswered("node a", "lost"));
         pending.end(NetError::Closed);
@@ -164,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_draining_connection_takes_nothing_new_and_still_answers() {
-        let pending = Pending::new();
+        let pending = Pending::new(Instant::now());
         let mut waits = pending.register().unwrap();
         pending.drain(NetError::not_sent("node a", "shutting down"));
         assert!(pending.register().is_err());
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_dropped_request_leaves_nothing() {
-        let pending = Pending::new();
+        let pending = Pending::new(Instant::now());
         drop(pending.register().unwrap());
         assert_eq!(pending.len(), 0);
     }

@@ -93,7 +93,8 @@ struct Bounds {
 }
 
 impl<H: Handler> Serving<H> {
-    pub(crate) fn new(quic: quinn::Connection, peer: Arc<Peer>, handler: H, site: Site) -> Arc<Self> {
+    /// Of a connection whose first packet came at `begun`.
+    pub(crate) fn new(quic: quinn::Connection, peer: Arc<Peer>, begun: Instant, handler: H, site: Site) -> Arc<Self> {
         let limits = Bounds {
             budget: Arc::new(Semaphore::new(BUDGET)),
             bulk: Semaphore::new(limits::FRAME_MAX),
@@ -102,7 +103,7 @@ impl<H: Handler> Serving<H> {
 
         let party = site.counters.census.join(Direction::In, peer.identity());
         let Site { counters, patience, env, room } = site;
-        let transit = Transit::new();
+        let transit = Transit::new(begun);
         Arc::new(Self { quic, peer, handler, counters, patience, env, party, room, limits, transit })
     }
 

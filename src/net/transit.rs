@@ -1,7 +1,8 @@
 //! How long requests were on their way. The two ends have no clock in common, so each is measured by the quickest of its connection.
 //!
 //! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever asked may
-//! have gone on elsewhere meanwhile. Of the first requests of a connection that is not known: there is no quicker one yet.
+//! have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of its handshake: one end
+//! counts from before it sent that, the other from when it came.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +17,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// Where the time of sending stands in a request's id.
 const TIME_BITS: u32 = 32;
 
-/// The id of a request that is sent now on a connection that was made at `born`. That it was sent at 0 says nothing.
+/// The id of a request that is sent now on a connection that was begun at `born`. That it was sent at 0 says nothing.
 pub(crate) fn stamped(count: u32, born: Instant) -> u64 {
     (u64::from(short(born.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
 }
@@ -43,9 +44,9 @@ struct Quickest {
 }
 
 impl Transit {
-    pub(crate) fn new() -> Self {
-        let born = Instant::now();
-        Self { born, quickest: Mutex::new(Quickest { since: born, now: i32::MAX, before: i32::MAX }) }
+    /// Of a connection whose first packet came at `born`.
+    pub(crate) fn new(born: Instant) -> Self {
+        Self { born, quickest: Mutex::new(Quickest { since: born, now: 0, before: 0 }) }
     }
 
     /// How much longer the request with this id took than the quickest of late, as far as is known.
@@ -79,7 +80,7 @@ mod tests {
     async fn a_request_is_late_by_what_it_took_longer_than_the_quickest_of_the_last_minutes() {
         let sender = Instant::now();
         tokio::time::advance(Duration::from_millis(12_345)).await;
-        let transit = Transit::new();
+        let transit = Transit::new(Instant::now());
         let mut count = 0;
         let mut takes = async |ms: u64| {
             count += 1;
@@ -99,9 +100,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_first_request_is_measured_by_the_handshake() {
+        let sender = Instant::now();
+        tokio::time::advance(Duration::from_millis(20)).await;
+        let transit = Transit::new(Instant::now());
+
+        tokio::time::advance(Duration::from_millis(20)).await;
+        let id = stamped(1, sender);
+        tokio::time::advance(Duration::from_millis(320)).await;
+        assert_eq!(transit.late(id, Instant::now()).as_millis(), 300);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_count_of_milliseconds_begins_anew_unnoticed() {
         let sender = Instant::now();
-        let transit = Transit::new();
+        let transit = Transit::new(Instant::now());
         tokio::time::advance(Duration::from_millis(u64::from(u32::MAX) - 5)).await;
         for _ in 0..10 {
             let id = stamped(u32::MAX, sender);

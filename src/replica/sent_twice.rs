@@ -105,6 +105,13 @@ impl SentTwice {
         self.needed_from = until.min(self.next);
     }
 
+    /// Forgets all names at once, and lets the next batches remove their entries.
+    pub(crate) fn disown(&mut self) {
+        self.names.clear();
+        self.entries.iter_mut().for_each(|(_, names)| names.clear());
+        self.release(self.next);
+    }
+
     /// What adds those of these names that are new, and removes some that were released.
     pub(crate) fn update(&self, mut added: Vec<Name>) -> Update {
         added.sort_unstable();

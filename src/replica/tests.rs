@@ -216,6 +216,7 @@ fn replay(mut digests: BTreeMap<Slot, u64>, changed: Vec<Changed>) -> BTreeMap<S
 
 mod bucket_hints;
 mod cleanup;
+mod gaps;
 pub(crate) mod reap;
 mod twins;
 mod unsynced;

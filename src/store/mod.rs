@@ -260,6 +260,11 @@ impl Engine {
         each!(self, engine => engine.epoch())
     }
 
+    /// Whether it may lack a batch, without a trace of its keys, and yet have later ones. Other losses take all from some moment on.
+    pub(crate) fn has_gaps(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.has_gaps())
+    }
+
     /// Gives the storage a new epoch in place of this one because the node found it damaged; it is durable when this
     /// returns. What is stored stays. The reason is for the log.
     ///

@@ -33,15 +33,13 @@ struct Size {
     looks: usize,
     /// How long the copies are held at least.
     held: Duration,
-    /// Whether values must end on time. A node cannot tell that the first requests of a connection were lost and sent again.
-    is_punctual: bool,
 }
 
 /// Until what was to expire has.
 const BRIEFLY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
 /// More writes than a version can name.
-const USUAL: Size = Size { keys: 12, later_writes: 20, warm: 50, looks: 10, held: BRIEFLY, is_punctual: true };
+const USUAL: Size = Size { keys: 12, later_writes: 20, warm: 50, looks: 10, held: BRIEFLY };
 
 /// What holds the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +87,7 @@ async fn tell(story: Story, key: String, size: Size, first: &Client, later: &Cli
     if story == Story::Expired {
         tokio::time::sleep_until(asked + TTL + SLACK).await;
         let left = values(later, &key).await.unwrap_or_default();
-        assert!(left.is_empty() || !size.is_punctual, "{key} outlives its time");
+        assert!(left.is_empty(), "{key} outlives its time");
         return true;
     }
     for turn in 0..size.later_writes {
@@ -279,6 +277,47 @@ fn a_notice_that_does_not_reach_the_node_that_answered_is_given_to_another() {
     });
 }
 
+/// Whoever is told "done" relies on it that no copy comes back, and nothing would see to that.
+#[test]
+fn a_write_whose_notice_reaches_nobody_is_not_acknowledged() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = cluster.client(1).await;
+        join_all((0..USUAL.warm).map(|number| client.set(format!("warm {number}"), "w"))).await;
+
+        let own = address(101).ip();
+        let deafen = |node| cluster.network.set(own, address(node).ip(), |link| link.blocked = true);
+        (1..=3).for_each(|node| cluster.network.set(address(node).ip(), own, |link| link.latency = TTL));
+        let write = client.set_with("key", "value", SetOptions::default().timeout(2 * TTL));
+        let change = async {
+            // The first copy is there by then, and no other is sent yet.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            (1..=3).for_each(deafen);
+        };
+
+        let error = join(write, change).await.0.unwrap_err();
+        assert!(error.may_have_applied() && error.to_string().contains("was sent twice"), "{error}");
+        assert_eq!(values(&cluster.client(2).await, "key").await.unwrap(), ["value"]);
+    });
+}
+
+/// A second copy would take longer than the first, and hold that one up.
+#[test]
+fn a_new_client_beside_one_of_far_nodes_sends_no_write_twice() {
+    simulate(1, 0.0, |simulation| async move {
+        let far = Conditions { latency: Duration::from_millis(100), ..Conditions::default() };
+        let cluster = Cluster::start(simulation, far, 3).await;
+        let near = Duration::from_micros(100);
+        cluster.network.set_both(address(101).ip(), address(1).ip(), |link| link.latency = near);
+        let client = cluster.client(1).await;
+
+        for number in 0..20 {
+            client.put(format!("key {number}"), "value", PutOptions::default()).await.unwrap();
+        }
+        assert_eq!(client.metrics().hedges, 0);
+    });
+}
+
 /// There is one copy, and no repetition that could say how much of its life has passed.
 #[test]
 fn a_life_begins_when_the_write_is_asked_for() {
@@ -325,6 +364,30 @@ fn the_wait_for_a_connection_is_part_of_a_life() {
     });
 }
 
+#[test]
+fn the_first_request_of_a_connection_that_is_lost_for_a_while_does_not_live_longer() {
+    simulate(3, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let reader = cluster.client(2).await;
+        // It learns of the cluster elsewhere, and connects to its node with the write.
+        let writer = cluster.pinned(1, 2).await;
+        let lose = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+
+        let asked = Instant::now();
+        let loss = async {
+            // The first packet of the handshake is on its way by then.
+            tokio::time::sleep(Duration::from_micros(100)).await;
+            lose(true);
+            tokio::time::sleep(TTL / 8).await;
+            lose(false);
+        };
+        join(writer.set_with("key", "value", SetOptions::default().ttl(TTL)), loss).await.0.unwrap();
+        assert!(asked.elapsed() > TTL / 8, "nothing was lost");
+        tokio::time::sleep_until(asked + TTL + SLACK).await;
+        assert_eq!(values(&reader, "key").await.unwrap(), [""; 0], "it outlives its time");
+    });
+}
+
 /// Short, so that there can be many of them: `SIM_SEEDS` sets how many, `SIM_FIRST` the first.
 #[test]
 fn whatever_holds_a_put_however_long_and_however_bad_the_network_it_changes_nothing() {
@@ -345,7 +408,7 @@ async fn storm(simulation: Simulation) -> usize {
         loss: if rng.random_bool(0.5) { rng.random_range(0.0..0.05) } else { 0.0 },
         ..Conditions::default()
     };
-    let size = Size { keys: 2, later_writes, warm: 10, looks: 0, held: BRIEFLY, is_punctual: conditions.loss == 0.0 };
+    let size = Size { keys: 2, later_writes, warm: 10, looks: 0, held: BRIEFLY };
     let cluster = Cluster::start_with(simulation, conditions, Setup { nodes: 4, ..Setup::default() }).await;
     play(&cluster, holder, size).await
 }

@@ -59,6 +59,8 @@ pub(crate) struct EngineCore {
     pub(super) env: Env,
     pub(super) pulse: Pulse,
     pub(super) opens: u64,
+    /// Whether frames were missing between others when it was opened.
+    pub(super) has_gaps: bool,
     /// The machine's run, see [`epoch::succeed_on_disk`].
     pub(super) run: String,
     pub(super) epoch: AtomicU64,

@@ -134,6 +134,10 @@ impl Embedded {
         self.core.epoch()
     }
 
+    pub(super) fn has_gaps(&self) -> bool {
+        self.core.has_gaps
+    }
+
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
         self.run(move |core| core.renew_epoch(from)).await
     }

@@ -100,6 +100,7 @@ impl Opening {
             env: self.env,
             pulse: Pulse::default(),
             opens: trailer.position.opens,
+            has_gaps: !log.gaps.is_empty(),
             run: self.run,
             epoch: AtomicU64::new(trailer.position.epoch.0),
             commits: AtomicU64::new(trailer.position.commits),

@@ -218,6 +218,15 @@ impl Disk {
         true
     }
 
+    /// Damages the list of keys in the batch that holds this record alone, so that no trace of it is left.
+    #[cfg(test)]
+    pub(crate) fn damage_key(&self, slot: &Slot) {
+        for placed in self.placed().into_iter().filter(|placed| placed.slot == *slot) {
+            // The keys of a frame end where its first value begins.
+            self.lock().files.change(&placed.file, placed.offset - 1, 1, |last| last[0] ^= 1);
+        }
+    }
+
     /// Sectors that a power cut may take.
     pub fn unsynced(&self) -> usize {
         self.lock().files.unsynced()

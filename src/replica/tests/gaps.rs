@@ -1,0 +1,51 @@
+//! A storage that has lost a batch from between others.
+
+use super::unsynced::replica;
+use super::*;
+use crate::env::Env;
+use crate::replica::Replica;
+use crate::store::Disk;
+
+/// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing record.
+async fn is_named_after(harm: impl FnOnce(&Disk, &Slot)) -> bool {
+    let disk = Disk::new([1; 32]);
+    let slot = key("a");
+    let mut other = Bench::new(2);
+    let first = other.mint(&slot, &[]).record;
+    let request = record::decode(&other.hash, &slot.key, &first).unwrap().last().unwrap().request;
+    let overwrite = other.mint_op(&slot, None, &[]);
+    let second = other.run(&[overwrite]).pop().unwrap().unwrap().unwrap().record;
+
+    let apply = async |replica: &Replica, slot: &Slot, record: Bytes| {
+        replica.apply(Apply { slot: slot.clone(), record, hints: Vec::new(), unsynced: false }).await.unwrap();
+    };
+    let mut write_another = async |replica: &Replica| {
+        let slot = key("another");
+        apply(replica, &slot, other.mint(&slot, &[]).record).await;
+    };
+
+    let env = Env::real().child();
+    let before = replica(&disk, &env);
+    apply(&before, &slot, first).await;
+    apply(&before, &slot, second).await;
+    assert!(before.was_replaced(&slot, request.sent_twice()).unwrap());
+    write_another(&before).await;
+
+    disk.kill();
+    harm(&disk, &slot);
+    let after = replica(&disk, &env);
+    write_another(&after).await;
+    env.stop();
+
+    let is_named = after.was_replaced(&slot, request).unwrap();
+    let is_stored = after.replaced().lock().sent_twice.entries() > 0;
+    assert_eq!(is_stored, is_named, "it would count again once the gap is cleaned away");
+    is_named
+}
+
+/// The version that replaced a write may have been here only. Once it is gone, the name would take away the last there is.
+#[tokio::test(start_paused = true)]
+async fn stored_names_outlast_a_crash_but_not_a_gap() {
+    assert!(is_named_after(|_, _| ()).await);
+    assert!(!is_named_after(Disk::damage_key).await);
+}
