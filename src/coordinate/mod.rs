@@ -2,8 +2,11 @@
 
 mod changes;
 mod conditional;
+mod coordination;
 mod coordinator;
 mod digests;
+mod entry;
+mod forward;
 mod get;
 mod hedge;
 mod learn;
@@ -15,14 +18,17 @@ pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
 mod spread;
+mod table;
 pub(crate) mod twins;
 
 pub(crate) use changes::changes;
 pub(crate) use conditional::grant;
+pub(crate) use coordination::{Outcomes, Put};
 pub(crate) use coordinator::{Coordinator, Patience};
 pub(crate) use get::{fetch, get};
-pub(crate) use put::put;
+pub(crate) use put::{begin_put, put};
 pub(crate) use scan::{page, scan};
+pub(crate) use table::Table;
 
 use crate::base::Base;
 use crate::quorum::Miss;

@@ -60,9 +60,34 @@ impl RequestScope<'_> {
         Self { trace: TraceId::NONE, ..self }
     }
 
+    /// The same for work that outlives whoever has this. Its stages are its own.
+    pub(crate) fn to_owned(self) -> OwnedScope {
+        let Self { trace, arrived, sent, deadline, layout, work, .. } = self;
+        OwnedScope { trace, arrived, sent, deadline, layout, stages: Stages::default(), work: work.clone() }
+    }
+
     /// The same request with another deadline for a part of it.
     pub(crate) fn until(&self, deadline: Instant) -> CallOptions {
         CallOptions { trace: self.trace, deadline, layout: Some(self.layout) }
+    }
+}
+
+/// What a [`RequestScope`] is borrowed from.
+#[derive(Debug)]
+pub(crate) struct OwnedScope {
+    pub(crate) trace: TraceId,
+    pub(crate) arrived: Instant,
+    pub(crate) sent: Option<Instant>,
+    pub(crate) deadline: Instant,
+    pub(crate) layout: u64,
+    pub(crate) stages: Stages,
+    pub(crate) work: Work,
+}
+
+impl OwnedScope {
+    pub(crate) fn borrow(&self) -> RequestScope<'_> {
+        let Self { trace, arrived, sent, deadline, layout, ref stages, ref work } = *self;
+        RequestScope { trace, arrived, sent, deadline, layout, stages, work }
     }
 }
 
@@ -75,6 +100,19 @@ impl Stages {
     pub(crate) fn note(&self, stage: Stage, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         self.0[stage as usize].fetch_max(micros, Ordering::Relaxed);
+    }
+
+    /// Notes all that these took.
+    pub(crate) fn add(&self, other: &Self) {
+        for (own, other) in self.0.iter().zip(&other.0) {
+            own.fetch_max(other.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Clone for Stages {
+    fn clone(&self) -> Self {
+        Self(self.0.each_ref().map(|micros| AtomicU32::new(micros.load(Ordering::Relaxed))))
     }
 }
 

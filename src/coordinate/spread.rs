@@ -1,11 +1,11 @@
 //! A version on its way to its replicas: the messages for them, and an entry that their answers are noted in as they come.
 //!
-//! No task belongs to it. The request that it is for waits until there is a decision, and is answered; replicas that are slower
+//! No task belongs to it. The request that it is for is answered once there is a decision; replicas that are slower
 //! find the entry all the same, and the last of them ends it. Only hints, which are rare, take work of their own then.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Poll, Waker};
+use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -94,7 +94,7 @@ pub(super) struct Spread {
 /// What the answers have come to.
 pub(super) struct State {
     pub(super) quorum: PutQuorum,
-    step: PutStep,
+    pub(super) step: PutStep,
     /// How many answers have not come.
     waiting: usize,
     /// What they hold that the version would have to know to replace it.
@@ -159,49 +159,52 @@ impl Spread {
         self.spreader.outbox.post(send.to, Outgoing { spread: self.clone(), hint: send.hint, deadline });
     }
 
-    /// Waits until the quorum is met or cannot be met.
-    pub(super) async fn decide(&self) -> PutStep {
-        poll_fn(|context| {
-            let mut state = self.state();
-            if state.step != PutStep::Wait {
-                return Poll::Ready(state.step);
-            }
+    /// Ready when the quorum is met or cannot be met.
+    pub(super) fn poll_decision(&self, context: &task::Context<'_>) -> Poll<()> {
+        let mut state = self.state();
+        if state.step != PutStep::Wait {
+            return Poll::Ready(());
+        }
+        if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             state.waker = Some(context.waker().clone());
-            Poll::Pending
-        })
-        .await
+        }
+        Poll::Pending
     }
 
-    /// What the version has missed of what it is to replace, once a quorum has it and says so.
-    pub(super) async fn missed(&self, deadline: Instant) -> Option<Context> {
-        let decided = timeout_at(deadline, self.decide()).await;
+    /// Waits for that, at most until the deadline.
+    pub(super) async fn decide(&self, deadline: Instant) {
+        // The state says which came first.
+        drop(timeout_at(deadline, poll_fn(|context| self.poll_decision(context))).await);
+    }
+
+    /// What the version has missed of what it is to replace, if a quorum has it and says so.
+    pub(super) fn missed(&self) -> Option<Context> {
         let state = self.state();
-        (decided == Ok(PutStep::Answer) && !state.missed.is_empty()).then(|| state.missed.clone())
+        (state.step == PutStep::Answer && !state.missed.is_empty()).then(|| state.missed.clone())
     }
 
-    /// Leaves the slow replicas to the background. Where there is no room for it, the request waits for them: that slows its
-    /// client down.
-    pub(super) async fn leave(self: Arc<Self>) {
-        let permit = {
-            let mut state = self.state();
-            if state.is_done() {
-                return;
-            }
+    /// Leaves the slow replicas to the background; false where there is no room for it.
+    pub(super) fn try_leave(self: &Arc<Self>) -> bool {
+        let mut state = self.state();
+        if state.is_done() {
+            return true;
+        }
 
-            let permit = self.spreader.background.clone().try_acquire_owned().ok();
-            if permit.is_some() && state.waiting > 0 {
-                state.left = permit;
-                return;
-            }
-            permit
-        };
+        let Ok(permit) = self.spreader.background.clone().try_acquire_owned() else { return false };
+        if state.waiting > 0 {
+            state.left = Some(permit);
+        } else {
+            drop(state);
+            self.clone().keep_later(permit);
+        }
+        true
+    }
 
-        match permit {
-            Some(permit) => self.keep_later(permit),
-            None => {
-                self.all_answered().await;
-                self.keep_hints().await;
-            }
+    /// The same, or the request waits for them: that slows its client down.
+    pub(super) async fn leave(self: &Arc<Self>) {
+        if !self.try_leave() {
+            self.all_answered().await;
+            self.keep_hints().await;
         }
     }
 

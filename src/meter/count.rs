@@ -52,15 +52,27 @@ impl Gauge {
         // When this is over the bound, dropping `held` takes it back.
         (before.saturating_add(much) <= most).then_some(held)
     }
+
+    /// So much less, of what was [kept](GaugeGuard::keep).
+    pub fn release(&self, much: usize) {
+        self.0.fetch_sub(much, Ordering::Relaxed);
+    }
 }
 
 /// What a [`Gauge`] counts until this is dropped.
 #[derive(Debug)]
 pub struct GaugeGuard<'a>(&'a Gauge, usize);
 
+impl GaugeGuard<'_> {
+    /// Leaves it counted until [`Gauge::release`], for a holder that cannot borrow the gauge.
+    pub fn keep(self) {
+        std::mem::forget(self);
+    }
+}
+
 impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(self.1, Ordering::Relaxed);
+        self.0.release(self.1);
     }
 }
 

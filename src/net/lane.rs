@@ -83,10 +83,9 @@ impl Lane {
         }
     }
 
-    /// Appends if there is room, without waiting.
-    pub(crate) fn push_if_room(&self, put: impl FnOnce(&mut BytesMut)) {
-        // Both ways to fail leave nothing to do: the lane is closed, or full because nobody reads.
-        let _ = self.try_push(put).is_ok();
+    /// Appends without waiting; false when the lane is full. A closed one drops all.
+    pub(crate) fn push_if_room(&self, put: impl FnOnce(&mut BytesMut)) -> bool {
+        self.try_push(put).is_ok()
     }
 
     /// Appends if there is room; gives `put` back if there is none.

@@ -37,6 +37,7 @@ pub(crate) mod pem;
 mod pending;
 mod policer;
 mod record_key;
+mod reply;
 mod transit;
 
 #[doc(hidden)]
@@ -76,6 +77,7 @@ pub use self::{
     link::{Link, LinkState},
     peer::{ConnectionNumber, Peer},
     pool::Pool,
+    reply::Responder,
     serve::{Handler, Incoming},
     settings::EndpointKeys,
     tls::{FIRST_PROTOCOL, PemFile, newest_protocol},

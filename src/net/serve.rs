@@ -4,12 +4,8 @@
 //! handler that panics costs its request, nothing else.
 
 use std::future::Future;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::ops::Deref;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +16,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::env::BoxTask;
 use crate::env::Env;
 use crate::limits;
 use crate::meter::Gauge;
@@ -38,6 +33,9 @@ use crate::net::identity::Identity;
 use crate::net::lane::Lane;
 use crate::net::pack;
 use crate::net::peer::Peer;
+use crate::net::reply::Replies;
+use crate::net::reply::Responder;
+use crate::net::reply::framed;
 use crate::net::tls::FIRST_PROTOCOL;
 use crate::net::transit::Transit;
 
@@ -46,6 +44,12 @@ pub trait Handler: Clone + Send + Sync + 'static {
     /// Answers one request with the body of its reply. It should give up at the request's deadline, since nobody
     /// waits longer. The first stretch, up to where it first waits, runs before the next request is read.
     fn handle(&self, request: Incoming) -> impl Future<Output = Bytes> + Send;
+
+    /// Takes a request of a lane, to answer it now or later. A handler that keeps the responder needs no task for it.
+    fn take(&self, request: Incoming, responder: Responder) {
+        let handler = self.clone();
+        responder.run(async move { handler.handle(request).await });
+    }
 }
 
 /// A request as it came in.
@@ -72,13 +76,8 @@ const BUDGET: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX;
 
 /// What all requests of one connection share.
 pub(crate) struct Serving<H> {
-    pub(crate) quic: quinn::Connection,
-    pub(crate) peer: Arc<Peer>,
-    pub(crate) handler: H,
-    pub(crate) counters: Arc<NetCounters>,
-    /// How long the peer may leave replies unread.
-    pub(crate) patience: Duration,
-    pub(crate) env: Env,
+    replies: Arc<Replies>,
+    handler: H,
     /// Counts it among the connections with its peer.
     party: Arc<Party>,
     room: Arc<BulkRoom>,
@@ -86,25 +85,29 @@ pub(crate) struct Serving<H> {
     transit: Transit,
 }
 
+impl<H> Deref for Serving<H> {
+    type Target = Replies;
+
+    fn deref(&self) -> &Replies {
+        &self.replies
+    }
+}
+
 struct Bounds {
     budget: Arc<Semaphore>,
-    bulk: Semaphore,
     lanes: Gauge,
 }
 
 impl<H: Handler> Serving<H> {
     /// Of a connection whose first packet came at `begun`.
     pub(crate) fn new(quic: quinn::Connection, peer: Arc<Peer>, begun: Instant, handler: H, site: Site) -> Arc<Self> {
-        let limits = Bounds {
-            budget: Arc::new(Semaphore::new(BUDGET)),
-            bulk: Semaphore::new(limits::FRAME_MAX),
-            lanes: Gauge::default(),
-        };
+        let limits = Bounds { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
         let party = site.counters.census.join(Direction::In, peer.identity());
         let Site { counters, patience, env, room } = site;
         let transit = Transit::new(begun);
-        Arc::new(Self { quic, peer, handler, counters, patience, env, party, room, limits, transit })
+        let replies = Replies { quic, peer, counters, patience, env, large: Semaphore::new(limits::FRAME_MAX) };
+        Arc::new(Self { replies: Arc::new(replies), handler, party, room, limits, transit })
     }
 
     /// Serves the peer until it goes or this side stops.
@@ -193,28 +196,18 @@ impl<H: Handler> Serving<H> {
     }
 
     /// Starts one request of a lane, once the budget allows.
-    async fn start(self: &Arc<Self>, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
+    async fn start(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
         self.counters.frames_received.one();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
         let permit = self.reserve(frame.len()).await;
         let request = self.incoming(head, arrived, frame);
 
-        let guard = ReplyGuard { lane: lane.clone(), id: request.id, answered: false };
-        let serving = self.clone();
-        let mut task: BoxTask = Box::pin(async move {
-            let guard = guard;
-            let (status, body) = serving.call_handler(request).await;
-            serving.send_reply(guard, status, body).await;
-            drop(permit);
-        });
-
-        // Most requests end, or begin to wait for the store, at the first poll: a task of its own only for the rest.
-        // Whatever wakes the request before that task first polls it is not lost, since that poll looks again.
-        match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop())))) {
-            Ok(Poll::Ready(())) => {}
-            Ok(Poll::Pending) => self.env.spawn_boxed("net/request", task),
-            Err(_) => tracing::error!(peer = %self.peer.label(), "a handler panicked; its request was dropped"),
+        let responder = Responder::new(self.replies.clone(), lane.clone(), request.id, permit);
+        if self.is_expired(&request) {
+            responder.send_as(Status::Expired, Bytes::new());
+        } else {
+            self.replies.guarded(|| self.handler.take(request, responder));
         }
         Ok(())
     }
@@ -235,40 +228,12 @@ impl<H: Handler> Serving<H> {
         }
     }
 
-    async fn call_handler(&self, request: Incoming) -> (Status, Bytes) {
-        if Instant::now() >= request.deadline {
+    fn is_expired(&self, request: &Incoming) -> bool {
+        let is_expired = Instant::now() >= request.deadline;
+        if is_expired {
             self.counters.requests_expired.one();
-            return (Status::Expired, Bytes::new());
         }
-        let body = self.handler.handle(request).await;
-        if body.len() > limits::FRAME_MAX { (Status::ReplyTooLarge, Bytes::new()) } else { (Status::Done, body) }
-    }
-
-    async fn send_reply(&self, mut guard: ReplyGuard, status: Status, body: Bytes) {
-        guard.answered = true;
-        self.counters.frames_sent.one();
-        let id = guard.id;
-
-        if body.len() <= limits::LANE_FRAME_MAX {
-            // Fails when the lane is closed, and then there is nobody left to answer.
-            let _closed = guard.lane.push(|buffer| frame::put_reply(buffer, id, status, &body)).await;
-            return;
-        }
-
-        // Boxed, since most requests need no room for it.
-        Box::pin(self.reply_apart(id, status, body)).await;
-    }
-
-    /// Sends a reply too large for a lane on a stream of its own.
-    async fn reply_apart(&self, id: u64, status: Status, body: Bytes) {
-        let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
-            frame::put_reply_head(buffer, id, status);
-        });
-        let _share = bulk::acquire(&self.limits.bulk, body.len()).await;
-        match self.quic.open_uni().await {
-            Ok(send) => self.write_large(send, [prefix, body]).await,
-            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply could not be sent"),
-        }
+        is_expired
     }
 
     /// Answers the single request of a bulk stream, on that stream.
@@ -297,7 +262,10 @@ impl<H: Handler> Serving<H> {
         let frame = pack::unpack(frame, is_packed)?;
         let request = self.incoming(head, arrived, frame);
 
-        let (status, body) = self.call_handler(request).await;
+        let (status, body) = match self.is_expired(&request) {
+            true => (Status::Expired, Bytes::new()),
+            false => framed(self.handler.handle(request).await),
+        };
         drop(permit);
         self.counters.frames_sent.one();
 
@@ -309,24 +277,9 @@ impl<H: Handler> Serving<H> {
         // This stream has said what it is in the other direction.
         let prefix = prefix.split_off(1);
 
-        let _share = bulk::acquire(&self.limits.bulk, body.len()).await;
+        let _share = bulk::acquire(&self.large, body.len()).await;
         self.write_large(send, [prefix, body]).await;
         Ok(())
-    }
-
-    /// Writes a large reply and waits until the peer has it, so that its share of the send window is free again.
-    async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
-        self.counters.bulk_streams.one();
-        self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
-
-        match bulk::send(send, parts, self.patience).await {
-            Ok(sent) => {
-                if let Some(stream) = sent.leave() {
-                    drop(tokio::time::timeout(self.patience, stream.stopped()).await);
-                }
-            }
-            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply was broken off"),
-        }
     }
 
     /// Disconnects the peer because of what it did, unless it is gone already.
@@ -344,13 +297,6 @@ fn given_up<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
     match result {
         Err(FrameError::Read(ReadError::Reset(_))) => Ok(None),
         result => result.map(Some),
-    }
-}
-
-/// Ends the connection when nothing serves it any more: the last request is answered and the answer has arrived.
-impl<H> Drop for Serving<H> {
-    fn drop(&mut self) {
-        self.quic.close(CloseCode::Done.code(), b"shutting down");
     }
 }
 
@@ -383,21 +329,6 @@ impl BulkRoom {
         match peer {
             Identity::Node(_) => &self.nodes,
             Identity::Client { .. } | Identity::Admin(_) => &self.others,
-        }
-    }
-}
-
-/// Tells the asker when its request was dropped without an answer, by a panic or at shutdown.
-struct ReplyGuard {
-    lane: Arc<Lane>,
-    id: u64,
-    answered: bool,
-}
-
-impl Drop for ReplyGuard {
-    fn drop(&mut self) {
-        if !self.answered {
-            self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, Status::Broken, &[]));
         }
     }
 }

@@ -5,6 +5,7 @@
 //! requests that were let in somewhere already, and does not wait behind those of clients. Nothing here knows what a
 //! request is: only how much work and how many bytes it is.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -79,31 +80,40 @@ pub(crate) struct Admission {
 
 /// A request that is worked on, until dropped.
 #[derive(Debug)]
-pub(crate) struct Admitted<'a> {
-    admission: &'a Admission,
-    _permit: SemaphorePermit<'a>,
-    _bytes: GaugeGuard<'a>,
+pub(crate) struct Admitted {
+    admission: Arc<Admission>,
+    units: usize,
+    bytes: usize,
     began: Instant,
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for Admitted {
     fn drop(&mut self) {
         if self.admission.work.available_permits() == 0 {
             self.admission.took(self.began.elapsed());
         }
+        self.admission.bytes.release(self.bytes);
+        self.admission.work.add_permits(self.units);
     }
 }
 
 impl Admission {
-    pub(crate) fn new(bounds: Bounds) -> Self {
-        Self {
+    pub(crate) fn new(bounds: Bounds) -> Arc<Self> {
+        Arc::new(Self {
             bounds,
             work: Semaphore::new(bounds.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
             unit_us: AtomicU64::new(0),
             refused: Default::default(),
-        }
+        })
+    }
+
+    /// A request's turn, if that is now. Otherwise nothing is counted, and [`Admission::enter`] decides.
+    pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
+        let held = self.bytes.hold_within(self.bounds.bytes, bytes)?;
+        let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
+        Some(self.admitted(permit, held, bytes))
     }
 
     /// Waits for a request's turn: `units` of work, `bytes` in memory.
@@ -112,16 +122,16 @@ impl Admission {
     /// [`ServeError::Overloaded`] when there is no room, or its turn will not or did not come before the deadline. Nothing
     /// was done then.
     pub(crate) async fn enter(
-        &self,
+        self: &Arc<Self>,
         units: usize,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Admitted<'_>, ServeError> {
+    ) -> Result<Admitted, ServeError> {
         let held = self.bytes.hold_within(self.bounds.bytes, bytes).ok_or_else(|| self.turn_away(Overload::Bytes))?;
         let units = units.clamp(1, self.bounds.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
-            return Ok(self.admitted(permit, held));
+            return Ok(self.admitted(permit, held, bytes));
         }
 
         let room = self.bounds.waiting.max(units * self.may_wait());
@@ -132,7 +142,7 @@ impl Admission {
 
         match timeout_at(deadline, self.work.acquire_many(permits)).await {
             // Fails only when the semaphore is closed, which nobody does.
-            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.turn_away(Overload::Full))?, held)),
+            Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.turn_away(Overload::Full))?, held, bytes)),
             Err(_) => Err(self.turn_away(Overload::Expired)),
         }
     }
@@ -142,8 +152,12 @@ impl Admission {
         usize::from(self.bounds.waiting > 0)
     }
 
-    fn admitted<'a>(&'a self, permit: SemaphorePermit<'a>, held: GaugeGuard<'a>) -> Admitted<'a> {
-        Admitted { admission: self, _permit: permit, _bytes: held, began: Instant::now() }
+    /// It outlives its asker's stack, so it gives both back itself.
+    fn admitted(self: &Arc<Self>, permit: SemaphorePermit<'_>, held: GaugeGuard<'_>, bytes: usize) -> Admitted {
+        let units = permit.num_permits();
+        permit.forget();
+        held.keep();
+        Admitted { admission: self.clone(), units, bytes, began: Instant::now() }
     }
 
     /// How long whoever comes last now waits until it is done, by what work takes of late.
@@ -201,8 +215,6 @@ impl Admission {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures_util::future::join_all;
     use tokio::time::sleep;
 
@@ -266,7 +278,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn under_three_times_the_load_it_can_bear_it_does_all_it_can_and_nothing_in_vain() {
         const WORK: Duration = Duration::from_millis(20);
-        let admission = Arc::new(Admission::new(SMALL));
+        let admission = Admission::new(SMALL);
         let request = |number: u32| {
             let admission = admission.clone();
             async move {

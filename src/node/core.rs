@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::base::Base;
-use crate::coordinate::Coordinator;
+use crate::coordinate::{Coordinator, Table};
 use crate::node::admission::Admission;
 use crate::node::examine::{Hour, Rounds};
 use crate::node::oversight::{Oversight, SlowLog};
@@ -21,6 +21,8 @@ pub(crate) struct Core {
     pub(super) base: Base,
     /// Runs the requests of clients.
     pub(crate) coordinator: Arc<Coordinator>,
+    /// The puts that it coordinates now.
+    pub(crate) puts: Arc<Table>,
     /// Brings replicas together again.
     pub(crate) repairer: Arc<Repairer>,
     /// Takes part in changes of owners.
@@ -29,9 +31,9 @@ pub(crate) struct Core {
     /// Keeps clients waiting at the start.
     pub(crate) gate: StartupGate,
     /// The door for what clients ask this node to coordinate.
-    pub(crate) clients: Admission,
+    pub(crate) clients: Arc<Admission>,
     /// The door for what other nodes ask.
-    pub(crate) nodes: Admission,
+    pub(crate) nodes: Arc<Admission>,
     pub(crate) oversight: Oversight,
     pub(crate) slow_log: SlowLog,
     /// What clients had this node do in the last hour.

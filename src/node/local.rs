@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use crate::net::Identity;
 use crate::node::core::Core;
-use crate::node::serve::{Asker, Serve};
+use crate::node::serve::Serve;
+use crate::node::served::Asker;
 use crate::types::{Bucket, Namespace, NodeId, TraceId};
 use crate::version::RequestId;
 use crate::view::ClusterView;

@@ -16,6 +16,7 @@ mod own_state;
 mod readiness;
 mod rights;
 mod serve;
+mod served;
 mod startup_gate;
 mod status;
 mod tasks;
@@ -37,7 +38,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::base::Base;
-use crate::coordinate::{Coordinator, Patience};
+use crate::coordinate::{Coordinator, Patience, Table};
 use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::layout::Layout;
@@ -262,8 +263,10 @@ impl Node {
         let ownership = Arc::new(ownership);
         let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, env);
         let patience = Patience { replica: timeouts.replica, hedge: timeouts.hedge };
+        let coordinator = Coordinator::new(base.clone(), patience);
         let core = Arc::new(Core {
-            coordinator: Coordinator::new(base.clone(), patience),
+            puts: Table::new(coordinator.clone()),
+            coordinator,
             mover: Arc::new(Mover { repairer: repairer.clone(), ownership }),
             repairer,
             base,

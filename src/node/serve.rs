@@ -1,34 +1,31 @@
 //! The door for requests: decode, check who asks, dispatch, encode.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::coordinate;
-use crate::coordinate::scope::{Numbers, RequestScope, Stages};
-use crate::env::millis;
+use crate::coordinate::scope::{RequestScope, Stages};
+use crate::coordinate::{self, Outcomes, Put};
 use crate::limits;
 use crate::members::gossip;
 use crate::members::peers::encode;
-use crate::net::{Handler, Identity, Incoming, Peer};
+use crate::net::{Handler, Identity, Incoming, Responder};
+use crate::node::admission::Admitted;
 use crate::node::backup;
 use crate::node::core::Core;
 use crate::node::examine::{self, Explaining};
 use crate::node::merge;
 use crate::node::rights;
+use crate::node::served::{Asker, Served};
 use crate::node::status;
 use crate::node::tasks;
 use crate::repair::reap;
 use crate::repair::recovery;
 use crate::repair::sync;
-use crate::replica::in_flight::InFlight;
-use crate::stats::Outcome;
-use crate::types::TraceId;
-use crate::wire::about::{Awaited, Kind};
+use crate::wire::about::Kind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::rpc::{
@@ -36,141 +33,91 @@ use crate::wire::rpc::{
     UntilRequest, WriteMode,
 };
 
-/// Most time before the asker's deadline at which a coordinator stops waiting for replicas.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-
 /// Serves every connection of a node.
 #[derive(Clone)]
 pub(crate) struct Serve(pub(crate) Arc<Core>);
 
-/// Who asks, since when, until when, and with how much.
-#[derive(Clone, Copy)]
-pub(crate) struct Asker<'a> {
-    pub(crate) identity: &'a Identity,
-    /// Who it is and where, for the log.
-    pub(crate) label: &'a str,
-    /// Its connection, unless it came through a listener of another protocol.
-    pub(crate) peer: Option<&'a Peer>,
-    pub(crate) arrived: Instant,
-    /// When it was sent. `None` where no other node can have it as well.
-    pub(crate) sent: Option<Instant>,
-    pub(crate) deadline: Instant,
-    /// Bytes of the request.
-    pub(crate) bytes: usize,
-}
-
 impl Handler for Serve {
     async fn handle(&self, incoming: Incoming) -> Bytes {
-        let Incoming { peer, arrived, late, deadline, body, .. } = &incoming;
-        let asker = Asker {
-            identity: peer.identity(),
-            label: peer.label(),
-            peer: Some(peer),
-            arrived: *arrived,
-            sent: arrived.checked_sub(*late),
-            deadline: *deadline,
-            bytes: body.len(),
-        };
-        let reply = self.answer(asker, blob::decode::<Traced>(body)).await;
-
-        let mut frame = BytesMut::with_capacity(room_for(&reply));
-        encode(&reply, &mut frame);
-        frame.freeze()
+        encoded(&self.answer(Asker::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
     }
-}
 
-/// A request that took too long.
-struct Slow<'a> {
-    kind: Kind,
-    numbers: &'a Numbers,
-    outcome: Outcome,
-    took: Duration,
-    from: &'a str,
-    stages: &'a Stages,
+    fn take(&self, incoming: Incoming, responder: Responder) {
+        let decoded = blob::decode::<Traced>(&incoming.body);
+        let admitted = decoded.as_ref().ok().and_then(|traced| self.admit_put(&incoming, traced));
+
+        match (decoded, admitted) {
+            (Ok(traced), Some(admitted)) => self.begin_put(incoming, traced, admitted, responder),
+            (decoded, _) => {
+                let serve = self.clone();
+                responder.run(async move { encoded(&serve.answer(Asker::of(&incoming), decoded).await) });
+            }
+        }
+    }
 }
 
 impl Serve {
+    /// The turn of a client's put, if [`Serve::admit`] would let it in without a wait. It needs no task then.
+    fn admit_put(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
+        let core = &self.0;
+        let from = incoming.peer.identity();
+        let is_put = matches!(traced.request, Request::Put(_) | Request::Set(_));
+        let is_of_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
+        if !is_put || !is_of_client || !core.gate.is_open() {
+            return None;
+        }
+
+        rights::check(core, from, &traced.request).ok()?;
+        core.clients.try_enter(traced.request.about().work, incoming.body.len())
+    }
+
+    /// Hands such a put to the coordinator, with what is to be done when it ends.
+    fn begin_put(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
+        let asker = Asker::of(&incoming);
+        let (served, scope) = Served::begin(&self.0, &asker, Some(&traced));
+        let _entered = asker.span(&traced).entered();
+
+        let mode = WriteMode { replaces: matches!(traced.request, Request::Set(_)), until: None };
+        let (Request::Put(request) | Request::Set(request)) = traced.request else { return };
+        let peer = incoming.peer;
+        let answer = move |outcomes: Outcomes, stages: &Stages| {
+            drop(admitted);
+            let reply = outcomes.map_or_else(Reply::Error, Reply::Put);
+            served.end(peer.label(), &reply, stages);
+            responder.send(encoded(&reply));
+        };
+        coordinate::begin_put(&self.0.puts, Put { request, mode, is_forwarded: false }, scope, Box::new(answer));
+    }
+
     /// Answers a request, if it could be read.
     pub(crate) async fn answer(&self, asker: Asker<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
-        let stages = Stages::default();
         let (decoded, explained) = examine::unwrapped(asker.identity, decoded);
-        let (kind, trace, numbers) = match &decoded {
-            Ok(traced) => (traced.kind(), traced.trace, Numbers::of(traced)),
-            Err(_) => (Kind::Unreadable, TraceId::NONE, Numbers::NONE),
-        };
-        let explaining = explained.then(|| Explaining::begin(core, trace, asker.arrived));
-
-        // To wait for news is no work.
-        let _in_flight = (kind != Kind::Watch).then(|| core.meters.requests_open.hold());
-        let awaited = decoded.as_ref().map_or(Awaited::ByReaping, |traced| traced.request.about().awaited);
-        let waits = awaited == Awaited::ByNobody;
-        let work = if waits { InFlight::default().begin() } else { core.in_flight.begin() };
-        let _by_layout = (awaited == Awaited::ByChanges).then(|| core.by_layout.begin());
+        let (served, scope) = Served::begin(core, &asker, decoded.as_ref().ok());
+        let explaining = explained.then(|| Explaining::begin(core, scope.trace, asker.arrived));
 
         let reply = match decoded {
-            Ok(Traced { trace, request, layout: theirs }) => {
-                // Read after the work has begun, so that whoever waits for work by an earlier layout waits for this.
-                let layout = core.view().version();
-                if theirs.is_some_and(|theirs| theirs > layout) {
+            Ok(traced) => {
+                if traced.layout.is_some_and(|theirs| theirs > scope.layout) {
                     core.mover.ownership.hear_of_newer();
                 }
 
-                let scope = RequestScope {
-                    trace,
-                    arrived: asker.arrived,
-                    sent: asker.sent,
-                    deadline: answer_by(&asker),
-                    layout,
-                    stages: &stages,
-                    work: &work,
-                };
-                let span = tracing::debug_span!(
-                    "request", request = %trace, verb = request.verb(), namespace = request.namespace().map(display),
-                    from = %asker.label
-                );
-
-                match core.mover.ownership.check(theirs) {
-                    Ok(()) => self.admit(asker, request, scope).instrument(span).await.unwrap_or_else(Reply::Error),
-                    Err(error) => Reply::Error(error),
+                let span = asker.span(&traced);
+                match core.mover.ownership.check(traced.layout) {
+                    Ok(()) => self.admit(asker, traced.request, scope.borrow()).instrument(span).await,
+                    Err(error) => Err(error),
                 }
             }
-            Err(error) => Reply::Error(ServeError::Invalid(format!(
-                "the request cannot be read ({error}): is the other side newer?"
-            ))),
+            Err(error) => {
+                Err(ServeError::Invalid(format!("the request cannot be read ({error}): is the other side newer?")))
+            }
         };
 
-        let outcome = Outcome::of(&reply);
-        let took = asker.arrived.elapsed();
-        core.meters.answered(kind, outcome, took);
-        tracing::debug!(
-            request = %numbers, kind = kind.label(), from = %asker.label, outcome = outcome.label(), ?took,
-            "request answered"
-        );
-
-        // What is asked for a backup rests as long as others need.
-        let is_timed = !waits && kind != Kind::Backup;
-        if is_timed && core.oversight.slow.is_some_and(|slow| took > slow) {
-            self.note_slow(&Slow { kind, numbers: &numbers, outcome, took, from: asker.label, stages: &stages });
-        }
-
+        let reply = reply.unwrap_or_else(Reply::Error);
+        served.end(asker.label, &reply, &scope.stages);
         match explaining {
-            Some(explaining) => explaining.end(reply, &stages),
+            Some(explaining) => explaining.end(reply, &scope.stages),
             None => reply,
-        }
-    }
-
-    /// Counts a slow request, and logs it unless there are too many.
-    fn note_slow(&self, slow: &Slow<'_>) {
-        let core = &self.0;
-        core.meters.slow_requests.one();
-        if let Some(left_out) = core.slow_log.may_log() {
-            let Slow { kind, numbers, outcome, took, from, stages } = slow;
-            let took_ms = millis(*took);
-            tracing::warn!(
-                request = %numbers, kind = kind.label(), from, outcome = outcome.label(), took_ms, %stages, left_out,
-                "slow request"
-            );
         }
     }
 
@@ -278,8 +225,8 @@ impl Serve {
         mode: WriteMode,
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
-        let span = tracing::debug_span!("coordinate_put", keys = put.items.len());
-        Box::pin(coordinate::put(&self.0.coordinator, from, put, mode, scope).instrument(span)).await.map(Reply::Put)
+        let put = Put { request: put, mode, is_forwarded: matches!(from, Identity::Node(_)) };
+        Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 
     async fn get(&self, get: GetRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
@@ -347,6 +294,12 @@ impl Serve {
     }
 }
 
+fn encoded(reply: &Reply) -> Bytes {
+    let mut frame = BytesMut::with_capacity(room_for(reply));
+    encode(reply, &mut frame);
+    frame.freeze()
+}
+
 /// Bytes that a reply takes, roughly: a frame that grows piece by piece is copied again and again.
 fn room_for(reply: &Reply) -> usize {
     /// With a causal context.
@@ -368,10 +321,4 @@ fn room_for(reply: &Reply) -> usize {
         _ => 0,
     };
     HEAD + values
-}
-
-/// When to answer with whatever there is: an error that says who did not answer must arrive while it is waited for.
-fn answer_by(asker: &Asker<'_>) -> Instant {
-    let patience = asker.deadline.saturating_duration_since(asker.arrived);
-    asker.deadline - (patience / 10).min(ANSWER_MARGIN)
 }

@@ -25,10 +25,14 @@ pub(crate) struct StartupGate {
 }
 
 impl StartupGate {
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.load(Ordering::Acquire)
+    }
+
     /// Waits until it is open.
     pub(crate) async fn pass(&self) {
         // One load for all requests but the first.
-        if !self.open.load(Ordering::Acquire) {
+        if !self.is_open() {
             self.opened.cancelled().await;
         }
     }

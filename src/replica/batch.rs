@@ -48,10 +48,11 @@ pub(crate) struct Minter<'a> {
     pub(crate) replaced: &'a Replaced,
 }
 
-/// What one operation came to.
-pub(crate) enum Outcome {
-    /// A version was named, or the write was found done; see [`Minted`].
-    Minted {
+/// What became of a version that was to be named.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Named {
+    /// It was, or the write was found done; see [`Minted`].
+    Done {
         /// The version's name.
         dot: Dot,
         /// See [`Minted::may_replace`].
@@ -59,6 +60,12 @@ pub(crate) enum Outcome {
     },
     /// No version was named: see [`Minting::Behind`].
     Behind,
+}
+
+/// What one operation came to.
+pub(crate) enum Outcome {
+    /// What became of each version.
+    Minted(Vec<Result<Named, ServeError>>),
     /// What became of each record.
     Merged(Vec<Result<Merged, ServeError>>),
     Done,
@@ -82,7 +89,7 @@ pub(crate) struct Plan {
     /// What to store, all or nothing.
     pub(crate) mutations: Vec<Mutation>,
     /// One outcome for each operation, in order.
-    pub(crate) outcomes: Vec<Result<Outcome, ServeError>>,
+    pub(crate) outcomes: Vec<Outcome>,
     /// The records among what is stored.
     pub(crate) changed: Vec<Changed>,
     /// What is to be remembered of requests once it is stored.
@@ -252,18 +259,18 @@ impl Gone {
 }
 
 impl Batch<'_, '_> {
-    fn apply(&mut self, op: &Op) -> Result<Outcome, ServeError> {
+    fn apply(&mut self, op: &Op) -> Outcome {
         match op {
-            Op::Mint(mint, _) => self.mint(mint),
-            Op::Apply(applies, _) => Ok(Outcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect())),
+            Op::Mint(mints, _) => Outcome::Minted(mints.iter().map(|mint| self.mint(mint)).collect()),
+            Op::Apply(applies, _) => Outcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect()),
             // The hints themselves are made once the records have their final form.
-            Op::Hint(..) => Ok(Outcome::Done),
+            Op::Hint(..) => Outcome::Done,
             Op::RemoveHint(done, _) => {
                 self.remove_hint(done);
-                Ok(Outcome::Done)
+                Outcome::Done
             }
-            Op::Reap(reap, _) => Ok(Outcome::Reaped(self.reap(reap))),
-            Op::Forget(forget, _) => Ok(Outcome::Reaped(self.forget(forget))),
+            Op::Reap(reap, _) => Outcome::Reaped(self.reap(reap)),
+            Op::Forget(forget, _) => Outcome::Reaped(self.forget(forget)),
         }
     }
 
@@ -281,7 +288,7 @@ impl Batch<'_, '_> {
         Ok((cell, dropped))
     }
 
-    fn mint(&mut self, mint: &Mint) -> Result<Outcome, ServeError> {
+    fn mint(&mut self, mint: &Mint) -> Result<Named, ServeError> {
         if mint.needs_whole && !self.minter.is_whole {
             let text = "this node's storage lost writes while the write waited; another owner can take it";
             return Err(ServeError::Unavailable(text.to_owned()));
@@ -296,7 +303,7 @@ impl Batch<'_, '_> {
         let mut state = cell.state.clone().or(dropped).unwrap_or_default();
 
         if was_replaced && !state.has_done(mint.request) {
-            let latest = state.last().map(|latest| Outcome::Minted { dot: latest.dot, may_replace: false });
+            let latest = state.last().map(|latest| Named::Done { dot: latest.dot, may_replace: false });
             return latest.ok_or_else(|| {
                 let text = "the write was done before, and what replaced it is not stored here any more";
                 ServeError::Unavailable(text.to_owned())
@@ -308,7 +315,7 @@ impl Batch<'_, '_> {
         let until = Stamp::at(mint.extent.until_ms.saturating_add(ahead_ms));
         let is_late = mint.replaces_all && stamp > until;
         if !mint.has_asked && !state.has_done(mint.request) && (is_late || self.is_behind(mint, &state)) {
-            return Ok(Outcome::Behind);
+            return Ok(Named::Behind);
         }
 
         let mut seen = Cow::Borrowed(&mint.seen);
@@ -352,7 +359,7 @@ impl Batch<'_, '_> {
             }
         }
 
-        Ok(Outcome::Minted { dot, may_replace })
+        Ok(Named::Done { dot, may_replace })
     }
 
     /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all of that.

@@ -54,7 +54,9 @@ use crate::replica::gauge::SizeGauge;
 use crate::replica::hints::HintBudget;
 use crate::replica::journal::Journal;
 use crate::replica::last_seen_writes::LastSeenWrites;
-pub(crate) use crate::replica::op::{Apply, Extent, Forget, Merged, Mint, Minted, Minting, Reap, RemoveHint, Step};
+pub(crate) use crate::replica::op::{
+    Apply, Extent, Forget, Merged, Mint, Minted, Minting, Reap, RemoveHint, Room, Step,
+};
 use crate::replica::op::{Op, ReplyTo};
 use crate::replica::places::Places;
 use crate::replica::read_gate::ReadGate;
@@ -161,9 +163,10 @@ impl Replica {
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Names and stores a new version, unless this replica is behind its writer.
-    pub(crate) async fn mint(&self, mint: Mint) -> Result<Minting, ServeError> {
-        self.ask(|reply| Op::Mint(mint, reply)).await
+    /// Names and stores new versions that have [`Room`] in one operation, unless this replica is behind their writers; one outcome
+    /// each, in order.
+    pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<Minting, ServeError>>, ServeError> {
+        self.ask(|reply| Op::Mint(mints, reply)).await
     }
 
     /// Merges a record.

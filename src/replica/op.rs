@@ -25,8 +25,8 @@ pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
 /// A write to this replica.
 #[derive(Debug)]
 pub(crate) enum Op {
-    /// Coordinate a new version here.
-    Mint(Mint, ReplyTo<Minting>),
+    /// Coordinate new versions here; one outcome each, in order.
+    Mint(Vec<Mint>, ReplyTo<Vec<Result<Minting, ServeError>>>),
     /// Merge records of another replica that came together; one outcome each, in order.
     Apply(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
     /// Make hints or bucket hints, at these places, for a record that is here already.
@@ -116,6 +116,13 @@ pub(crate) struct Mint {
     pub(crate) hints: Vec<Slot>,
 }
 
+impl Mint {
+    /// Bytes it holds in memory.
+    fn weight(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len) + self.slot.key.len()
+    }
+}
+
 /// What an overwrite replaces. One that was long on its way may have been sent to another node as well, and its client have gone on
 /// from there: what was written since then stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -183,13 +190,29 @@ impl Apply {
 
 /// How many of these records, from the first on, fit into one operation: one at least.
 pub(crate) fn fitting(applies: &[Apply]) -> usize {
-    let (mut slots, mut bytes) = (0, 0);
-    let fits = |apply: &&Apply| {
-        slots += 1 + apply.hints.len();
-        bytes += apply.weight();
-        slots <= SLOTS_MAX && bytes <= TOGETHER_BYTES
-    };
+    let mut room = Room::default();
+    let fits = |apply: &&Apply| room.fill(apply.hints.len(), apply.weight());
     applies.iter().take_while(fits).count().max(1).min(applies.len())
+}
+
+/// How full one operation is.
+#[derive(Debug, Default)]
+pub(crate) struct Room {
+    slots: usize,
+    bytes: usize,
+}
+
+impl Room {
+    /// Counts a version. False when it does not fit: then nothing more does.
+    pub(crate) fn take(&mut self, mint: &Mint) -> bool {
+        self.fill(mint.hints.len(), mint.weight())
+    }
+
+    fn fill(&mut self, hints: usize, bytes: usize) -> bool {
+        self.slots += 1 + hints;
+        self.bytes += bytes;
+        self.slots <= SLOTS_MAX && self.bytes <= TOGETHER_BYTES
+    }
 }
 
 /// A hint that reached its owner, by its own hint or by a bucket hint.
@@ -223,21 +246,24 @@ impl Op {
 
     /// The records that it makes or keeps, each with the places of the hints or bucket hints that go with it.
     pub(crate) fn kept(&self) -> impl Iterator<Item = (&Slot, &[Slot])> {
-        let (one, many): (Option<(&Slot, &[Slot])>, &[Apply]) = match self {
-            Self::Mint(mint, _) => (Some((&mint.slot, &mint.hints)), &[]),
-            Self::Apply(applies, _) => (None, applies),
-            Self::Hint(slot, hints, _) => (Some((slot, hints)), &[]),
-            Self::RemoveHint(..) | Self::Reap(..) | Self::Forget(..) => (None, &[]),
-        };
-        one.into_iter().chain(many.iter().map(|apply| (&apply.slot, &*apply.hints)))
+        let mints = if let Self::Mint(mints, _) = self { &mints[..] } else { &[] };
+        let applies = if let Self::Apply(applies, _) = self { &applies[..] } else { &[] };
+        let hinted = if let Self::Hint(slot, hints, _) = self { Some((slot, &hints[..])) } else { None };
+
+        let mints = mints.iter().map(|mint| (&mint.slot, &*mint.hints));
+        mints.chain(applies.iter().map(|apply| (&apply.slot, &*apply.hints))).chain(hinted)
     }
 
     /// How many operations it counts as.
     pub(crate) fn count(&self) -> usize {
-        if let Self::Apply(applies, _) = self { applies.len() } else { 1 }
+        match self {
+            Self::Mint(mints, _) => mints.len(),
+            Self::Apply(applies, _) => applies.len(),
+            Self::Hint(..) | Self::RemoveHint(..) | Self::Reap(..) | Self::Forget(..) => 1,
+        }
     }
 
-    /// Whether it is a put that nobody waits for any more.
+    /// Whether it is of puts that nobody waits for any more.
     pub(crate) fn is_abandoned(&self) -> bool {
         matches!(self, Self::Mint(_, reply) if reply.is_closed())
     }
@@ -254,7 +280,7 @@ impl Op {
     /// Places this operation reads at most.
     pub(crate) fn slots(&self) -> usize {
         let beside = match self {
-            Self::Mint(mint, _) => mint.hints.len(),
+            Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
             Self::Reap(reap, _) => 1 + reap.owners.len(),
@@ -267,7 +293,7 @@ impl Op {
     /// Bytes this operation holds in memory.
     pub(crate) fn weight(&self) -> usize {
         match self {
-            Self::Mint(mint, _) => mint.value.as_ref().map_or(0, Bytes::len) + mint.slot.key.len(),
+            Self::Mint(mints, _) => mints.iter().map(Mint::weight).sum(),
             Self::Apply(applies, _) => applies.iter().map(Apply::weight).sum(),
             Self::Hint(slot, ..) => slot.key.len(),
             Self::RemoveHint(done, _) => done.slot.key.len(),

@@ -11,7 +11,7 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
 use crate::replica::Write;
-use crate::replica::batch::{Changed, Minter, Outcome, plan};
+use crate::replica::batch::{Changed, Minter, Named, Outcome, plan};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record;
 use crate::replica::op::{Apply, Extent, Merged, Mint, Minted, Op, Reap, RemoveHint, SLOTS_MAX, Step, fitting};
@@ -53,6 +53,11 @@ pub(crate) struct Bench {
 
 pub(crate) fn key(name: &'static str) -> Slot {
     Slot { bucket: Bucket(1), key: Bytes::from_static(name.as_bytes()) }
+}
+
+/// The operation that names just this version.
+pub(crate) fn alone(mint: Mint) -> Op {
+    Op::Mint(vec![mint], oneshot::channel().0)
 }
 
 impl Bench {
@@ -119,10 +124,11 @@ impl Bench {
         ops.iter()
             .zip(outcomes)
             .map(|(op, outcome)| {
-                Ok(match (op, outcome?) {
-                    (Op::Mint(mint, _), Outcome::Minted { dot, may_replace }) => {
-                        plan.minted(&mint.slot, dot, may_replace)
-                    }
+                Ok(match (op, outcome) {
+                    (Op::Mint(mints, _), Outcome::Minted(named)) => match named[0].clone()? {
+                        Named::Done { dot, may_replace } => plan.minted(&mints[0].slot, dot, may_replace),
+                        Named::Behind => None,
+                    },
                     (Op::Apply(..), Outcome::Merged(together)) => {
                         if let [only] = &together[..] {
                             self.merged = only.clone()?;
@@ -148,8 +154,12 @@ impl Bench {
 
     /// An operation whose caller waits, as far as the batch can see.
     pub(crate) fn mint_op(&mut self, slot: &Slot, seen: Option<Context>, stand_in_for: &[NodeId]) -> Op {
+        alone(self.version(slot, seen, stand_in_for))
+    }
+
+    pub(crate) fn version(&mut self, slot: &Slot, seen: Option<Context>, stand_in_for: &[NodeId]) -> Mint {
         self.sequence += 1;
-        let mint = Mint {
+        Mint {
             slot: slot.clone(),
             replaces_all: seen.is_none(),
             seen: seen.unwrap_or_default(),
@@ -162,8 +172,7 @@ impl Bench {
             needs_whole: true,
             extent: Extent::ALL,
             hints: self.places(slot, stand_in_for),
-        };
-        Op::Mint(mint, oneshot::channel().0)
+        }
     }
 
     fn mint(&mut self, slot: &Slot, stand_in_for: &[NodeId]) -> Minted {
@@ -287,10 +296,10 @@ fn what_waited_while_the_storage_went_back_is_named_only_where_nobody_else_can()
     bench.mint(&slot, &[]);
     bench.is_whole = false;
     for needs_whole in [true, false] {
-        let Op::Mint(mint, reply) = bench.mint_op(&slot, Some(Context::new()), &[]) else { unreachable!() };
+        let mint = bench.version(&slot, Some(Context::new()), &[]);
         let mint = Mint { needs_whole, ..mint };
         let before = bench.state(&slot);
-        let minted = bench.run(&[Op::Mint(mint, reply)]).pop().unwrap();
+        let minted = bench.run(&[alone(mint)]).pop().unwrap();
         assert_eq!(matches!(minted, Err(ServeError::Unavailable(_))), needs_whole);
         assert_eq!(bench.state(&slot) == before, needs_whole);
     }
@@ -310,11 +319,11 @@ fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked(
     ];
     for (why, change) in cases {
         for has_asked in [false, true] {
-            let Op::Mint(mut mint, reply) = bench.mint_op(&slot, Some(Context::new()), &[]) else { unreachable!() };
+            let mut mint = bench.version(&slot, Some(Context::new()), &[]);
             change(&mut mint, &unknown);
             mint.has_asked = has_asked;
             let before = bench.state(&slot);
-            let minted = bench.run(&[Op::Mint(mint, reply)]).pop().unwrap().unwrap();
+            let minted = bench.run(&[alone(mint)]).pop().unwrap().unwrap();
             assert_eq!((minted.is_some(), bench.state(&slot) != before), (has_asked, has_asked), "{why}");
         }
     }
@@ -338,9 +347,9 @@ fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sen
         bench.sequence = 40;
         bench.mint(&slot, &[]);
         bench.wall_ms = 50;
-        let Op::Mint(mint, reply) = bench.mint_op(&slot, None, &[]) else { unreachable!() };
+        let mint = bench.version(&slot, None, &[]);
         let late = Mint { extent: Extent { until_ms: 20, came_late }, ..mint };
-        let minted = bench.run(&[Op::Mint(late, reply)]).pop().unwrap().unwrap().unwrap();
+        let minted = bench.run(&[alone(late)]).pop().unwrap().unwrap().unwrap();
         assert!(!minted.may_replace);
         bench.state(&slot).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
     };

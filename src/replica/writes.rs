@@ -11,12 +11,12 @@ use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
-use crate::replica::batch::{self, Minter, Outcome, Plan};
+use crate::replica::batch::{self, Minter, Named, Outcome, Plan};
 use crate::replica::errors::{storage_error, write_error};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hints::HintBudget;
 use crate::replica::journal::Journal;
-use crate::replica::op::{self, Minting, Op};
+use crate::replica::op::{self, Mint, Minting, Op};
 use crate::replica::read_gate::ReadGate;
 use crate::replica::replaced::Shared;
 use crate::replica::sent_twice::{self, SentTwice};
@@ -327,19 +327,22 @@ fn answer(ops: Vec<Op>, mut plan: Plan) {
     let outcomes = std::mem::take(&mut plan.outcomes);
     for (op, outcome) in ops.into_iter().zip(outcomes) {
         match (op, outcome) {
-            (Op::Mint(mint, reply), Ok(Outcome::Minted { dot, may_replace })) => {
-                let minted = plan.minted(&mint.slot, dot, may_replace).map(Minting::Done);
-                let minted = minted.ok_or_else(|| ServeError::Internal("a minted version has no record".to_owned()));
-                drop(reply.send(minted));
+            (Op::Mint(mints, reply), Outcome::Minted(named)) => {
+                let mintings = mints.into_iter().zip(named).map(|(mint, named)| minting(&plan, mint, named?));
+                drop(reply.send(Ok(mintings.collect())));
             }
-            (Op::Mint(mint, reply), Ok(Outcome::Behind)) => drop(reply.send(Ok(Minting::Behind(Box::new(mint))))),
-            (Op::Apply(_, reply), Ok(Outcome::Merged(merged))) => drop(reply.send(Ok(merged))),
-            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply), Ok(Outcome::Done)) => drop(reply.send(Ok(()))),
-            (Op::Reap(_, reply) | Op::Forget(_, reply), Ok(Outcome::Reaped(done))) => drop(reply.send(Ok(done))),
-            (op, Err(error)) => refuse(op, &error),
-            (op, Ok(_)) => refuse(op, &ServeError::Internal("an operation has no outcome".to_owned())),
+            (Op::Apply(_, reply), Outcome::Merged(merged)) => drop(reply.send(Ok(merged))),
+            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply), Outcome::Done) => drop(reply.send(Ok(()))),
+            (Op::Reap(_, reply) | Op::Forget(_, reply), Outcome::Reaped(done)) => drop(reply.send(Ok(done))),
+            (op, _) => refuse(op, &ServeError::Internal("an operation has no outcome".to_owned())),
         }
     }
+}
+
+fn minting(plan: &Plan, mint: Mint, named: Named) -> Result<Minting, ServeError> {
+    let Named::Done { dot, may_replace } = named else { return Ok(Minting::Behind(Box::new(mint))) };
+    let minted = plan.minted(&mint.slot, dot, may_replace).map(Minting::Done);
+    minted.ok_or_else(|| ServeError::Internal("a minted version has no record".to_owned()))
 }
 
 fn refuse(op: Op, error: &ServeError) {

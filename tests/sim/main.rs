@@ -30,6 +30,7 @@ mod refill;
 mod replace;
 mod storms;
 mod sync;
+mod together;
 mod traces;
 mod transport;
 mod unfailing;

@@ -21,7 +21,7 @@ use crate::replica::hint_record;
 use crate::replica::op::{Forget, Op, Reap, RemoveHint, Step};
 use crate::replica::system;
 use crate::replica::tests::reap::PARTITION;
-use crate::replica::tests::{Bench, key};
+use crate::replica::tests::{Bench, alone, key};
 use crate::store::Slot;
 use crate::types::{Epoch, NodeId};
 use crate::version::{Dot, Version};
@@ -215,12 +215,12 @@ impl World {
         }
         let seen = state.map(|state| state.context().clone()).unwrap_or_default();
         self.superseded.extend(self.named.keys().filter(|dot| seen.covers(**dot)));
-        let Op::Mint(mut mint, reply) = self.nodes[at].mint_op(&slot(), Some(seen), &[]) else { unreachable!() };
+        let mut mint = self.nodes[at].version(&slot(), Some(seen), &[]);
         if delete {
             mint.value = None;
         }
         let value = mint.value.clone();
-        let minted = self.nodes[at].run(&[Op::Mint(mint, reply)]).pop().unwrap().unwrap().unwrap();
+        let minted = self.nodes[at].run(&[alone(mint)]).pop().unwrap().unwrap().unwrap();
         assert_eq!(self.named.insert(minted.dot, value), None, "a name was given twice");
         self.equal.clear();
         let told = self.rng.random_range(0..OWNERS.len());
@@ -265,10 +265,9 @@ impl World {
     fn write_beside(&mut self, at: usize) {
         if self.beside.is_none() {
             self.tick();
-            let op = self.nodes[at].mint_op(&other_slot(), None, &[]);
-            let Op::Mint(mint, _) = &op else { unreachable!() };
+            let mint = self.nodes[at].version(&other_slot(), None, &[]);
             self.beside = mint.value.clone();
-            self.nodes[at].run(&[op]).pop().unwrap().unwrap();
+            self.nodes[at].run(&[alone(mint)]).pop().unwrap().unwrap();
         }
     }
 

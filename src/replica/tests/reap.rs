@@ -11,9 +11,9 @@ const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
 impl Bench {
     fn delete(&mut self, slot: &Slot, seen: Option<Context>) -> Bytes {
-        let Op::Mint(mut mint, reply) = self.mint_op(slot, seen, &[]) else { unreachable!() };
+        let mut mint = self.version(slot, seen, &[]);
         mint.value = None;
-        self.run(&[Op::Mint(mint, reply)]).pop().unwrap().unwrap().unwrap().record
+        self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
     }
 
     fn reap(&mut self, slot: &Slot, step: Step, seen: Context) -> bool {
@@ -220,11 +220,11 @@ impl World {
 
     fn write(&mut self, at: usize, delete: bool, seen: Context) {
         let owner = &mut self.owners[at];
-        let Op::Mint(mut mint, reply) = owner.mint_op(&key("a"), Some(seen), &[]) else { unreachable!() };
+        let mut mint = owner.version(&key("a"), Some(seen), &[]);
         if delete {
             mint.value = None;
         }
-        self.sent.push(owner.run(&[Op::Mint(mint, reply)]).pop().unwrap().unwrap().unwrap().record);
+        self.sent.push(owner.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record);
     }
 
     fn send(&mut self, to: usize) {

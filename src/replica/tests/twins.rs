@@ -283,7 +283,7 @@ impl World {
             extent,
             hints: Vec::new(),
         };
-        self.nodes[at].run(&[Op::Mint(mint, oneshot::channel().0)]).pop().unwrap()
+        self.nodes[at].run(&[alone(mint)]).pop().unwrap()
     }
 
     /// A replica merges a record; what it finds to be late it tells the others.

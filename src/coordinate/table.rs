@@ -1,0 +1,167 @@
+//! The puts that this node coordinates, as entries of a table: those that come at the same time go their way together.
+//!
+//! A *bunch* has one task, is one operation of the write loop with one answer, and has one timer. An entry that needs more than
+//! to be named, sent and acknowledged leaves its bunch, and goes on in a task of its own.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tracing::Span;
+
+use crate::coordinate::Coordinator;
+use crate::coordinate::entry::{Entry, Step, slow_storage};
+use crate::coordinate::spread::Spread;
+use crate::replica::{Mint, Minting, Replica, Room};
+use crate::wire::rpc::ServeError;
+
+/// The deadlines of one bunch differ by at most this part of the time that is left. Its timer goes by the earliest.
+const DEADLINE_PARTS: u32 = 64;
+/// Among how many of the latest bunches an entry looks for its own: clients may all have different deadlines.
+const LOOKED_AT: usize = 8;
+
+/// The puts of one node.
+pub(crate) struct Table {
+    pub(super) coordinator: Arc<Coordinator>,
+    /// Those whose task has not begun yet.
+    bunches: Mutex<Vec<Bunch>>,
+}
+
+impl Table {
+    pub(crate) fn new(coordinator: Arc<Coordinator>) -> Arc<Self> {
+        Arc::new(Self { coordinator, bunches: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Bunch>> {
+        self.bunches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The table while one request enters its keys, which keep their order.
+pub(super) struct Entering<'a> {
+    table: &'a Arc<Table>,
+    bunches: MutexGuard<'a, Vec<Bunch>>,
+}
+
+impl<'a> Entering<'a> {
+    pub(super) fn new(table: &'a Arc<Table>) -> Self {
+        Self { table, bunches: table.lock() }
+    }
+
+    /// Adds an entry with the version that is to be named for it.
+    pub(super) fn add(&mut self, entry: Entry, mint: Mint) {
+        if self.bunches.is_empty() {
+            // It runs when whoever is busy here has read all that came.
+            self.table.coordinator.env.spawn("puts", Turn(Some(self.table.clone())).run());
+        }
+
+        let deadline = entry.scope().deadline;
+        let is_alike = |bunch: &&mut Bunch| bunch.deadline <= deadline && deadline <= bunch.deadline + bunch.slack;
+        let alike = self.bunches.iter_mut().rev().take(LOOKED_AT).find(is_alike);
+        match alike.and_then(|bunch| bunch.room.take(&mint).then_some(bunch)) {
+            Some(bunch) => {
+                bunch.entries.push(entry);
+                bunch.mints.push(mint);
+            }
+            None => self.bunches.push(Bunch::of(entry, mint)),
+        }
+    }
+}
+
+/// Takes what is in the table, also if its task is dropped before it began: entries would keep their node alive for ever.
+struct Turn(Option<Arc<Table>>);
+
+impl Turn {
+    async fn run(mut self) {
+        let Some(table) = self.0.take() else { return };
+        let bunches = std::mem::take(&mut *table.lock());
+
+        match <[Bunch; 1]>::try_from(bunches) {
+            Ok([bunch]) => bunch.run(&table.coordinator.replica).await,
+            Err(bunches) => {
+                drop(join_all(bunches.into_iter().map(|bunch| bunch.run(&table.coordinator.replica))).await)
+            }
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some(table) = &self.0 {
+            let bunches = std::mem::take(&mut *table.lock());
+            drop(bunches);
+        }
+    }
+}
+
+struct Bunch {
+    deadline: Instant,
+    /// How much later the deadline of an entry may be.
+    slack: Duration,
+    room: Room,
+    entries: Vec<Entry>,
+    /// One for each entry.
+    mints: Vec<Mint>,
+}
+
+impl Bunch {
+    fn of(entry: Entry, mint: Mint) -> Self {
+        let scope = entry.scope();
+        let slack = scope.deadline.saturating_duration_since(scope.arrived) / DEADLINE_PARTS;
+        // Requests that come later may be due a little sooner.
+        let deadline = scope.deadline - slack / 2;
+
+        let mut room = Room::default();
+        room.take(&mint);
+        Self { deadline, slack, room, entries: vec![entry], mints: vec![mint] }
+    }
+
+    async fn run(self, replica: &Replica) {
+        let Self { deadline, entries, mints, .. } = self;
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(deadline));
+
+        let spans: Option<Vec<Span>> =
+            tracing::enabled!(tracing::Level::DEBUG).then(|| entries.iter().map(Entry::storage_span).collect());
+        let minted = tokio::select! {
+            biased;
+            minted = replica.mint(mints) => minted,
+            () = &mut timer => Err(slow_storage()),
+        };
+        drop(spans);
+
+        let mut sent = match minted {
+            Ok(minted) => send(entries, minted),
+            Err(error) => return entries.into_iter().for_each(|entry| entry.end(Err(error.clone()))),
+        };
+
+        // Peers answer for many entries at once, so there are few looks.
+        let answered = poll_fn(|context| {
+            let decided = sent.extract_if(.., |(_, spread)| spread.poll_decision(context).is_ready());
+            decided.for_each(|(entry, spread)| entry.decided(spread));
+            if sent.is_empty() { Poll::Ready(()) } else { timer.as_mut().poll(context) }
+        });
+        answered.await;
+
+        // Each has what is left until its own deadline.
+        sent.into_iter().for_each(|(entry, spread)| entry.go_on_alone(Step::Finish(spread)));
+    }
+}
+
+/// Sends the versions that were named to their replicas.
+fn send(entries: Vec<Entry>, minted: Vec<Result<Minting, ServeError>>) -> Vec<(Entry, Arc<Spread>)> {
+    let mut sent = Vec::with_capacity(entries.len());
+    for (mut entry, minting) in entries.into_iter().zip(minted) {
+        match minting {
+            Ok(Minting::Done(minted)) => {
+                let spread = entry.stored(minted);
+                sent.push((entry, spread));
+            }
+            Ok(Minting::Behind(mint)) => entry.go_on_alone(Step::Learn(mint)),
+            Err(error) => entry.end(Err(error)),
+        }
+    }
+    sent
+}

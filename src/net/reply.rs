@@ -1,0 +1,157 @@
+//! The way back to whoever asked on a lane. It can be kept and used later, so a request needs no task while it waits.
+
+use std::future::Future;
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quinn::SendStream;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+
+use crate::env::BoxTask;
+use crate::env::Env;
+use crate::limits;
+use crate::net::bulk;
+use crate::net::counters::NetCounters;
+use crate::net::error::CloseCode;
+use crate::net::frame;
+use crate::net::frame::Status;
+use crate::net::lane::Lane;
+use crate::net::peer::Peer;
+
+/// What all replies of one connection share.
+pub(crate) struct Replies {
+    pub(super) quic: quinn::Connection,
+    pub(super) peer: Arc<Peer>,
+    pub(super) counters: Arc<NetCounters>,
+    /// How long the peer may leave replies unread.
+    pub(super) patience: Duration,
+    pub(super) env: Env,
+    /// Bytes of large replies that the peer does not have yet.
+    pub(super) large: Semaphore,
+}
+
+impl Replies {
+    /// Sends a reply too large for a lane on a stream of its own.
+    async fn send_apart(&self, id: u64, status: Status, body: Bytes) {
+        let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
+            frame::put_reply_head(buffer, id, status);
+        });
+        let _share = bulk::acquire(&self.large, body.len()).await;
+        match self.quic.open_uni().await {
+            Ok(send) => self.write_large(send, [prefix, body]).await,
+            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply could not be sent"),
+        }
+    }
+
+    /// Writes a large reply and waits until the peer has it, so that its share of the send window is free again.
+    pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
+        self.counters.bulk_streams.one();
+        self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
+
+        match bulk::send(send, parts, self.patience).await {
+            Ok(sent) => {
+                if let Some(stream) = sent.leave() {
+                    drop(tokio::time::timeout(self.patience, stream.stopped()).await);
+                }
+            }
+            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply was broken off"),
+        }
+    }
+
+    /// Calls into a handler. If that panics, it costs one request.
+    pub(super) fn guarded<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
+        let outcome = catch_unwind(AssertUnwindSafe(call));
+        if outcome.is_err() {
+            tracing::error!(peer = %self.peer.label(), "a handler panicked; its request was dropped");
+        }
+        outcome.ok()
+    }
+
+    /// Most requests end at their first poll: a task only for the rest. Whatever wakes the request before that task first
+    /// polls it is not lost, since that poll looks again.
+    fn run(&self, mut task: BoxTask) {
+        if self.guarded(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop()))) == Some(Poll::Pending) {
+            self.env.spawn_boxed("net/request", task);
+        }
+    }
+}
+
+/// Ends the connection when nothing serves it any more: the last request is answered and the answer has arrived.
+impl Drop for Replies {
+    fn drop(&mut self) {
+        self.quic.close(CloseCode::Done.code(), b"shutting down");
+    }
+}
+
+/// How a handler's reply goes out.
+pub(super) fn framed(body: Bytes) -> (Status, Bytes) {
+    if body.len() > limits::FRAME_MAX { (Status::ReplyTooLarge, Bytes::new()) } else { (Status::Done, body) }
+}
+
+/// Answers one request of a lane. If it is dropped instead, by a panic or at shutdown, the asker is told so.
+pub struct Responder {
+    replies: Arc<Replies>,
+    lane: Arc<Lane>,
+    id: u64,
+    is_answered: bool,
+    /// The request's part of what its connection may have under way.
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+impl std::fmt::Debug for Responder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Responder").field("peer", self.replies.peer.label()).field("id", &self.id).finish()
+    }
+}
+
+impl Responder {
+    pub(super) fn new(replies: Arc<Replies>, lane: Arc<Lane>, id: u64, room: Option<OwnedSemaphorePermit>) -> Self {
+        Self { replies, lane, id, is_answered: false, _room: room }
+    }
+
+    /// Answers with this body, without waiting.
+    pub fn send(self, body: Bytes) {
+        let (status, body) = framed(body);
+        self.send_as(status, body);
+    }
+
+    /// Answers with what this comes to. Its first stretch, up to where it first waits, runs here.
+    pub fn run(self, body: impl Future<Output = Bytes> + Send + 'static) {
+        let replies = self.replies.clone();
+        replies.run(Box::pin(async move { self.send(body.await) }));
+    }
+
+    pub(super) fn send_as(mut self, status: Status, body: Bytes) {
+        self.is_answered = true;
+        self.replies.counters.frames_sent.one();
+
+        let fits = body.len() <= limits::LANE_FRAME_MAX;
+        if !fits || !self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
+            self.replies.clone().run(Box::pin(self.send_slowly(status, body)));
+        }
+    }
+
+    async fn send_slowly(self, status: Status, body: Bytes) {
+        if body.len() > limits::LANE_FRAME_MAX {
+            return self.replies.send_apart(self.id, status, body).await;
+        }
+        // Fails when the lane is closed, and then there is nobody left to answer.
+        let _closed = self.lane.push(|buffer| frame::put_reply(buffer, self.id, status, &body)).await;
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            // Without room nobody reads, and there is nothing left to do.
+            self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, Status::Broken, &[]));
+        }
+    }
+}

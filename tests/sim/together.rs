@@ -1,0 +1,79 @@
+//! Puts that come at the same time go their way together, and yet each by its own terms.
+
+use std::time::Duration;
+
+use dynamomini::client::{PutOptions, SetOptions};
+use dynamomini::store::{DiskFaults, Durability};
+use dynamomini::types::Condition;
+use futures_util::future::{join, join_all};
+use tokio::time::Instant;
+
+use crate::cluster::{Cluster, Setup, address};
+use crate::network::Conditions;
+use crate::world::simulate;
+
+const SHORT: Duration = Duration::from_millis(200);
+/// How long what holds the puts up takes.
+const HELD: Duration = Duration::from_millis(500);
+
+#[test]
+fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
+    for is_disk in [true, false] {
+        simulate(1, 0.0, move |simulation| async move {
+            let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+            let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            let client = cluster.pinned(1, 1).await;
+            client.set("warm", "w").await.unwrap();
+
+            if is_disk {
+                cluster.host(1).disk.set_faults(DiskFaults { slow: Some((HELD, HELD)), ..DiskFaults::default() });
+            } else {
+                for other in [2, 3] {
+                    cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = HELD);
+                }
+            }
+
+            let began = Instant::now();
+            let set = async |key: &'static str, timeout| {
+                (client.set_with(key, "value", SetOptions::default().timeout(timeout)).await, began.elapsed())
+            };
+            let (hurried, patient) = join(set("hurried", SHORT), set("patient", 20 * HELD)).await;
+
+            assert!(hurried.0.unwrap_err().may_have_applied() && hurried.1 <= SHORT + SHORT / 10);
+            assert!(patient.0.is_ok() && patient.1 >= HELD, "{patient:?}");
+        });
+    }
+}
+
+#[test]
+fn of_one_key_that_a_request_sets_more_often_than_fits_one_operation_the_last_value_stays() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = cluster.pinned(1, 1).await;
+        client.set("warm", "w").await.unwrap();
+
+        for written in client.multi_set((0..300).map(|number| ("key", number.to_string()))).await {
+            written.unwrap();
+        }
+        let found = client.get("key").await.unwrap();
+        assert_eq!(found.siblings.iter().map(|sibling| &sibling.value[..]).collect::<Vec<_>>(), [b"299"]);
+    });
+}
+
+#[test]
+fn a_put_that_is_refused_takes_no_other_along_and_nothing_stays_open() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = cluster.pinned(1, 1).await;
+        client.set("taken", "w").await.unwrap();
+        let open = cluster.in_flight(1).await;
+
+        let absent = PutOptions { condition: Some(Condition::IfAbsent), ..PutOptions::default() };
+        let siblings = (0..40).map(|_| client.put("crowded", "value", PutOptions::default()));
+        let (siblings, conditional) = join(join_all(siblings), client.put("taken", "value", absent)).await;
+
+        assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::limits::SIBLINGS_MAX);
+        assert!(conditional.is_err());
+        assert_eq!(cluster.in_flight(1).await, open);
+    });
+}
