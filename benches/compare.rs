@@ -23,7 +23,7 @@ use dynamomini::record;
 use dynamomini::store::Durability;
 use dynamomini::store::Engine;
 use dynamomini::store::Mutation;
-use dynamomini::store::Slot;
+use dynamomini::store::StorageKey;
 use dynamomini::store::StoreConfig;
 use dynamomini::types::Bucket;
 use dynamomini::types::Copies;
@@ -101,7 +101,7 @@ impl Pair {
 
     /// A record, and where it is.
     fn record(&self, number: usize, versions: usize) -> Mutation {
-        let key = record::storage_key(&Namespace::default(), format!("user/{number:09}").as_bytes());
+        let key = record::namespaced_key(&Namespace::default(), format!("user/{number:09}").as_bytes());
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
         let mut state = Siblings::new();
         for version in 0..versions as u64 {
@@ -117,7 +117,7 @@ impl Pair {
         }
         let value = record::encode(&self.hash, &key, &state);
         let bucket = self.buckets().bucket_of(record::position(&self.hash, &key).unwrap());
-        Mutation::Put { slot: Slot { bucket, key }, value }
+        Mutation::Put { slot: StorageKey { bucket, key }, value }
     }
 
     /// Which version a storage has of a record; none if zero.

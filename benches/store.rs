@@ -16,7 +16,7 @@ use dynamomini::store::Durability;
 use dynamomini::store::Engine;
 use dynamomini::store::Mutation;
 use dynamomini::store::RedisConfig;
-use dynamomini::store::Slot;
+use dynamomini::store::StorageKey;
 use dynamomini::store::StoreConfig;
 use dynamomini::store::StoreIdentity;
 use dynamomini::types::Bucket;
@@ -129,14 +129,15 @@ async fn step(engine: &Engine, (what, batch): (&str, usize), count: u64, records
             random ^= random << 17;
             if what == "at random" { random % records } else { at }
         };
-        let slots = (first..first + batch as u64).map(number).map(slot);
+        let storage_keys = (first..first + batch as u64).map(number).map(storage_key);
         let begun = Instant::now();
         if what == "get" {
-            let slots: Vec<_> = slots.collect();
-            let values = engine.get_many(&slots).await.expect("reads");
+            let storage_keys: Vec<_> = storage_keys.collect();
+            let values = engine.get_many(&storage_keys).await.expect("reads");
             assert!(values.iter().all(|value| value.as_ref().is_some_and(|value| value.len() == 1024)));
         } else {
-            let puts = slots.map(|slot| Mutation::Put { slot, value: value.clone() }).collect();
+            let puts =
+                storage_keys.map(|storage_key| Mutation::Put { slot: storage_key, value: value.clone() }).collect();
             engine.write(engine.epoch(), puts).await.expect("writes");
         }
         took.push(begun.elapsed());
@@ -168,12 +169,12 @@ fn space(path: &std::path::Path) -> u64 {
     std::fs::read_dir(path).expect("a directory").map(|entry| space(&entry.expect("an entry").path())).sum()
 }
 
-/// The slot of a record: keys are scattered, as hashes are.
-fn slot(number: u64) -> Slot {
+/// The storage key of a record: keys are scattered, as hashes are.
+fn storage_key(number: u64) -> StorageKey {
     let scattered = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let key = [scattered.to_be_bytes(), number.to_be_bytes()].concat();
     let partition = u32::try_from(scattered >> 58).expect("six bits");
-    Slot { bucket: Bucket(partition), key: Bytes::from(key) }
+    StorageKey { bucket: Bucket(partition), key: Bytes::from(key) }
 }
 
 /// CPU time of a process so far, user and system, in microseconds; clock ticks are 10 ms on Linux.

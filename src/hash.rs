@@ -59,10 +59,10 @@ impl ClusterHash {
         self.parts(Domain::Position, &[namespace.as_bytes(), key])
     }
 
-    /// The checksum of a record's body, bound to the storage key that it belongs to, so that a record that was
+    /// The checksum of a record's body, bound to the namespaced key that it belongs to, so that a record that was
     /// misplaced is as damaged as one with a flipped bit.
-    pub fn checksum(&self, storage_key: &[u8], body: &[u8]) -> u64 {
-        self.parts(Domain::Checksum, &[storage_key, body])
+    pub fn checksum(&self, namespaced_key: &[u8], body: &[u8]) -> u64 {
+        self.parts(Domain::Checksum, &[namespaced_key, body])
     }
 
     /// A score for placement decisions: unrelated numbers for each (partition, node, salt).
@@ -85,8 +85,8 @@ impl ClusterHash {
     }
 
     /// Where a stored key lies among the leaves of a hash tree; unrelated to its position.
-    pub fn tree_key(&self, storage_key: &[u8]) -> u64 {
-        self.parts(Domain::TreeKey, &[storage_key])
+    pub fn tree_key(&self, namespaced_key: &[u8]) -> u64 {
+        self.parts(Domain::TreeKey, &[namespaced_key])
     }
 
     /// What a record with this digest, under the key with this [`ClusterHash::tree_key`], adds to its leaf. Sums of such
@@ -99,11 +99,11 @@ impl ClusterHash {
     }
 
     /// A number for one client's write of one key; two have the same but for an accident of 1 in 2^128.
-    pub fn write(&self, storage_key: &[u8], client: u64, sequence: u64) -> u128 {
+    pub fn write(&self, namespaced_key: &[u8], client: u64, sequence: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::Write as u64), self.key.1);
         write_number(&mut hasher, client);
         write_number(&mut hasher, sequence);
-        hasher.write(storage_key);
+        hasher.write(namespaced_key);
         hasher.finish128().as_u128()
     }
 

@@ -1,7 +1,7 @@
 //! The stored form of one key: format version, checksum, causal context, versions, values.
 //!
 //! Layout: `[format: u8][checksum: u64 LE][body]`, where the body is a postcard header followed by the values one after
-//! another. The checksum (keyed SipHash-1-3) covers the body, the storage key and the format, so a damaged or misplaced
+//! another. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so a damaged or misplaced
 //! record is recognised on every read. The encoding is canonical: equal states are equal bytes, so the checksum is also the digest
 //! by which replicas compare what they hold.
 
@@ -31,7 +31,7 @@ pub enum RecordError {
 }
 
 /// The key under which a user's key is stored within its partition: namespace, a zero byte, key.
-pub fn storage_key(namespace: &Namespace, key: &[u8]) -> Bytes {
+pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(namespace.as_str().len() + 1 + key.len());
     bytes.put_slice(namespace.as_str().as_bytes());
     bytes.put_u8(0);
@@ -39,19 +39,31 @@ pub fn storage_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// The namespace and key of a storage key. `None` when it is not one.
-pub fn split_storage_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
+/// The namespace and key of a namespaced key. `None` when it is not one.
+pub fn split_namespaced_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
     let name = namespace_of(stored)?;
     Some((Namespace::new(name).ok()?, stored.slice(name.len() + 1..)))
 }
 
-/// The name of the namespace in a storage key. `None` when it is not one.
+/// The earlier name of [`namespaced_key`].
+#[deprecated(note = "use `namespaced_key`")]
+pub fn storage_key(namespace: &Namespace, key: &[u8]) -> Bytes {
+    namespaced_key(namespace, key)
+}
+
+/// The earlier name of [`split_namespaced_key`].
+#[deprecated(note = "use `split_namespaced_key`")]
+pub fn split_storage_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
+    split_namespaced_key(stored)
+}
+
+/// The name of the namespace in a namespaced key. `None` when it is not one.
 pub fn namespace_of(stored: &[u8]) -> Option<&str> {
     let zero = stored.iter().position(|byte| *byte == 0)?;
     std::str::from_utf8(&stored[..zero]).ok()
 }
 
-/// Where a storage key lies in the hash space. `None` when it is not one.
+/// Where a namespaced key lies in the hash space. `None` when it is not one.
 pub fn position(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     let name = namespace_of(stored)?;
     Some(hash.position_in(name, &stored[name.len() + 1..]))
@@ -75,8 +87,8 @@ struct VersionHeader<Names> {
     supersedes: Names,
 }
 
-/// Encodes the state of the key that is stored under `storage_key`.
-pub fn encode(hash: &ClusterHash, storage_key: &[u8], siblings: &Siblings) -> Bytes {
+/// Encodes the state of the key that is stored under `namespaced_key`.
+pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) -> Bytes {
     let mut bytes = Vec::with_capacity(room_for(siblings));
     bytes.resize(PREFIX, 0);
     let mut bytes = put_header(siblings, bytes).expect("plain numbers always encode into memory");
@@ -84,7 +96,7 @@ pub fn encode(hash: &ClusterHash, storage_key: &[u8], siblings: &Siblings) -> By
         bytes.extend_from_slice(value);
     }
     bytes[0] = FORMAT;
-    let checksum = checksum(hash, storage_key, FORMAT, &bytes[PREFIX..]);
+    let checksum = checksum(hash, namespaced_key, FORMAT, &bytes[PREFIX..]);
     bytes[1..PREFIX].copy_from_slice(&checksum.to_le_bytes());
     bytes.into()
 }
@@ -120,9 +132,9 @@ fn put_header(siblings: &Siblings, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> 
 /// Checks and decodes a record; its values are slices of `record`.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are not the record of this storage key.
-pub fn decode(hash: &ClusterHash, storage_key: &[u8], record: &Bytes) -> Result<Siblings, RecordError> {
-    check(hash, storage_key, record)?;
+/// [`RecordError`] when the bytes are not the record of this namespaced key.
+pub fn decode(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<Siblings, RecordError> {
+    check(hash, namespaced_key, record)?;
     decode_checked(record)
 }
 
@@ -141,11 +153,11 @@ pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
 /// Checks format and checksum without decoding.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are not the record of this storage key.
-pub fn check(hash: &ClusterHash, storage_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
+/// [`RecordError`] when the bytes are not the record of this namespaced key.
+pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
     let format = *record.first().ok_or(RecordError::Damaged)?;
     let stored = digest(record).ok_or(RecordError::Damaged)?;
-    if stored != checksum(hash, storage_key, format, &record[PREFIX..]) {
+    if stored != checksum(hash, namespaced_key, format, &record[PREFIX..]) {
         return Err(RecordError::Damaged);
     }
     if format == FORMAT { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
@@ -153,8 +165,8 @@ pub fn check(hash: &ClusterHash, storage_key: &[u8], record: &Bytes) -> Result<(
 
 /// The format counts, from the first one on: a damaged number must not look like a later version's record, which nobody
 /// would repair.
-fn checksum(hash: &ClusterHash, storage_key: &[u8], format: u8, body: &[u8]) -> u64 {
-    hash.checksum(storage_key, body).wrapping_add(u64::from(format.wrapping_sub(1)))
+fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) -> u64 {
+    hash.checksum(namespaced_key, body).wrapping_add(u64::from(format.wrapping_sub(1)))
 }
 
 /// The digest of a record, as it was stored: equal for equal states. `None` when the bytes are too short.
@@ -252,12 +264,12 @@ mod tests {
     }
 
     #[test]
-    fn storage_keys_split_again() {
+    fn namespaced_keys_split_again() {
         let ns = Namespace::new("orders").unwrap();
-        let stored = storage_key(&ns, b"\0k\0");
+        let stored = namespaced_key(&ns, b"\0k\0");
         assert_eq!(position(&hash(), &stored), Some(hash().position(&ns, b"\0k\0")));
-        assert_eq!(split_storage_key(&stored), Some((ns, Bytes::from_static(b"\0k\0"))));
-        assert_eq!(split_storage_key(&Bytes::from_static(b"nozero")), None);
+        assert_eq!(split_namespaced_key(&stored), Some((ns, Bytes::from_static(b"\0k\0"))));
+        assert_eq!(split_namespaced_key(&Bytes::from_static(b"nozero")), None);
     }
 
     proptest! {

@@ -19,7 +19,7 @@ pub struct Position {
 impl Position {
     /// Of a key as storages have it. `None` when it is no such key.
     pub fn of(hash: &ClusterHash, partitions: Partitions, stored: &Bytes) -> Option<Self> {
-        let (namespace, key) = record::split_storage_key(stored)?;
+        let (namespace, key) = record::split_namespaced_key(stored)?;
         let bucket = partitions.bucket_of(hash.position(&namespace, &key));
         Some(Self { namespace: namespace.to_string(), bucket, key })
     }

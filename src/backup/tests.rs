@@ -89,7 +89,7 @@ fn keys_are_in_the_order_in_which_clusters_are_read() {
     let hash = ClusterHash::new(&about().cluster);
     let partitions = about().partitions;
     let namespace = Namespace::default();
-    let position = |key: &[u8]| Position::of(&hash, partitions, &record::storage_key(&namespace, key)).unwrap();
+    let position = |key: &[u8]| Position::of(&hash, partitions, &record::namespaced_key(&namespace, key)).unwrap();
     let one = position(b"one");
     assert_eq!(one.bucket, partitions.bucket_of(hash.position(&namespace, b"one")));
     assert_eq!((&*one.namespace, &one.key[..]), ("default", &b"one"[..]));

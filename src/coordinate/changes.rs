@@ -30,7 +30,7 @@ use crate::net::Peer;
 use crate::record;
 use crate::replica::journal::Since;
 use crate::replica::storage_error;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::Bucket;
 use crate::version::Siblings;
 use crate::wire::blob::Blob;
@@ -106,7 +106,7 @@ async fn tell_until(
         return Err(ServeError::Invalid("what is known is not in order".to_owned()));
     }
 
-    let prefix = record::storage_key(&request.namespace, &request.prefix);
+    let prefix = record::namespaced_key(&request.namespace, &request.prefix);
     let teller = Teller { coordinator, request: &request, prefix, known, keys_only: *keys_only, scope };
     if let Some(reading) = reading {
         return teller.read(reading.clone()).await;
@@ -160,7 +160,7 @@ fn is_known(known: &Moment, state: &Siblings) -> bool {
 struct Teller<'a> {
     coordinator: &'a Arc<Coordinator>,
     request: &'a ChangesRequest,
-    /// Of storage keys.
+    /// Of namespaced keys.
     prefix: Bytes,
     known: &'a Moment,
     keys_only: bool,
@@ -191,10 +191,10 @@ impl Teller<'_> {
                 return Ok((items, self.mark(reach, *place)));
             }
 
-            let new = some.iter().filter(|(_, entry)| seen.insert(&entry.slot));
+            let new = some.iter().filter(|(_, entry)| seen.insert(&entry.storage_key));
             let cause = |replaces| if replaces { Cause::Replaced } else { Cause::Made };
-            let slots = new.map(|(_, entry)| (entry.slot.clone(), cause(entry.replaces)));
-            items.extend(self.news(slots.collect()).await?);
+            let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), cause(entry.replaces)));
+            items.extend(self.news(storage_keys.collect()).await?);
         }
         Ok((items, self.mark(since.reach, since.next)))
     }
@@ -237,7 +237,7 @@ impl Teller<'_> {
                 break;
             }
 
-            let after = cursor.after.as_ref().map(|after| record::storage_key(&self.request.namespace, after));
+            let after = cursor.after.as_ref().map(|after| record::namespaced_key(&self.request.namespace, after));
             let most = (limits::CHANGES_MAX, limits::SCAN_PAGE_BYTES);
             let mut pages = coordinator.replica.walk_bucket(cursor.bucket, &self.prefix, most).behind(after);
             let page = pages.next().await.map_err(|error| storage_error(&error))?.unwrap_or_default();
@@ -248,13 +248,14 @@ impl Teller<'_> {
             };
             let news = page.iter().filter(|(key, record)| is_news(key, record));
 
-            let slot = |key: &Bytes| Slot { bucket: cursor.bucket, key: key.clone() };
-            let slots: Vec<(Slot, Cause)> = news.map(|(key, _)| (slot(key), Cause::Found)).collect();
-            for some in slots.chunks(AT_ONCE) {
+            let storage_key = |key: &Bytes| StorageKey { bucket: cursor.bucket, key: key.clone() };
+            let storage_keys: Vec<(StorageKey, Cause)> =
+                news.map(|(key, _)| (storage_key(key), Cause::Found)).collect();
+            for some in storage_keys.chunks(AT_ONCE) {
                 items.extend(self.news(some.to_vec()).await?);
             }
 
-            cursor = match pages.place().and_then(|key| record::split_storage_key(&key)) {
+            cursor = match pages.place().and_then(|key| record::split_namespaced_key(&key)) {
                 Some((_, key)) => ScanCursor { after: Some(Blob(key)), ..cursor },
                 None => ScanCursor { bucket: Bucket(cursor.bucket.0 + 1), after: None },
             };
@@ -278,7 +279,7 @@ impl Teller<'_> {
     }
 
     /// The keys at these places that have changed, as far as the asker knows.
-    async fn news(&self, slots: Vec<(Slot, Cause)>) -> Result<Items, ServeError> {
+    async fn news(&self, storage_keys: Vec<(StorageKey, Cause)>) -> Result<Items, ServeError> {
         let coordinator = self.coordinator;
         // Only now does it hold records, and go by a layout: to wait for changes is no work.
         let work = coordinator.in_flight.begin();
@@ -291,11 +292,14 @@ impl Teller<'_> {
         let policy = policy(&view, namespace)?;
         let level = Level { needed: records::answering(&view, namespace, None)?, strict: false };
 
-        let stored = coordinator.replica.fetch(slots.iter().map(|(slot, _)| slot.clone()).collect()).await?;
-        let state = async |((slot, cause), record): (&(Slot, Cause), Option<Bytes>)| {
+        let stored = coordinator
+            .replica
+            .fetch(storage_keys.iter().map(|(storage_key, _)| storage_key.clone()).collect())
+            .await?;
+        let state = async |((storage_key, cause), record): (&(StorageKey, Cause), Option<Bytes>)| {
             let Some(record) = record else { return Ok(None) };
             // Of one that cannot be read, others know what is in it.
-            let own = coordinator.replica.decode(&slot.key, &record).unwrap_or_default();
+            let own = coordinator.replica.decode(&storage_key.key, &record).unwrap_or_default();
             if !own.is_empty() {
                 match cause {
                     Cause::Replaced => return Ok(Some(own)),
@@ -305,14 +309,14 @@ impl Teller<'_> {
                 }
             }
 
-            let mut state = Box::pin(get::read(coordinator, ring, policy, slot, level, scope)).await?;
+            let mut state = Box::pin(get::read(coordinator, ring, policy, storage_key, level, scope)).await?;
             state.merge(&own);
             Ok::<_, ServeError>(Some(state).filter(|state| !self.knows(state)))
         };
-        let states = try_join_all(slots.iter().zip(stored).map(state)).await?;
+        let states = try_join_all(storage_keys.iter().zip(stored).map(state)).await?;
 
-        let found = slots.iter().zip(states).filter_map(|((slot, _), state)| {
-            let (_, key) = record::split_storage_key(&slot.key)?;
+        let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
+            let (_, key) = record::split_namespaced_key(&storage_key.key)?;
             let mut found =
                 get::found(policy, &coordinator.places.of(namespace, &key), &state?, coordinator.env.wall_ms());
             if self.keys_only {

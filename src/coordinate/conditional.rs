@@ -23,7 +23,7 @@ use crate::members::peers::PeerError;
 use crate::quorum::Miss;
 use crate::replica::places::Owners;
 use crate::replica::system;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{Condition, NodeId, TraceId};
 use crate::version::Causality::{After, Equal};
 use crate::version::{Context, Siblings};
@@ -73,8 +73,8 @@ pub(crate) async fn reserve(
             Err(Failure::Contended(_)) if Instant::now() + backoff.longest() < options.deadline => {}
             Err(Failure::Outvoted(_)) if !has_learnt => {
                 has_learnt = true;
-                let slot = coordinator.places.slot_of(ask.slot.clone())?;
-                learn::learn(coordinator, &slot, None, owners, needed, scope).await;
+                let storage_key = coordinator.places.storage_key_of(ask.slot.clone())?;
+                learn::learn(coordinator, &storage_key, None, owners, needed, scope).await;
                 continue;
             }
             Err(Failure::Contended(error) | Failure::Outvoted(error) | Failure::Final(error)) => return Err(error),
@@ -244,7 +244,9 @@ impl<'a> Round<'a> {
 
 async fn release_one(coordinator: &Arc<Coordinator>, node: NodeId, ask: &ReserveRequest, trace: TraceId) {
     if node == coordinator.id {
-        coordinator.reservations.release(&Slot { bucket: ask.slot.bucket, key: ask.slot.key.0.clone() }, ask.token);
+        coordinator
+            .reservations
+            .release(&StorageKey { bucket: ask.slot.bucket, key: ask.slot.key.0.clone() }, ask.token);
         return;
     }
 
@@ -286,17 +288,17 @@ pub(crate) async fn grant(
     deadline: Instant,
 ) -> Result<Option<Context>, ServeError> {
     let epoch = coordinator.replica.wait_until_readable(deadline).await?;
-    let slot = coordinator.places.slot_of(ask.slot.clone())?;
+    let storage_key = coordinator.places.storage_key_of(ask.slot.clone())?;
     // First the reservation, then the look: what was written under an earlier one is seen.
-    if !coordinator.reservations.reserve(&slot, (ask.request, ask.token), Duration::from_millis(ask.lease_ms))? {
+    if !coordinator.reservations.reserve(&storage_key, (ask.request, ask.token), Duration::from_millis(ask.lease_ms))? {
         return Ok(None);
     }
 
-    let checked = check(coordinator, &slot, ask).await;
+    let checked = check(coordinator, &storage_key, ask).await;
     // A refusal says as much of what is here as a promise.
     let checked = coordinator.replica.still_reads(epoch).and(checked);
     if checked.is_err() {
-        coordinator.reservations.release(&slot, ask.token);
+        coordinator.reservations.release(&storage_key, ask.token);
     }
     checked.map(Some)
 }
@@ -308,7 +310,7 @@ async fn check_forgotten(base: &Base, ask: &ReserveRequest) -> Result<(), ServeE
     if ask.condition != Condition::IfCurrent || names_nothing {
         return Ok(());
     }
-    match base.replica.fetch(vec![system::floor_slot(base.id)]).await?.pop().flatten() {
+    match base.replica.fetch(vec![system::floor_key(base.id)]).await?.pop().flatten() {
         None => Ok(()),
         Some(_) => Err(ServeError::Unavailable(
             "nothing is stored here of a key that was read: it may have been deleted since; read it again".to_owned(),
@@ -316,14 +318,14 @@ async fn check_forgotten(base: &Base, ask: &ReserveRequest) -> Result<(), ServeE
     }
 }
 
-async fn check(base: &Base, slot: &Slot, ask: &ReserveRequest) -> Result<Context, ServeError> {
-    let record = base.replica.fetch(vec![slot.clone()]).await?.pop().flatten();
+async fn check(base: &Base, storage_key: &StorageKey, ask: &ReserveRequest) -> Result<Context, ServeError> {
+    let record = base.replica.fetch(vec![storage_key.clone()]).await?.pop().flatten();
     let state = match record {
         None => {
             check_forgotten(base, ask).await?;
             Siblings::new()
         }
-        Some(record) => base.replica.decode(&slot.key, &record)?,
+        Some(record) => base.replica.decode(&storage_key.key, &record)?,
     };
 
     let met = match ask.condition {

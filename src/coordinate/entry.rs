@@ -15,7 +15,7 @@ use crate::coordinate::spread::{Spread, StandIns, Terms};
 use crate::coordinate::{learn, of_both, quorum_error, replace, silent};
 use crate::env::millis;
 use crate::quorum::{Miss, PutQuorum, PutStep};
-use crate::replica::places::{Owners, Place, slot_ref};
+use crate::replica::places::{Owners, Place, key_ref};
 use crate::replica::{Mint, Minted, Minting};
 use crate::stats::Stage;
 use crate::types::{Condition, NamespacePolicy, NodeId};
@@ -121,7 +121,7 @@ impl Entry {
         };
 
         Mint {
-            slot: self.place.slot.clone(),
+            storage_key: self.place.storage_key.clone(),
             seen,
             replaces_all: self.replaces,
             request: name,
@@ -132,7 +132,7 @@ impl Entry {
             has_asked: false,
             needs_whole: request.has_trusted(owners.read),
             extent: request.terms.extent,
-            hints: coordinator.replica.hint_places(&self.place.slot, &stand_in_for),
+            hints: coordinator.replica.hint_places(&self.place.storage_key, &stand_in_for),
         }
     }
 
@@ -284,14 +284,21 @@ impl Entry {
     /// Takes in what the other owners hold of the key. Returns whether one of them knows that this write was replaced.
     async fn ask_others(&self, name: RequestId) -> Result<bool, ServeError> {
         let request = &*self.request;
-        let slot = &self.place.slot;
+        let storage_key = &self.place.storage_key;
         let _turn = request.asking.acquire().await;
 
         let name = if request.is_repeated { name.sent_twice() } else { name.plain() };
         // This replica gets its notice, too. What it knows itself counts when the version is named.
-        request.coordinator.replica.was_replaced(slot, name)?;
-        Ok(learn::learn(&request.coordinator, slot, Some(name), self.owners(), request.terms.needed, self.scope())
-            .await)
+        request.coordinator.replica.was_replaced(storage_key, name)?;
+        Ok(learn::learn(
+            &request.coordinator,
+            storage_key,
+            Some(name),
+            self.owners(),
+            request.terms.needed,
+            self.scope(),
+        )
+        .await)
     }
 
     /// Reserves the key at a majority of its owners, which find the condition met.
@@ -300,7 +307,7 @@ impl Entry {
         let scope = request.scope();
         let began = Instant::now();
         let ask = ReserveRequest {
-            slot: slot_ref(&self.place.slot),
+            slot: key_ref(&self.place.storage_key),
             condition,
             seen: item.context.context.clone(),
             after: item.context.wrote.clone(),
@@ -324,7 +331,7 @@ impl Entry {
     /// Names and stores the version here. Where this replica is behind, the other owners are asked first.
     async fn mint(&self, mut mint: Mint) -> Result<Minted, ServeError> {
         let coordinator = &self.request.coordinator;
-        let begin = |reserved: &Reserved| coordinator.reservations.begin(mint.slot.clone(), reserved.token);
+        let begin = |reserved: &Reserved| coordinator.reservations.begin(mint.storage_key.clone(), reserved.token);
         let _writing = self.reserved.as_deref().map(begin).transpose()?;
 
         loop {
@@ -360,7 +367,7 @@ impl Entry {
         let scope = self.scope();
         coordinator.meters.replaced_again.one();
         // A late copy of what is replaced may come here, and must be known then.
-        learn::learn(coordinator, &self.place.slot, None, self.owners(), self.request.terms.needed, scope).await;
+        learn::learn(coordinator, &self.place.storage_key, None, self.owners(), self.request.terms.needed, scope).await;
 
         let written = timeout_at(scope.deadline, replace::supersede(coordinator, &self.place, minted, missed));
         let slow = |_| Err(ServeError::Deadline("the storage is slow".to_owned()));

@@ -21,11 +21,11 @@ use crate::members::peers::{CallOptions, PeerError, empty};
 use crate::quorum::{GetQuorum, GetStep, Miss, Role};
 use crate::record;
 use crate::replica::Apply;
-use crate::replica::places::{Place, slot_ref};
+use crate::replica::places::{Place, key_ref};
 use crate::replica::stored::decode_one;
 use crate::ring::Ring;
 use crate::stats::Stage;
-use crate::store::{Held, Slot};
+use crate::store::{Held, StorageKey};
 use crate::types::{ConflictPolicy, NamespacePolicy, NodeId, TraceId};
 use crate::version::{Siblings, Version, names};
 use crate::wire::blob::Blob;
@@ -54,7 +54,8 @@ pub(crate) async fn get(
         rpc::check_key(key)?;
         let place = coordinator.places.of(&request.namespace, key);
         let level = Level { needed, strict: request.strict };
-        let state = read(coordinator, ring(&view, &request.namespace)?, policy, &place.slot, level, scope).await?;
+        let state =
+            read(coordinator, ring(&view, &request.namespace)?, policy, &place.storage_key, level, scope).await?;
         Ok(found(policy, &place, &state, coordinator.env.wall_ms()))
     };
 
@@ -125,13 +126,13 @@ pub(super) async fn read(
     coordinator: &Arc<Coordinator>,
     ring: &Ring,
     policy: &NamespacePolicy,
-    slot: &Slot,
+    storage_key: &StorageKey,
     Level { needed, strict }: Level,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let (candidates, trip) = candidates(coordinator, ring, policy, slot, needed);
+    let (candidates, trip) = candidates(coordinator, ring, policy, storage_key, needed);
     coordinator.read_hedge.began();
-    let mut fast = Asking::start(coordinator, slot, scope, needed, trip, &candidates, false);
+    let mut fast = Asking::start(coordinator, storage_key, scope, needed, trip, &candidates, false);
     if coordinator.read_hedge.is_far(trip) {
         // This node's own record is not lost on the way, so others need not send theirs.
         let is_own = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
@@ -155,8 +156,8 @@ pub(super) async fn read(
     let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| answered.contains(node));
     first.extend(others);
 
-    let full = Asking::start(coordinator, slot, scope, needed, trip, &first, true);
-    let owners = ring.preference_list(coordinator.places.partition_in(ring, slot));
+    let full = Asking::start(coordinator, storage_key, scope, needed, trip, &first, true);
+    let owners = ring.preference_list(coordinator.places.partition_in(ring, storage_key));
     // Boxed, since most reads need no room for it.
     Box::pin(full.bring_together(owners, Level { needed, strict })).await
 }
@@ -167,10 +168,10 @@ fn candidates(
     coordinator: &Coordinator,
     ring: &Ring,
     policy: &NamespacePolicy,
-    slot: &Slot,
+    storage_key: &StorageKey,
     needed: u8,
 ) -> (Vec<(NodeId, Role)>, Duration) {
-    let partition = coordinator.places.partition_in(ring, slot);
+    let partition = coordinator.places.partition_in(ring, storage_key);
     let owners = ring.preference_list(partition);
     let (up, down) = coordinator.ranked(owners);
     let first = up.iter().take(usize::from(needed));
@@ -220,7 +221,7 @@ fn next_answer(asked: &mut Vec<Asked>) -> impl Future<Output = Option<(NodeId, R
 /// A read under way at several replicas.
 struct Asking<'a> {
     coordinator: &'a Arc<Coordinator>,
-    slot: &'a Slot,
+    storage_key: &'a StorageKey,
     scope: RequestScope<'a>,
     quorum: GetQuorum,
     began: Instant,
@@ -235,7 +236,7 @@ impl<'a> Asking<'a> {
     /// Asks the first `needed` candidates: all for their records, or, unless `full`, all but one for digests.
     fn start(
         coordinator: &'a Arc<Coordinator>,
-        slot: &'a Slot,
+        storage_key: &'a StorageKey,
         scope: RequestScope<'a>,
         needed: u8,
         trip: Duration,
@@ -244,7 +245,8 @@ impl<'a> Asking<'a> {
     ) -> Self {
         let began = Instant::now();
         let (quorum, first) = GetQuorum::start(needed, candidates.iter().copied());
-        let mut asking = Self { coordinator, slot, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
+        let mut asking =
+            Self { coordinator, storage_key, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
 
         for (place, node) in first.into_iter().enumerate() {
             asking.ask(node, !full && place > 0, began);
@@ -254,7 +256,7 @@ impl<'a> Asking<'a> {
 
     fn ask(&mut self, node: NodeId, digest_only: bool, now: Instant) {
         let options = self.scope.until(now + self.coordinator.patience.replica);
-        self.asked.push(Box::pin(ask(self.coordinator.clone(), node, self.slot.clone(), digest_only, options)));
+        self.asked.push(Box::pin(ask(self.coordinator.clone(), node, self.storage_key.clone(), digest_only, options)));
     }
 
     /// Merges what the replicas hold, and repairs those of the owners that were behind.
@@ -328,7 +330,7 @@ impl<'a> Asking<'a> {
             Ok(Found { fetched: Fetched::Digest(digest), .. }) => Some(digest),
             // A replica whose record cannot be read has not answered: it must not pass for one that has nothing.
             Ok(Found { fetched: Fetched::Record(record), is_checked }) => {
-                match decode_one(self.coordinator.places.hash(), &self.slot.key, &record.0, is_checked) {
+                match decode_one(self.coordinator.places.hash(), &self.storage_key.key, &record.0, is_checked) {
                     Ok(state) => {
                         let digest = record::digest(&record);
                         self.records.extend(digest.map(|digest| (digest, state)));
@@ -336,7 +338,7 @@ impl<'a> Asking<'a> {
                     }
                     Err(error) => {
                         if node == self.coordinator.id {
-                            let partition = self.coordinator.replica.trees().partition_of(&self.slot.key);
+                            let partition = self.coordinator.replica.trees().partition_of(&self.storage_key.key);
                             self.coordinator.replica.note_unreadable(partition, &error);
                         }
                         return self.fail(node, format!("holds a record that cannot be read: {error}"));
@@ -374,7 +376,7 @@ impl<'a> Asking<'a> {
 
     /// The merged record, and the owners that answered with less. A stand-in that holds nothing need not hold anything.
     fn behind(&self, owners: &[NodeId], state: &Siblings) -> (Bytes, Vec<NodeId>) {
-        let merged = record::encode(self.coordinator.places.hash(), &self.slot.key, state);
+        let merged = record::encode(self.coordinator.places.hash(), &self.storage_key.key, state);
         let digest = record::digest(&merged);
         let behind = self.quorum.replies().iter().filter(|(node, held)| *held != digest && owners.contains(node));
         let behind = behind.map(|(node, _)| *node).collect();
@@ -389,7 +391,7 @@ impl<'a> Asking<'a> {
         }
 
         let count = behind.len();
-        let repair = repair(self.coordinator.clone(), self.scope.trace, self.slot.clone(), merged, behind);
+        let repair = repair(self.coordinator.clone(), self.scope.trace, self.storage_key.clone(), merged, behind);
         // Where there is no room for it, the next read repairs.
         if self.coordinator.finish_later("read-repair", self.scope.work, repair).is_none() {
             self.coordinator.meters.read_repairs.count(count);
@@ -400,12 +402,12 @@ impl<'a> Asking<'a> {
     async fn repair_now(self, owners: &[NodeId], state: &Siblings, needed: u8) -> Result<(), ServeError> {
         let (merged, behind) = self.behind(owners, state);
         let replied: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
-        let Self { coordinator, slot, scope, .. } = self;
+        let Self { coordinator, storage_key, scope, .. } = self;
         coordinator.meters.read_repairs.count(behind.len());
 
         let options = scope.until(Instant::now() + coordinator.patience.replica);
         let one = async |node: &NodeId| {
-            let outcome = repair_one(coordinator, *node, slot, &merged, options).await;
+            let outcome = repair_one(coordinator, *node, storage_key, &merged, options).await;
             let why = format!("could not be repaired: {}", outcome.err()?.why);
             Some(Miss { node: *node, why, maybe: false })
         };
@@ -431,21 +433,21 @@ impl<'a> Asking<'a> {
 pub(super) async fn ask(
     coordinator: Arc<Coordinator>,
     node: NodeId,
-    slot: Slot,
+    storage_key: StorageKey,
     digest_only: bool,
     options: CallOptions,
 ) -> (NodeId, Result<Found, PeerError>) {
     if node == coordinator.id {
-        return (node, own(&coordinator, slot, digest_only, options).await.map_err(PeerError::from));
+        return (node, own(&coordinator, storage_key, digest_only, options).await.map_err(PeerError::from));
     }
 
     let began = Instant::now();
-    let slot = slot_ref(&slot);
+    let storage_key = key_ref(&storage_key);
     // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for.
     let answer = match digest_only && options.trace != TraceId::NONE {
-        true => coordinator.questions.digest(node, slot, options).await,
+        true => coordinator.questions.digest(node, storage_key, options).await,
         // Boxed, since most reads need no room for it.
-        false => Box::pin(coordinator.peers.fetch(node, vec![slot], digest_only, options)).await.and_then(one),
+        false => Box::pin(coordinator.peers.fetch(node, vec![storage_key], digest_only, options)).await.and_then(one),
     };
     if answer.is_ok() {
         coordinator.read_hedge.answered(began.elapsed());
@@ -460,13 +462,18 @@ fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerErr
 
 /// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked where it is
 /// decoded.
-async fn own(base: &Base, slot: Slot, digest_only: bool, options: CallOptions) -> Result<Found, ServeError> {
+async fn own(
+    base: &Base,
+    storage_key: StorageKey,
+    digest_only: bool,
+    options: CallOptions,
+) -> Result<Found, ServeError> {
     let epoch = base.replica.wait_until_readable(options.deadline).await?;
     let found = if digest_only {
-        let fetched = Box::pin(fetch(base, vec![slot], digest_only, options.deadline)).await.pop();
+        let fetched = Box::pin(fetch(base, vec![storage_key], digest_only, options.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
-        let held = base.replica.fetch_held(vec![slot], Some(options.deadline)).await?.pop().unwrap_or_default();
+        let held = base.replica.fetch_held(vec![storage_key], Some(options.deadline)).await?.pop().unwrap_or_default();
         let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
         Found { fetched, is_checked: held.is_checked }
     };
@@ -476,33 +483,39 @@ async fn own(base: &Base, slot: Slot, digest_only: bool, options: CallOptions) -
 /// What this node's replica holds of these keys, checked, for somebody who waits until then; one outcome each.
 pub(crate) async fn fetch(
     base: &Base,
-    slots: Vec<Slot>,
+    storage_keys: Vec<StorageKey>,
     digest_only: bool,
     until: Instant,
 ) -> Vec<Result<Fetched, ServeError>> {
-    let records = match base.replica.fetch_held(slots.clone(), Some(until)).await {
+    let records = match base.replica.fetch_held(storage_keys.clone(), Some(until)).await {
         Ok(records) => records,
-        Err(error) => return slots.iter().map(|_| Err(error.clone())).collect(),
+        Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    let answer = |(slot, held): (&Slot, Held)| {
+    let answer = |(storage_key, held): (&StorageKey, Held)| {
         let Some(record) = held.value else { return Ok(Fetched::Missing) };
         if !held.is_checked {
-            base.replica.verify(&slot.key, &record)?;
+            base.replica.verify(&storage_key.key, &record)?;
         }
         match record::digest(&record) {
             Some(digest) if digest_only => Ok(Fetched::Digest(digest)),
             _ => Ok(Fetched::Record(Blob(record))),
         }
     };
-    slots.iter().zip(records).map(answer).collect()
+    storage_keys.iter().zip(records).map(answer).collect()
 }
 
 /// Writes a merged record to replicas that were behind.
-async fn repair(coordinator: Arc<Coordinator>, trace: TraceId, slot: Slot, merged: Bytes, behind: Vec<NodeId>) {
+async fn repair(
+    coordinator: Arc<Coordinator>,
+    trace: TraceId,
+    storage_key: StorageKey,
+    merged: Bytes,
+    behind: Vec<NodeId>,
+) {
     let options = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
     for node in behind {
-        if let Err(error) = repair_one(&coordinator, node, &slot, &merged, options).await {
+        if let Err(error) = repair_one(&coordinator, node, &storage_key, &merged, options).await {
             tracing::debug!(request = %trace, %node, error = error.why, "read repair failed; the next read tries again");
         }
     }
@@ -511,17 +524,18 @@ async fn repair(coordinator: Arc<Coordinator>, trace: TraceId, slot: Slot, merge
 async fn repair_one(
     base: &Base,
     node: NodeId,
-    slot: &Slot,
+    storage_key: &StorageKey,
     merged: &Bytes,
     options: CallOptions,
 ) -> Result<(), PeerError> {
     if node == base.id {
-        let apply = Apply { slot: slot.clone(), record: merged.clone(), hints: Vec::new(), unsynced: false };
+        let apply =
+            Apply { storage_key: storage_key.clone(), record: merged.clone(), hints: Vec::new(), unsynced: false };
         return base.replica.apply(apply).await.map_err(PeerError::from);
     }
 
     let record = Blob(merged.clone());
-    let write = ReplicaWrite { slot: slot_ref(slot), record, hints: Vec::new(), reservation: None };
+    let write = ReplicaWrite { slot: key_ref(storage_key), record, hints: Vec::new(), reservation: None };
     let outcomes = base.peers.apply(node, vec![write], options).await?;
     outcomes.into_iter().find_map(Result::err).map_or(Ok(()), |error| Err(PeerError::from(error)))
 }

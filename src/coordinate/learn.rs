@@ -14,9 +14,9 @@ use crate::coordinate::{Coordinator, are_enough, get};
 use crate::members::peers::CallOptions;
 use crate::members::peers::Peers;
 use crate::replica::Apply;
-use crate::replica::places::{Owners, slot_ref};
+use crate::replica::places::{Owners, key_ref};
 use crate::stats::Stage;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::version::RequestId;
 use crate::wire::rpc::{Fetched, Reply, Request};
@@ -32,7 +32,7 @@ const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 /// write of it was replaced. If its name says that it was sent twice, the question is their notice of that.
 pub(super) async fn learn(
     coordinator: &Arc<Coordinator>,
-    slot: &Slot,
+    storage_key: &StorageKey,
     request: Option<RequestId>,
     owners: Owners<'_>,
     needed: [u8; 2],
@@ -45,8 +45,8 @@ pub(super) async fn learn(
 
     let is_asked = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let asked = owners.all().into_iter().filter(is_asked).map(async |node| {
-        let record = get::ask(coordinator.clone(), node, slot.clone(), false, until);
-        join(record, was_replaced(&coordinator.peers, node, slot, request, until)).await
+        let record = get::ask(coordinator.clone(), node, storage_key.clone(), false, until);
+        join(record, was_replaced(&coordinator.peers, node, storage_key, request, until)).await
     });
     let mut answers: FuturesUnordered<_> = asked.collect();
 
@@ -57,7 +57,8 @@ pub(super) async fn learn(
     while let Ok(Some(((node, record), told))) = timeout_at(give_up, answers.next()).await {
         let why = match record.map(|found| found.fetched) {
             Ok(Fetched::Record(record)) => {
-                let apply = Apply { slot: slot.clone(), record: record.0, hints: Vec::new(), unsynced: false };
+                let apply =
+                    Apply { storage_key: storage_key.clone(), record: record.0, hints: Vec::new(), unsynced: false };
                 match timeout_at(scope.deadline, coordinator.replica.apply(apply)).await {
                     Ok(applied) => applied.err().map(|error| error.to_string()),
                     Err(_) => Some("the storage is slow".to_owned()),
@@ -89,12 +90,12 @@ pub(super) async fn learn(
 async fn was_replaced(
     peers: &Peers,
     node: NodeId,
-    slot: &Slot,
+    storage_key: &StorageKey,
     request: Option<RequestId>,
     options: CallOptions,
 ) -> Option<bool> {
     let Some(request) = request.filter(|_| !peers.state(node).is_old()) else { return Some(false) };
-    let asked = Request::WasReplaced { slot: slot_ref(slot), request };
+    let asked = Request::WasReplaced { slot: key_ref(storage_key), request };
     match peers.request(node, asked, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
         _ => None,

@@ -54,7 +54,7 @@ pub(crate) async fn page(
     let view = coordinator.view();
     let ring = ring(&view, &namespace)?;
     let needed = answering(&view, &namespace, r)?;
-    let prefix = record::storage_key(&namespace, b"");
+    let prefix = record::namespaced_key(&namespace, b"");
     let scan = Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit: limits::SCAN_PAGE_MAX, scope };
 
     let show = |stored: &Bytes, _: &Bytes, state: &Siblings| {
@@ -90,9 +90,9 @@ pub(crate) async fn read(
 
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
-        let slot = coordinator.places.of(&namespace, key).slot;
-        let state = Box::pin(get::read(coordinator, ring, policy, &slot, level, scope)).await?;
-        Ok::<_, ServeError>(told(&coordinator.places, &slot.key, &state, false))
+        let storage_key = coordinator.places.of(&namespace, key).storage_key;
+        let state = Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope)).await?;
+        Ok::<_, ServeError>(told(&coordinator.places, &storage_key.key, &state, false))
     };
 
     let mut found = Vec::with_capacity(keys.len());

@@ -38,13 +38,14 @@ pub(super) async fn supersede(
     minted: &Minted,
     unseen: &Context,
 ) -> Result<Minted, ServeError> {
-    let state = base.replica.decode(&place.slot.key, &minted.record)?.superseding(unseen);
+    let state = base.replica.decode(&place.storage_key.key, &minted.record)?.superseding(unseen);
     if state.context().len() > limits::CONTEXT_ACTORS_MAX {
         return Err(ServeError::Limit("the key's causal context is beyond its limits".to_owned()));
     }
 
-    let record = record::encode(base.places.hash(), &place.slot.key, &state);
-    let apply = Apply { slot: place.slot.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
+    let record = record::encode(base.places.hash(), &place.storage_key.key, &state);
+    let apply =
+        Apply { storage_key: place.storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
     base.replica.apply(apply).await?;
     Ok(Minted { record, ..minted.clone() })
 }

@@ -22,8 +22,8 @@ use crate::members::peers::{CallOptions, PeerError};
 use crate::quorum::Miss;
 use crate::record;
 use crate::replica::Apply;
-use crate::replica::places::{Owners, Place, slot_ref};
-use crate::store::Slot;
+use crate::replica::places::{Owners, Place, key_ref};
+use crate::store::StorageKey;
 use crate::types::{Copies, NodeId};
 use crate::version::{Dot, Siblings, Stamp};
 use crate::wire::backup::{BackupReply, MergeRequest};
@@ -34,7 +34,7 @@ use crate::wire::sync::TreeId;
 
 /// A record on its way back.
 struct Returning {
-    slot: Slot,
+    storage_key: StorageKey,
     tree: TreeId,
     record: Bytes,
 }
@@ -59,11 +59,11 @@ pub(crate) async fn merge(
     let mut records = Vec::with_capacity(items.len());
     for (key, record) in items {
         rpc::check_key(&key)?;
-        let Place { position, slot } = base.places.of(&namespace, &key);
-        record::check(base.places.hash(), &slot.key, &record.0)
+        let Place { position, storage_key } = base.places.of(&namespace, &key);
+        record::check(base.places.hash(), &storage_key.key, &record.0)
             .map_err(|error| ServeError::Invalid(format!("a record that is to be restored: {error}")))?;
         let tree = TreeId { partition: view.partitions().of(position), copies };
-        records.push(Returning { slot, tree, record: record.0 });
+        records.push(Returning { storage_key, tree, record: record.0 });
     }
 
     let given = records.len();
@@ -115,17 +115,17 @@ async fn send(
 ) -> Vec<Result<(), ServeError>> {
     if node == base.id {
         let apply = |record: &Returning| {
-            let slot = record.slot.clone();
+            let storage_key = record.storage_key.clone();
             let record = record.record.clone();
-            base.replica.apply(Apply { slot, record, hints: Vec::new(), unsynced: false })
+            base.replica.apply(Apply { storage_key, record, hints: Vec::new(), unsynced: false })
         };
         return join_all(records.map(apply)).await;
     }
 
     let write = |record: &Returning| {
-        let slot = slot_ref(&record.slot);
+        let storage_key = key_ref(&record.storage_key);
         let record = Blob(record.record.clone());
-        ReplicaWrite { slot, record, hints: Vec::new(), reservation: None }
+        ReplicaWrite { slot: storage_key, record, hints: Vec::new(), reservation: None }
     };
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
     let asked = writes.len();
@@ -159,12 +159,13 @@ async fn without_dropped(
 
         let mut states = Vec::with_capacity(records.len());
         for record in &records {
-            let state = record::decode(base.places.hash(), &record.slot.key, &record.record);
+            let state = record::decode(base.places.hash(), &record.storage_key.key, &record.record);
             states.push(state.map_err(|error| ServeError::Invalid(error.to_string()))?);
         }
 
-        let older =
-            |(record, state): (&Returning, &Siblings)| DroppedRequest::about(record.slot.key.clone(), state, frontier);
+        let older = |(record, state): (&Returning, &Siblings)| {
+            DroppedRequest::about(record.storage_key.key.clone(), state, frontier)
+        };
         let keys: Vec<_> = records.iter().zip(&states).filter_map(older).collect();
 
         let mut gone: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
@@ -174,12 +175,12 @@ async fn without_dropped(
         }
 
         for (mut record, mut state) in records.into_iter().zip(states) {
-            let dots = gone.get(&Blob(record.slot.key.clone())).map_or(&[][..], Vec::as_slice);
+            let dots = gone.get(&Blob(record.storage_key.key.clone())).map_or(&[][..], Vec::as_slice);
             if state.forget(dots) {
                 if state.versions().is_empty() {
                     continue;
                 }
-                record.record = record::encode(base.places.hash(), &record.slot.key, &state);
+                record.record = record::encode(base.places.hash(), &record.storage_key.key, &state);
             }
             left.push(record);
         }

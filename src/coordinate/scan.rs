@@ -43,7 +43,7 @@ pub(crate) async fn scan(
 
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let ScanRequest { namespace, prefix, cursor, keys_only, .. } = request;
-    let prefix = record::storage_key(&namespace, &prefix);
+    let prefix = record::namespaced_key(&namespace, &prefix);
     let scan = Scan { coordinator, ring, needed, namespace: &namespace, prefix, limit, scope };
 
     let wall_ms = coordinator.env.wall_ms();
@@ -82,7 +82,7 @@ type States = (Vec<(Bytes, Siblings)>, bool);
 
 impl Scan<'_> {
     /// Reads on from a place until there is enough for an answer, and says where the next one begins. `show` says what is told
-    /// of a record, if anything, and its size; it is given the storage key, and the user's. Partitions may be cut between two
+    /// of a record, if anything, and its size; it is given the namespaced key, and the user's. Partitions may be cut between two
     /// answers, buckets not.
     pub(super) async fn read<T>(
         &self,
@@ -106,7 +106,7 @@ impl Scan<'_> {
                 let (merged, horizon) = page?;
                 let behind = |key| Some(ScanCursor { bucket: Bucket(first), after: Some(Blob(key)) });
                 for (stored, state) in merged {
-                    let Some((_, key)) = record::split_storage_key(&stored) else { continue };
+                    let Some((_, key)) = record::split_namespaced_key(&stored) else { continue };
                     let Some((shown, size)) = show(&stored, &key, &state) else { continue };
                     bytes += key.len() + size;
                     items.push((Blob(key.clone()), shown));
@@ -115,7 +115,7 @@ impl Scan<'_> {
                     }
                 }
 
-                if let Some((_, key)) = horizon.as_ref().and_then(record::split_storage_key) {
+                if let Some((_, key)) = horizon.as_ref().and_then(record::split_namespaced_key) {
                     return Ok((items, behind(key)));
                 }
 
@@ -130,14 +130,14 @@ impl Scan<'_> {
         Ok((items, None))
     }
 
-    /// What the replicas hold together of a page of one bucket, by storage key, and the last that was looked at when there is
+    /// What the replicas hold together of a page of one bucket, by namespaced key, and the last that was looked at when there is
     /// more behind it.
     async fn merged(
         &self,
         bucket: Bucket,
         after: Option<Blob>,
     ) -> Result<(BTreeMap<Bytes, Siblings>, Option<Bytes>), ServeError> {
-        let after = after.map(|key| record::storage_key(self.namespace, &key));
+        let after = after.map(|key| record::namespaced_key(self.namespace, &key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.places.buckets());
         let replies = try_join_all(partitions.map(|partition| self.replies(partition, after.clone()).boxed())).await?;
         let replies: Vec<States> = replies.into_iter().flatten().collect();

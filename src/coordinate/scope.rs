@@ -23,7 +23,7 @@ impl Numbers {
     pub(crate) fn of(message: &Traced) -> Self {
         let of = match &message.request {
             Request::Together(writes) => writes.iter().map(|(trace, _)| *trace).collect(),
-            Request::Digests(slots) => slots.iter().map(|(trace, _)| *trace).collect(),
+            Request::Digests(storage_keys) => storage_keys.iter().map(|(trace, _)| *trace).collect(),
             _ => Vec::new(),
         };
         Self(message.trace, of)

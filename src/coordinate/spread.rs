@@ -19,7 +19,7 @@ use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
 use crate::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replica::Minted;
 use crate::replica::in_flight::Work;
-use crate::replica::places::{Place, slot_ref};
+use crate::replica::places::{Place, key_ref};
 use crate::types::{Copies, NodeId, PartitionId};
 use crate::version::Context;
 use crate::view::ClusterView;
@@ -234,7 +234,7 @@ impl Spread {
     async fn keep_hints(&self) {
         let base = &self.spreader.base;
         let targets = self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != base.id).collect();
-        base.replica.keep_hints(self.place.slot.clone(), targets).await;
+        base.replica.keep_hints(self.place.storage_key.clone(), targets).await;
     }
 
     /// Notes what a peer has answered, or that it did not, and wakes the request once that decides it.
@@ -248,7 +248,7 @@ impl Spread {
                 missed.iter().filter(|_| self.terms.replaces).for_each(|missed| state.missed.merge(missed));
                 // A stand-in keeps it for a while only.
                 if !state.quorum.stands_in(node) {
-                    base.replica.last_seen_writes().took(node, &self.place.slot, self.minted.dot);
+                    base.replica.last_seen_writes().took(node, &self.place.storage_key, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
                 state.note(step);
@@ -289,7 +289,7 @@ struct Outgoing {
 impl Outgoing {
     fn write(&self) -> ReplicaWrite {
         ReplicaWrite {
-            slot: slot_ref(&self.spread.place.slot),
+            slot: key_ref(&self.spread.place.storage_key),
             record: Blob(self.spread.minted.record.clone()),
             hints: self.hint.into_iter().collect(),
             reservation: self.spread.terms.reservation,
@@ -312,7 +312,7 @@ impl Outgoing {
 
 impl Parcel for Outgoing {
     fn size(&self) -> usize {
-        self.spread.minted.record.len() + self.spread.place.slot.key.len()
+        self.spread.minted.record.len() + self.spread.place.storage_key.key.len()
     }
 
     fn options(&self) -> CallOptions {

@@ -4,30 +4,30 @@ use std::sync::Arc;
 
 use crate::coordinate::Coordinator;
 use crate::members::peers::CallOptions;
-use crate::replica::places::{Owners, slot_ref};
-use crate::store::Slot;
+use crate::replica::places::{Owners, key_ref};
+use crate::store::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ReplicaWrite;
 
 /// Sends what this replica holds of a key to its other owners, in the background. Where there is no room for that, trees are
 /// compared sooner or later.
-pub(crate) fn tell(coordinator: &Arc<Coordinator>, slot: Slot) {
-    let telling = tell_all(coordinator.clone(), slot);
+pub(crate) fn tell(coordinator: &Arc<Coordinator>, storage_key: StorageKey) {
+    let telling = tell_all(coordinator.clone(), storage_key);
     if coordinator.finish_later("tell-twins", &coordinator.in_flight.begin(), telling).is_none() {
         coordinator.meters.late_twins.one();
     }
 }
 
-async fn tell_all(coordinator: Arc<Coordinator>, slot: Slot) {
+async fn tell_all(coordinator: Arc<Coordinator>, storage_key: StorageKey) {
     let view = coordinator.view();
-    let Some(tree) = coordinator.places.tree_of(&view, &slot) else { return };
+    let Some(tree) = coordinator.places.tree_of(&view, &storage_key) else { return };
     // Whom only writes go to as yet may be the first that knows better.
     let owners = Owners::of(&view, tree).all();
 
     // As it is now: with what came since.
-    let held = coordinator.replica.fetch_to_give(vec![slot.clone()]).await;
+    let held = coordinator.replica.fetch_to_give(vec![storage_key.clone()]).await;
     let Ok(Some(record)) = held.map(|mut records| records.pop().flatten()) else { return };
-    if !owners.contains(&coordinator.id) || coordinator.replica.verify(&slot.key, &record).is_err() {
+    if !owners.contains(&coordinator.id) || coordinator.replica.verify(&storage_key.key, &record).is_err() {
         return;
     }
 
@@ -35,7 +35,7 @@ async fn tell_all(coordinator: Arc<Coordinator>, slot: Slot) {
     for owner in owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).takes_writes())
     {
         let record = Blob(record.clone());
-        let write = ReplicaWrite { slot: slot_ref(&slot), record, hints: Vec::new(), reservation: None };
+        let write = ReplicaWrite { slot: key_ref(&storage_key), record, hints: Vec::new(), reservation: None };
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
             tracing::debug!(node = %owner, error = error.why, "an owner was not told of a late write");
         }

@@ -23,7 +23,7 @@ use crate::view::ClusterView;
 use crate::wire::blob;
 use crate::wire::examine::Unreached;
 use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
-use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, SlotRef, Traced};
+use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
 
 /// Why a peer's answer is missing.
@@ -300,11 +300,11 @@ impl Peers {
     pub(crate) async fn fetch(
         &self,
         node: NodeId,
-        slots: Vec<SlotRef>,
+        storage_keys: Vec<StorageKeyRef>,
         digest_only: bool,
         options: CallOptions,
     ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
-        match self.request(node, Request::Fetch { slots, digest_only }, options).await? {
+        match self.request(node, Request::Fetch { slots: storage_keys, digest_only }, options).await? {
             Reply::Fetch(outcomes) => Ok(outcomes),
             other => Err(unexpected(other)),
         }

@@ -18,7 +18,7 @@ use crate::types::PartitionId;
 /// A record on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Its storage key.
+    /// Its namespaced key.
     pub key: Bytes,
     /// The replica count of its namespace.
     pub copies: Copies,

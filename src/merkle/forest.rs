@@ -24,7 +24,7 @@ pub(crate) type Trees = BTreeMap<Copies, Tree>;
 pub struct Change {
     /// Its position in the hash space.
     pub position: u64,
-    /// Its storage key.
+    /// Its namespaced key.
     pub key: Bytes,
     /// The copies of its namespace.
     pub copies: Copies,

@@ -141,7 +141,7 @@ impl Local {
 
     /// The part of the hash space that a key lies in, by which scans go.
     pub fn bucket(&self, namespace: &Namespace, key: &[u8]) -> Bucket {
-        self.core().places.of(namespace, key).slot.bucket
+        self.core().places.of(namespace, key).storage_key.bucket
     }
 
     /// How many such parts there are.

@@ -9,14 +9,14 @@ use crate::hash::ClusterHash;
 use crate::net::Identity;
 use crate::replica::reservations::Writing;
 use crate::replica::{Apply, Merged};
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::TraceId;
 use crate::version::Context;
 use crate::wire::rpc::{ReplicaWrite, ServeError};
 
 /// What is left of a write while its record is being merged.
 struct Merging<'a> {
-    slot: Slot,
+    storage_key: StorageKey,
     stands_in: bool,
     /// Ends with the write.
     _writing: Option<Writing<'a>>,
@@ -31,11 +31,12 @@ pub(crate) async fn merge(
     let replica = &coordinator.replica;
     let mut applies = Vec::with_capacity(writes.len());
     let begin = |write: ReplicaWrite| {
-        let slot = coordinator.places.slot_of(write.slot)?;
-        let writing = write.reservation.map(|token| coordinator.reservations.go_on(slot.clone(), token)).transpose()?;
-        let hints = replica.hint_places(&slot, &write.hints);
-        applies.push(Apply { slot: slot.clone(), record: write.record.0, hints, unsynced: false });
-        Ok(Merging { slot, stands_in: !write.hints.is_empty(), _writing: writing })
+        let storage_key = coordinator.places.storage_key_of(write.slot)?;
+        let writing =
+            write.reservation.map(|token| coordinator.reservations.go_on(storage_key.clone(), token)).transpose()?;
+        let hints = replica.hint_places(&storage_key, &write.hints);
+        applies.push(Apply { storage_key: storage_key.clone(), record: write.record.0, hints, unsynced: false });
+        Ok(Merging { storage_key, stands_in: !write.hints.is_empty(), _writing: writing })
     };
     let begun: Vec<Result<Merging<'_>, ServeError>> = writes.into_iter().map(begin).collect();
 
@@ -46,10 +47,10 @@ pub(crate) async fn merge(
         let lost = || ServeError::Internal("a record has no outcome".to_owned());
         let Merged { unseen, corrected } = merged.next().ok_or_else(lost)??;
         if let Some(sender) = sender.filter(|_| !merging.stands_in) {
-            replica.last_seen_writes().wrote(sender, &merging.slot);
+            replica.last_seen_writes().wrote(sender, &merging.storage_key);
         }
         if corrected {
-            twins::tell(coordinator, merging.slot);
+            twins::tell(coordinator, merging.storage_key);
         }
         Ok(unseen)
     };

@@ -29,7 +29,7 @@ use crate::wire::about::Kind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::rpc::{
-    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, ScanRequest, ServeError, SlotRef, Traced,
+    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
     UntilRequest, WriteMode,
 };
 
@@ -172,16 +172,20 @@ impl Serve {
                 let _spans = merge::spans(asker.label, &writes);
                 Ok(Reply::Replaced(merge(writes.into_iter().map(|(_, write)| write).collect()).await))
             }
-            Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
-            Request::Digests(slots) => self.fetch(slots.into_iter().map(|(_, slot)| slot), true, scope.deadline).await,
-            Request::WasReplaced { slot, request } => {
-                core.replica.was_replaced(&core.places.slot_of(slot)?, request).map(Reply::WasReplaced)
+            Request::Fetch { slots: storage_keys, digest_only } => {
+                self.fetch(storage_keys.into_iter(), digest_only, scope.deadline).await
+            }
+            Request::Digests(storage_keys) => {
+                self.fetch(storage_keys.into_iter().map(|(_, storage_key)| storage_key), true, scope.deadline).await
+            }
+            Request::WasReplaced { slot: storage_key, request } => {
+                core.replica.was_replaced(&core.places.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
             Request::Reserve(wanted) => {
                 Box::pin(coordinate::grant(&core.coordinator, &wanted, scope.deadline)).await.map(Reply::Reserved)
             }
-            Request::Release { slot, token } => {
-                core.coordinator.reservations.release(&core.places.slot_of(slot)?, token);
+            Request::Release { slot: storage_key, token } => {
+                core.coordinator.reservations.release(&core.places.storage_key_of(storage_key)?, token);
                 Ok(Reply::Done)
             }
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
@@ -254,18 +258,19 @@ impl Serve {
 
     async fn fetch(
         &self,
-        slots: impl ExactSizeIterator<Item = SlotRef>,
+        storage_keys: impl ExactSizeIterator<Item = StorageKeyRef>,
         digest_only: bool,
         until: Instant,
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
-        if slots.len() > limits::BATCH_KEYS_MAX {
+        if storage_keys.len() > limits::BATCH_KEYS_MAX {
             return Err(ServeError::Limit("too many keys in one fetch".to_owned()));
         }
 
-        let slots = slots.map(|slot| core.places.slot_of(slot)).collect::<Result<Vec<_>, _>>()?;
+        let storage_keys =
+            storage_keys.map(|storage_key| core.places.storage_key_of(storage_key)).collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
-        let fetched = coordinate::fetch(&core.coordinator, slots, digest_only, until).await;
+        let fetched = coordinate::fetch(&core.coordinator, storage_keys, digest_only, until).await;
         core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))
     }
 

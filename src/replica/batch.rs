@@ -21,7 +21,7 @@ use crate::replica::sent_twice::{self, Name};
 use crate::replica::stored::{Before, Stored};
 use crate::replica::system;
 use crate::stats::crowds;
-use crate::store::{Mutation, Slot};
+use crate::store::{Mutation, StorageKey};
 use crate::types::{Bucket, Epoch, NodeId};
 use crate::version::{Actor, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
 use crate::wire::rpc::ServeError;
@@ -77,7 +77,7 @@ pub(crate) enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Changed {
     /// The record's place.
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     /// What was there.
     pub(crate) before: Before,
     /// The digest of what will be there.
@@ -95,20 +95,20 @@ pub(crate) struct Plan {
     /// What is to be remembered of requests once it is stored.
     pub(crate) names: Storing,
     /// A key that has many siblings by now, and how many.
-    pub(crate) crowded: Option<(Slot, usize)>,
-    cells: BTreeMap<Slot, Cell>,
+    pub(crate) crowded: Option<(StorageKey, usize)>,
+    cells: BTreeMap<StorageKey, Cell>,
 }
 
 impl Plan {
     /// Where it writes, and whether anything was there before. What it only drops is not among them.
-    pub(crate) fn written(&self) -> impl Iterator<Item = (&Slot, bool)> {
+    pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.cells.iter().filter(|(_, cell)| cell.dirty && !cell.drop);
-        written.map(|(slot, cell)| (slot, cell.before != Before::Nothing))
+        written.map(|(storage_key, cell)| (storage_key, cell.before != Before::Nothing))
     }
 
     /// What the coordinator gets for a version it minted.
-    pub(crate) fn minted(&self, slot: &Slot, dot: Dot, may_replace: bool) -> Option<Minted> {
-        let cell = self.cells.get(slot)?;
+    pub(crate) fn minted(&self, storage_key: &StorageKey, dot: Dot, may_replace: bool) -> Option<Minted> {
+        let cell = self.cells.get(storage_key)?;
         Some(Minted { dot, may_replace, record: cell.record.clone()? })
     }
 }
@@ -153,9 +153,9 @@ impl Cell {
     }
 }
 
-/// Decides a batch. `stored` holds what is at each of `slots`.
-pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &mut Minter<'_>) -> Plan {
-    let cells = slots.into_iter().zip(stored).map(|(slot, stored)| (slot, Cell::new(stored)));
+/// Decides a batch. `stored` holds what is at each of `storage_keys`.
+pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored>, minter: &mut Minter<'_>) -> Plan {
+    let cells = storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, Cell::new(stored)));
     let mut batch = Batch {
         cells: cells.collect(),
         minter,
@@ -167,12 +167,12 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded } = batch;
-    for (slot, cell) in &mut cells {
+    for (storage_key, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
-            cell.record = Some(record::encode(minter.hash, &slot.key, state));
+            cell.record = Some(record::encode(minter.hash, &storage_key.key, state));
         }
         if cell.before == Before::Unreadable && cell.state.is_some() && minter.replaced.sent_twice.len() > 0 {
-            sent_twice.push(sent_twice::damage(minter.hash, slot));
+            sent_twice.push(sent_twice::damage(minter.hash, storage_key));
         }
     }
     renew_hints(ops, &mut cells, minter.wall_ms);
@@ -181,7 +181,7 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     // Also where it is stored already: a storage that was flushed under the node has lost it.
     if forgets {
         let value = system::encode_floor(minter.hash, minter.forgotten.floor);
-        mutations.push(Mutation::Put { slot: system::floor_slot(minter.node), value });
+        mutations.push(Mutation::Put { slot: system::floor_key(minter.node), value });
     }
 
     // A batch that only removes must stay one: a full disk takes no other.
@@ -190,19 +190,19 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
     mutations.extend(minter.replaced.sent_twice.mutations(minter.hash, minter.node, &names.update));
 
     let mut changed = Vec::with_capacity(cells.len());
-    for (slot, cell) in &cells {
+    for (storage_key, cell) in &cells {
         let after = match &cell.record {
             _ if cell.drop => None,
             Some(record) if cell.dirty => Some(record),
             _ => continue,
         };
         mutations.push(match after {
-            Some(record) => Mutation::Put { slot: slot.clone(), value: record.clone() },
-            None => Mutation::Delete { slot: slot.clone() },
+            Some(record) => Mutation::Put { slot: storage_key.clone(), value: record.clone() },
+            None => Mutation::Delete { slot: storage_key.clone() },
         });
-        if slot.bucket != Bucket::SYSTEM {
+        if storage_key.bucket != Bucket::SYSTEM {
             let after = after.and_then(|record| record::digest(record));
-            changed.push(Changed { slot: slot.clone(), before: cell.before, after });
+            changed.push(Changed { storage_key: storage_key.clone(), before: cell.before, after });
         }
     }
 
@@ -210,9 +210,9 @@ pub(crate) fn plan(ops: &[Op], slots: Vec<Slot>, stored: Vec<Stored>, minter: &m
 }
 
 /// Makes and renews the hints and bucket hints of this batch, now that their records have their final form.
-fn renew_hints(ops: &[Op], cells: &mut BTreeMap<Slot, Cell>, wall_ms: u64) {
-    for (slot, hints) in ops.iter().flat_map(Op::kept) {
-        let Some(cell) = cells.get_mut(slot).filter(|_| !hints.is_empty()) else { continue };
+fn renew_hints(ops: &[Op], cells: &mut BTreeMap<StorageKey, Cell>, wall_ms: u64) {
+    for (storage_key, hints) in ops.iter().flat_map(Op::kept) {
+        let Some(cell) = cells.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
         let Some(digest) = cell.record.as_deref().and_then(record::digest) else { continue };
 
         // What was to go with a hint that is done in this batch, before or after this one was asked for, stays for this one.
@@ -221,7 +221,7 @@ fn renew_hints(ops: &[Op], cells: &mut BTreeMap<Slot, Cell>, wall_ms: u64) {
             let cell = cells.entry(hint.clone()).or_default();
             let before = cell.record.as_deref().filter(|_| !cell.drop).and_then(HintRecord::decode);
             let made_ms = before.map_or(wall_ms, |before| before.made_ms);
-            let is_bucket_hint = hint_record::record_slot(&hint.key).is_some_and(|of| hint_record::is_all(&of));
+            let is_bucket_hint = hint_record::record_key(&hint.key).is_some_and(|of| hint_record::is_all(&of));
             let times = || before.map_or(1, |before| before.digest.wrapping_add(1));
             let digest = if is_bucket_hint { times() } else { digest };
 
@@ -232,7 +232,7 @@ fn renew_hints(ops: &[Op], cells: &mut BTreeMap<Slot, Cell>, wall_ms: u64) {
 }
 
 struct Batch<'a, 'b> {
-    cells: BTreeMap<Slot, Cell>,
+    cells: BTreeMap<StorageKey, Cell>,
     minter: &'a mut Minter<'b>,
     /// Whether counts of this node's own dots go with a record.
     forgets: bool,
@@ -241,7 +241,7 @@ struct Batch<'a, 'b> {
     /// Those that were sent twice and that their records do not name any more.
     sent_twice: Vec<Name>,
     /// The last key with many siblings.
-    crowded: Option<(Slot, usize)>,
+    crowded: Option<(StorageKey, usize)>,
 }
 
 /// What has gone from a record with a change.
@@ -276,14 +276,14 @@ impl Batch<'_, '_> {
 
     /// The cell of a record that may be changed, with what was dropped of it lately, if it has no state; a damaged one counts as
     /// absent.
-    fn cell(&mut self, slot: &Slot) -> Result<(&mut Cell, Option<Siblings>), ServeError> {
-        let cell = self.cells.entry(slot.clone()).or_default();
+    fn cell(&mut self, storage_key: &StorageKey) -> Result<(&mut Cell, Option<Siblings>), ServeError> {
+        let cell = self.cells.entry(storage_key.clone()).or_default();
         if let Some(newer) = &cell.newer {
             return Err(ServeError::Unavailable(newer.to_string()));
         }
 
         // What was dropped here lately has been seen: whatever is left of it on its way comes to nothing.
-        let forgotten = || self.minter.forgotten.seen(slot).map(Siblings::seen);
+        let forgotten = || self.minter.forgotten.seen(storage_key).map(Siblings::seen);
         let dropped = if cell.state.is_none() { forgotten() } else { None };
         Ok((cell, dropped))
     }
@@ -297,8 +297,8 @@ impl Batch<'_, '_> {
         let actor = self.own();
         let floor = self.minter.forgotten.floor.max(self.minter.since_start);
         let stamp = self.minter.clock.tick(self.minter.wall_ms);
-        let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.slot, mint.request);
-        let (cell, dropped) = self.cell(&mint.slot)?;
+        let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, mint.request);
+        let (cell, dropped) = self.cell(&mint.storage_key)?;
         let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
         let mut state = cell.state.clone().or(dropped).unwrap_or_default();
 
@@ -341,7 +341,7 @@ impl Batch<'_, '_> {
 
         if !state.holds(request) {
             // Only the record may know that it was replaced, and that will not say so for ever.
-            self.replaced.push(self.name(&mint.slot, request));
+            self.replaced.push(self.name(&mint.storage_key, request));
         }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
@@ -349,13 +349,13 @@ impl Batch<'_, '_> {
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
             check_limits(&state)?;
-            let cell = self.cells.entry(mint.slot.clone()).or_default();
+            let cell = self.cells.entry(mint.storage_key.clone()).or_default();
             let gone = Gone::since(cell.state.as_ref(), &state);
             let siblings = state.versions().len();
             *cell = Cell { state: Some(state), dirty: true, before: cell.before, ..Cell::default() };
-            self.note_replaced(&mint.slot, gone);
+            self.note_replaced(&mint.storage_key, gone);
             if siblings >= crowds::MANY {
-                self.crowded = Some((mint.slot.clone(), siblings));
+                self.crowded = Some((mint.storage_key.clone(), siblings));
             }
         }
 
@@ -365,18 +365,18 @@ impl Batch<'_, '_> {
     /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all of that.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |name: &RequestId| {
-            state.has_done(*name) || self.minter.replaced.vouches(self.minter.hash, &mint.slot, *name)
+            state.has_done(*name) || self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, *name)
         };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
     }
 
     /// The name under which a request is remembered once it is replaced.
-    fn name(&self, slot: &Slot, request: RequestId) -> Name {
-        sent_twice::name(self.minter.hash, slot, request)
+    fn name(&self, storage_key: &StorageKey, request: RequestId) -> Name {
+        sent_twice::name(self.minter.hash, storage_key, request)
     }
 
-    fn note_replaced(&mut self, slot: &Slot, gone: Gone) {
-        let name = |request| sent_twice::name(self.minter.hash, slot, request);
+    fn note_replaced(&mut self, storage_key: &StorageKey, gone: Gone) {
+        let name = |request| sent_twice::name(self.minter.hash, storage_key, request);
         self.replaced.extend(gone.replaced.into_iter().map(name));
         self.sent_twice.extend(gone.sent_twice.into_iter().map(name));
     }
@@ -395,13 +395,13 @@ impl Batch<'_, '_> {
     fn merge(&mut self, apply: &Apply) -> Result<Merged, ServeError> {
         let hash = self.minter.hash;
         let replaced = self.minter.replaced;
-        let incoming = record::decode(hash, &apply.slot.key, &apply.record)
+        let incoming = record::decode(hash, &apply.storage_key.key, &apply.record)
             .map_err(|error| ServeError::Invalid(format!("the record sent by a peer is not valid: {error}")))?;
         if let Some(stamp) = incoming.latest_stamp() {
             self.minter.clock.observe(stamp, self.minter.wall_ms);
         }
 
-        let (cell, dropped) = self.cell(&apply.slot)?;
+        let (cell, dropped) = self.cell(&apply.storage_key)?;
         if cell.state.as_ref() == Some(&incoming) && !cell.drop {
             return Ok(Merged::default());
         }
@@ -416,7 +416,8 @@ impl Batch<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = cell.before != Before::Unreadable;
-        let corrected = state.forget_replaced(|request| is_intact && replaced.vouches(hash, &apply.slot, request));
+        let corrected =
+            state.forget_replaced(|request| is_intact && replaced.vouches(hash, &apply.storage_key, request));
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
             return Err(ServeError::Limit("the merged record of this key is beyond the limits of a record".to_owned()));
         }
@@ -428,17 +429,17 @@ impl Batch<'_, '_> {
 
         let gone = Gone::since(cell.state.as_ref(), &state);
         *cell = Cell { record, state: Some(state), dirty: true, before: cell.before, ..Cell::default() };
-        self.note_replaced(&apply.slot, gone);
+        self.note_replaced(&apply.storage_key, gone);
         Ok(Merged { unseen, corrected })
     }
 
     fn remove_hint(&mut self, done: &RemoveHint) {
-        if !self.is_hinted(done.target, &done.slot) {
+        if !self.is_hinted(done.target, &done.storage_key) {
             return;
         }
 
         if let Some(cell) =
-            self.cells.get_mut(&hint_record::slot(done.target, &done.slot)).filter(|cell| cell.is_there())
+            self.cells.get_mut(&hint_record::storage_key(done.target, &done.storage_key)).filter(|cell| cell.is_there())
         {
             let hint = cell.record.as_deref().and_then(HintRecord::decode);
             if cell.dirty || hint.is_some_and(|hint| hint.digest != done.hint_digest) {
@@ -449,9 +450,9 @@ impl Batch<'_, '_> {
 
         // A bucket hint of this target need not be looked at: it has the record, as it is here, and the hint stays for others.
         let Some(owners) = &done.drop_with else { return };
-        let waiting = owners.iter().any(|owner| *owner != done.target && self.is_hinted(*owner, &done.slot));
+        let waiting = owners.iter().any(|owner| *owner != done.target && self.is_hinted(*owner, &done.storage_key));
         let own = self.own();
-        let Some(cell) = self.cells.get_mut(&done.slot).filter(|cell| !waiting && !cell.dirty) else { return };
+        let Some(cell) = self.cells.get_mut(&done.storage_key).filter(|cell| !waiting && !cell.dirty) else { return };
 
         let digest = cell.record.as_ref().and_then(|record| record::digest(record));
         let handed_over = done.delivered.is_some() && digest == done.delivered;
@@ -463,8 +464,8 @@ impl Batch<'_, '_> {
     }
 
     /// Whether it is kept in mind that this target lacks a record, or all that a bucket holds.
-    fn is_hinted(&self, target: NodeId, slot: &Slot) -> bool {
-        hint_record::either(target, slot).iter().any(|place| self.cells.get(place).is_some_and(Cell::is_there))
+    fn is_hinted(&self, target: NodeId, storage_key: &StorageKey) -> bool {
+        hint_record::either(target, storage_key).iter().any(|place| self.cells.get(place).is_some_and(Cell::is_there))
     }
 }
 
@@ -473,18 +474,19 @@ impl Batch<'_, '_> {
     fn reap(&mut self, reap: &Reap) -> bool {
         // Marks need not be looked at: of what a stand-in keeps under one, it holds the record, and an owner that may lack it
         // is asked itself.
-        let hinted =
-            |owner: &NodeId| self.cells.get(&hint_record::slot(*owner, &reap.slot)).is_some_and(Cell::is_there);
+        let hinted = |owner: &NodeId| {
+            self.cells.get(&hint_record::storage_key(*owner, &reap.storage_key)).is_some_and(Cell::is_there)
+        };
         if reap.owners.iter().any(hinted) {
             return false;
         }
 
         let own = self.own();
-        let Some(cell) = self.cells.get_mut(&reap.slot) else { return false };
+        let Some(cell) = self.cells.get_mut(&reap.storage_key) else { return false };
         let (digest, dead_ms) = match reap.step {
             Step::RememberDropped => {
                 let nothing = cell.before == Before::Nothing && !cell.dirty;
-                return nothing && self.minter.forgotten.remember_dropped(&reap.slot, &reap.seen);
+                return nothing && self.minter.forgotten.remember_dropped(&reap.storage_key, &reap.seen);
             }
             Step::Cleanup { digest } => {
                 let Some(state) = cell.state.as_ref().filter(|_| !cell.dirty && !cell.drop) else { return false };
@@ -504,13 +506,13 @@ impl Batch<'_, '_> {
         let as_told = cell.before == Before::Digest(digest) && *state.context() == reap.seen;
         let dead = self.minter.wall_ms.checked_sub(dead_ms).is_some_and(|since| state.is_dead(since));
         // A record that came back lately may have more behind it.
-        let fresh = self.minter.forgotten.seen(&reap.slot).is_some();
+        let fresh = self.minter.forgotten.seen(&reap.storage_key).is_some();
         if !as_told || !dead || fresh || count > limits::REAP_COUNT_MAX {
             return false;
         }
 
         if let Step::Drop { .. } = reap.step {
-            if !self.minter.forgotten.remember_dropped(&reap.slot, &reap.seen) {
+            if !self.minter.forgotten.remember_dropped(&reap.storage_key, &reap.seen) {
                 return false;
             }
             let latest = state.latest_stamp().unwrap_or_default();
@@ -522,9 +524,9 @@ impl Batch<'_, '_> {
     }
 
     /// Notes, in the batch that drops it, how late the latest is of what was dropped.
-    fn advance_frontier(&mut self, slot: Slot, latest: Stamp) {
+    fn advance_frontier(&mut self, storage_key: StorageKey, latest: Stamp) {
         let hash = self.minter.hash;
-        let cell = self.cells.entry(slot).or_default();
+        let cell = self.cells.entry(storage_key).or_default();
         let before = system::decode_frontier(hash, cell.record.as_ref());
         if latest > before {
             (cell.record, cell.dirty) = (Some(system::encode_frontier(hash, latest)), true);
@@ -534,7 +536,7 @@ impl Batch<'_, '_> {
     /// Removes versions, and the record with its last. Returns whether any were there.
     fn forget(&mut self, forget: &Forget) -> bool {
         let own = self.own();
-        let Some(cell) = self.cells.get_mut(&forget.slot) else { return false };
+        let Some(cell) = self.cells.get_mut(&forget.storage_key) else { return false };
         let Some(mut state) = cell.state.clone().filter(|_| !cell.drop) else { return false };
         if !state.forget(&forget.dots) {
             return false;

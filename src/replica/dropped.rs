@@ -17,7 +17,7 @@ use crate::record;
 use crate::replica::Replica;
 use crate::replica::errors::storage_error;
 use crate::replica::places::Owners;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{PartitionId, Partitions};
 use crate::version::{Dot, Siblings, Stamp};
 use crate::view::ClusterView;
@@ -47,15 +47,16 @@ impl Replica {
 
         let epoch = self.epoch();
         let frontiers = self.frontiers_in(view, tree).await?;
-        let slot = |key: &[u8]| self.places.slot_in(partition, Bytes::copy_from_slice(key));
-        let slots: Option<Vec<Slot>> = keys.iter().map(|(key, _)| slot(key)).collect();
-        let slots = slots.ok_or_else(|| ServeError::Invalid(format!("some keys are not of partition {partition}")))?;
+        let storage_key = |key: &[u8]| self.places.storage_key_in(partition, Bytes::copy_from_slice(key));
+        let storage_keys: Option<Vec<StorageKey>> = keys.iter().map(|(key, _)| storage_key(key)).collect();
+        let storage_keys =
+            storage_keys.ok_or_else(|| ServeError::Invalid(format!("some keys are not of partition {partition}")))?;
 
         // In this order: what is dropped between the two is not found, and not behind the frontier.
-        let records = self.fetch(slots.clone()).await?;
-        let held = slots.iter().zip(records).map(|(slot, record)| match record {
+        let records = self.fetch(storage_keys.clone()).await?;
+        let held = storage_keys.iter().zip(records).map(|(storage_key, record)| match record {
             None => Some(Siblings::new()),
-            Some(record) => record::decode(self.places.hash(), &slot.key, &record).ok(),
+            Some(record) => record::decode(self.places.hash(), &storage_key.key, &record).ok(),
         });
 
         let of =

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::version::{Actor, Context};
 
 /// Bytes of a dropped key beside its key and context.
@@ -21,7 +21,7 @@ const OVERHEAD: usize = 128;
 pub(crate) struct Forgotten {
     /// The floor. Nothing is stored while it is zero.
     pub(crate) floor: u64,
-    dropped_keys: BTreeMap<Slot, DroppedKey>,
+    dropped_keys: BTreeMap<StorageKey, DroppedKey>,
     bytes: usize,
 }
 
@@ -31,36 +31,40 @@ struct DroppedKey {
     until: Instant,
 }
 
-fn weight(slot: &Slot, seen: &Context) -> usize {
-    slot.key.len() + seen.len() * size_of::<(Actor, u64)>() + OVERHEAD
+fn weight(storage_key: &StorageKey, seen: &Context) -> usize {
+    storage_key.key.len() + seen.len() * size_of::<(Actor, u64)>() + OVERHEAD
 }
 
 impl Forgotten {
     /// What a record had seen that was dropped here of late, or that this node has agreed not to take.
-    pub(crate) fn seen(&self, slot: &Slot) -> Option<Context> {
-        let dropped_key = self.dropped_keys.get(slot).filter(|dropped_key| Instant::now() < dropped_key.until)?;
+    pub(crate) fn seen(&self, storage_key: &StorageKey) -> Option<Context> {
+        let dropped_key =
+            self.dropped_keys.get(storage_key).filter(|dropped_key| Instant::now() < dropped_key.until)?;
         Some(dropped_key.seen.clone())
     }
 
     /// Remembers what a record had seen. False when there is no room.
-    pub(crate) fn remember_dropped(&mut self, slot: &Slot, seen: &Context) -> bool {
-        let mut all = self.dropped_keys.get(slot).map(|dropped_key| dropped_key.seen.clone()).unwrap_or_default();
+    pub(crate) fn remember_dropped(&mut self, storage_key: &StorageKey, seen: &Context) -> bool {
+        let mut all =
+            self.dropped_keys.get(storage_key).map(|dropped_key| dropped_key.seen.clone()).unwrap_or_default();
         all.merge(seen);
-        let size = weight(slot, &all);
-        if all.len() > limits::CONTEXT_ACTORS_MAX || !self.has_room(slot, size) {
+        let size = weight(storage_key, &all);
+        if all.len() > limits::CONTEXT_ACTORS_MAX || !self.has_room(storage_key, size) {
             return false;
         }
 
         let dropped_key = DroppedKey { seen: all, until: Instant::now() + limits::DROPPED_KEY_LASTS };
         self.bytes += size;
-        self.bytes -= self.dropped_keys.insert(slot.clone(), dropped_key).map_or(0, |old| weight(slot, &old.seen));
+        self.bytes -=
+            self.dropped_keys.insert(storage_key.clone(), dropped_key).map_or(0, |old| weight(storage_key, &old.seen));
         true
     }
 
     /// Whether a dropped key of this size may take the place of the one that is there; those that lapsed make room.
-    fn has_room(&mut self, slot: &Slot, size: usize) -> bool {
+    fn has_room(&mut self, storage_key: &StorageKey, size: usize) -> bool {
         let fits = |this: &Self| {
-            let old = this.dropped_keys.get(slot).map_or(0, |dropped_key| weight(slot, &dropped_key.seen));
+            let old =
+                this.dropped_keys.get(storage_key).map_or(0, |dropped_key| weight(storage_key, &dropped_key.seen));
             this.bytes - old + size <= limits::DROPPED_KEYS_BYTES_MAX
         };
         if !fits(self) {
@@ -72,7 +76,8 @@ impl Forgotten {
     fn lapse(&mut self) {
         let now = Instant::now();
         self.dropped_keys.retain(|_, dropped_key| now < dropped_key.until);
-        self.bytes = self.dropped_keys.iter().map(|(slot, dropped_key)| weight(slot, &dropped_key.seen)).sum();
+        self.bytes =
+            self.dropped_keys.iter().map(|(storage_key, dropped_key)| weight(storage_key, &dropped_key.seen)).sum();
     }
 
     /// Records that a record with this count is forgotten. The floor is never zero after that.
@@ -89,8 +94,8 @@ mod tests {
     use crate::types::{Bucket, Epoch, NodeId};
     use crate::version::Dot;
 
-    fn slot(number: usize) -> Slot {
-        Slot { bucket: Bucket(0), key: Bytes::from(number.to_string()) }
+    fn storage_key(number: usize) -> StorageKey {
+        StorageKey { bucket: Bucket(0), key: Bytes::from(number.to_string()) }
     }
 
     fn context(actors: u64, counter: u64) -> Context {
@@ -112,18 +117,18 @@ mod tests {
     async fn graves_add_up_lapse_and_are_bounded() {
         let mut forgotten = Forgotten::default();
         assert!(
-            forgotten.remember_dropped(&slot(0), &context(1, 5))
-                && forgotten.remember_dropped(&slot(0), &context(2, 3))
+            forgotten.remember_dropped(&storage_key(0), &context(1, 5))
+                && forgotten.remember_dropped(&storage_key(0), &context(2, 3))
         );
-        let seen = forgotten.seen(&slot(0)).unwrap();
+        let seen = forgotten.seen(&storage_key(0)).unwrap();
         assert_eq!(seen.entries().iter().map(|entry| entry.1).collect::<Vec<u64>>(), [5, 3]);
         let big = context(512, 1);
-        let fit = (1..100_000).take_while(|number| forgotten.remember_dropped(&slot(*number), &big)).count();
+        let fit = (1..100_000).take_while(|number| forgotten.remember_dropped(&storage_key(*number), &big)).count();
         assert!((1_000..10_000).contains(&fit), "{fit} graves of 512 actors");
         assert!(forgotten.bytes <= limits::DROPPED_KEYS_BYTES_MAX);
         tokio::time::advance(limits::DROPPED_KEY_LASTS).await;
-        assert_eq!(forgotten.seen(&slot(0)), None);
-        assert!(forgotten.remember_dropped(&slot(0), &big));
-        assert_eq!(forgotten.bytes, weight(&slot(0), &big));
+        assert_eq!(forgotten.seen(&storage_key(0)), None);
+        assert!(forgotten.remember_dropped(&storage_key(0), &big));
+        assert_eq!(forgotten.bytes, weight(&storage_key(0), &big));
     }
 }

@@ -7,7 +7,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{Bucket, NodeId};
 
 const FIXED: usize = 8 + 4;
@@ -34,31 +34,31 @@ impl HintRecord {
 }
 
 /// Where it may be kept in mind that a target lacks a record: its hint, and the bucket hint of its bucket.
-pub(crate) fn either(target: NodeId, of: &Slot) -> [Slot; 2] {
-    [of, &all_of(of.bucket)].map(|of| slot(target, of))
+pub(crate) fn either(target: NodeId, of: &StorageKey) -> [StorageKey; 2] {
+    [of, &all_of(of.bucket)].map(|of| storage_key(target, of))
 }
 
 /// The place of the hint for this target and record; of the bucket hint, where the record is [`all_of`] a bucket.
-pub(crate) fn slot(target: NodeId, of: &Slot) -> Slot {
+pub(crate) fn storage_key(target: NodeId, of: &StorageKey) -> StorageKey {
     let mut key = BytesMut::with_capacity(FIXED + of.key.len());
     key.put_u64(target.0);
     key.put_u32(of.bucket.0);
     key.put_slice(&of.key);
-    Slot { bucket: Bucket::SYSTEM, key: key.freeze() }
+    StorageKey { bucket: Bucket::SYSTEM, key: key.freeze() }
 }
 
 /// What a bucket hint speaks of: a key that no record has stands for all of its bucket.
-pub(crate) fn all_of(bucket: Bucket) -> Slot {
-    Slot { bucket, key: Bytes::new() }
+pub(crate) fn all_of(bucket: Bucket) -> StorageKey {
+    StorageKey { bucket, key: Bytes::new() }
 }
 
 /// Whether this is [`all_of`] a bucket.
-pub(crate) fn is_all(of: &Slot) -> bool {
+pub(crate) fn is_all(of: &StorageKey) -> bool {
     of.key.is_empty()
 }
 
 /// Bytes that a hint of this record takes, about.
-pub(crate) fn size(of: &Slot) -> usize {
+pub(crate) fn size(of: &StorageKey) -> usize {
     const VALUE: usize = 16;
     FIXED + of.key.len() + VALUE
 }
@@ -74,9 +74,9 @@ pub(crate) fn target(key: &[u8]) -> Option<NodeId> {
 }
 
 /// The record that a hint at this key speaks of, or all of a bucket. `None` when the key is damaged.
-pub(crate) fn record_slot(key: &Bytes) -> Option<Slot> {
+pub(crate) fn record_key(key: &Bytes) -> Option<StorageKey> {
     let bucket = key.get(8..FIXED)?.try_into().ok().map(u32::from_be_bytes)?;
-    Some(Slot { bucket: Bucket(bucket), key: key.slice(FIXED..) })
+    Some(StorageKey { bucket: Bucket(bucket), key: key.slice(FIXED..) })
 }
 
 #[cfg(test)]
@@ -85,16 +85,16 @@ mod tests {
 
     #[test]
     fn a_hint_leads_back_to_its_record_and_a_bucket_hint_to_its_bucket() {
-        let record = Slot { bucket: Bucket(7), key: Bytes::from_static(b"default\0key") };
-        let hint = slot(NodeId(9), &record);
+        let record = StorageKey { bucket: Bucket(7), key: Bytes::from_static(b"default\0key") };
+        let hint = storage_key(NodeId(9), &record);
         assert!(hint.key.starts_with(&prefix(NodeId(9))));
         assert_eq!(target(&hint.key), Some(NodeId(9)));
-        assert_eq!(record_slot(&hint.key), Some(record));
-        assert_eq!(record_slot(&Bytes::from_static(b"short")), None);
-        let bucket_hint = slot(NodeId(9), &all_of(Bucket(7)));
+        assert_eq!(record_key(&hint.key), Some(record));
+        assert_eq!(record_key(&Bytes::from_static(b"short")), None);
+        let bucket_hint = storage_key(NodeId(9), &all_of(Bucket(7)));
         assert!(
             bucket_hint.key < hint.key
-                && record_slot(&bucket_hint.key).is_some_and(|of| is_all(&of) && of.bucket == Bucket(7))
+                && record_key(&bucket_hint.key).is_some_and(|of| is_all(&of) && of.bucket == Bucket(7))
         );
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::limits;
 use crate::replica::{Replica, hint_record};
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{Bucket, NodeId};
 use crate::view::ClusterView;
 use crate::wire::hints::HintsFor;
@@ -158,7 +158,7 @@ impl HintBudget {
     }
 
     /// Takes room for one more hint; false when the target's budget is spent, and the bucket is to be marked.
-    fn reserve(&self, target: NodeId, slot: &Slot, wall_ms: u64) -> bool {
+    fn reserve(&self, target: NodeId, storage_key: &StorageKey, wall_ms: u64) -> bool {
         let mut budget = self.kept();
         if !budget.contains_key(&target) && budget.len() >= limits::MEMBERS_MAX {
             return false;
@@ -167,8 +167,8 @@ impl HintBudget {
         let kept = budget.entry(target).or_default();
         let admitted = kept.count < self.most;
         let note = |kept: &mut HintCounts| match admitted {
-            true => kept.add(hint_record::size(slot), wall_ms),
-            false => kept.add_bucket_hint(slot.bucket, wall_ms),
+            true => kept.add(hint_record::size(storage_key), wall_ms),
+            false => kept.add_bucket_hint(storage_key.bucket, wall_ms),
         };
 
         note(kept);
@@ -225,31 +225,31 @@ impl Replica {
     }
 
     /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket hints.
-    pub(crate) fn hint_places(&self, slot: &Slot, targets: &[NodeId]) -> Vec<Slot> {
+    pub(crate) fn hint_places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
         let place = |target: &NodeId| {
-            if self.hint_budget.reserve(*target, slot, self.env.wall_ms()) {
-                return hint_record::slot(*target, slot);
+            if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
+                return hint_record::storage_key(*target, storage_key);
             }
             self.meters.hints_collapsed.one();
-            hint_record::slot(*target, &hint_record::all_of(slot.bucket))
+            hint_record::storage_key(*target, &hint_record::all_of(storage_key.bucket))
         };
         targets.iter().map(place).collect()
     }
 
     /// Stores that these targets lack a record that is on this node.
-    pub(crate) async fn hint_for(&self, slot: Slot, targets: &[NodeId]) -> Result<(), ServeError> {
-        let places = self.hint_places(&slot, targets);
-        self.hint(slot, places).await
+    pub(crate) async fn hint_for(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
+        let places = self.hint_places(&storage_key, targets);
+        self.hint(storage_key, places).await
     }
 
     /// The same for a write that is acknowledged whatever comes of it.
-    pub(crate) async fn keep_hints(&self, slot: Slot, targets: Vec<NodeId>) {
+    pub(crate) async fn keep_hints(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
         if targets.is_empty() {
             return;
         }
 
         self.meters.hints_kept.count(targets.len());
-        if let Err(error) = self.hint_for(slot, &targets).await {
+        if let Err(error) = self.hint_for(storage_key, &targets).await {
             self.meters.hints_refused.one();
             tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
         }
@@ -265,12 +265,12 @@ mod tests {
     #[test]
     fn what_is_kept_while_hints_are_counted_is_not_lost_from_the_count() {
         let budget = HintBudget::new(10);
-        let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
-        assert!(budget.reserve(NodeId(1), &slot, 700));
+        let storage_key = StorageKey { bucket: Bucket(1), key: Bytes::from_static(b"key") };
+        assert!(budget.reserve(NodeId(1), &storage_key, 700));
         budget.begin_count(NodeId(1));
-        assert!(budget.reserve(NodeId(1), &slot, 900));
+        assert!(budget.reserve(NodeId(1), &storage_key, 900));
         budget.end_count(NodeId(1), HintCounts { count: 5, bytes: 100, oldest_ms: Some(800), ..HintCounts::default() });
-        let bytes = 100 + hint_record::size(&slot) as u64;
+        let bytes = 100 + hint_record::size(&storage_key) as u64;
         let kept = HintCounts { count: 6, bytes, oldest_ms: Some(800), marked: BTreeSet::new() };
         assert_eq!(budget.kept()[&NodeId(1)], kept);
         budget.begin_count(NodeId(1));
@@ -281,24 +281,24 @@ mod tests {
     #[test]
     fn a_spent_budget_takes_no_more_hints_for_its_target_until_some_are_delivered() {
         let budget = HintBudget::new(10);
-        let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
+        let storage_key = StorageKey { bucket: Bucket(1), key: Bytes::from_static(b"key") };
         budget.end_count(NodeId(1), HintCounts { count: 10 - 1, ..HintCounts::default() });
-        assert!(!budget.is_spent(NodeId(1)) && budget.reserve(NodeId(1), &slot, 700));
-        assert!(budget.is_spent(NodeId(1)) && !budget.reserve(NodeId(1), &slot, 700));
+        assert!(!budget.is_spent(NodeId(1)) && budget.reserve(NodeId(1), &storage_key, 700));
+        assert!(budget.is_spent(NodeId(1)) && !budget.reserve(NodeId(1), &storage_key, 700));
         assert_eq!((budget.total(), budget.marked()), (10, 1), "what collapsed is one mark");
-        assert!(budget.reserve(NodeId(2), &slot, 700), "others have a budget of their own");
+        assert!(budget.reserve(NodeId(2), &storage_key, 700), "others have a budget of their own");
         budget.begin_count(NodeId(1));
         budget.end_count(NodeId(1), HintCounts::default());
         assert_eq!(budget.marked(), 0);
-        assert!(budget.reserve(NodeId(1), &slot, 700));
+        assert!(budget.reserve(NodeId(1), &storage_key, 700));
     }
 
     #[test]
     fn what_was_kept_for_a_member_that_is_gone_is_not_counted_for_ever() {
         let budget = HintBudget::new(1);
-        let slot = Slot { bucket: Bucket(1), key: Bytes::from_static(b"key") };
+        let storage_key = StorageKey { bucket: Bucket(1), key: Bytes::from_static(b"key") };
         for target in [NodeId(1), NodeId(1), NodeId(2)] {
-            budget.reserve(target, &slot, 700);
+            budget.reserve(target, &storage_key, 700);
             budget.stored(&[target]);
         }
         budget.retain(|target| *target == NodeId(2));
@@ -309,10 +309,10 @@ mod tests {
     #[test]
     fn marks_that_are_made_while_hints_are_counted_count_and_keep_a_target_from_being_left_alone() {
         let budget = HintBudget::new(0);
-        let slot = |bucket| Slot { bucket: Bucket(bucket), key: Bytes::from_static(b"key") };
-        assert!(!budget.reserve(NodeId(1), &slot(1), 700) && budget.has_some(NodeId(1)));
+        let storage_key = |bucket| StorageKey { bucket: Bucket(bucket), key: Bytes::from_static(b"key") };
+        assert!(!budget.reserve(NodeId(1), &storage_key(1), 700) && budget.has_some(NodeId(1)));
         budget.begin_count(NodeId(1));
-        assert!(!budget.reserve(NodeId(1), &slot(2), 800) && !budget.reserve(NodeId(1), &slot(2), 900));
+        assert!(!budget.reserve(NodeId(1), &storage_key(2), 800) && !budget.reserve(NodeId(1), &storage_key(2), 900));
         let mut counted = HintCounts::default();
         counted.add_bucket_hint(Bucket(1), 700);
         budget.end_count(NodeId(1), counted);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::limits;
 use crate::replica::Replica;
 use crate::replica::errors::leaves_open;
-use crate::store::{Slot, StoreError};
+use crate::store::{StorageKey, StoreError};
 use crate::types::{Bucket, Epoch};
 use crate::version::Stamp;
 use crate::wire::changes::{JournalOffset, Reach};
@@ -57,7 +57,7 @@ struct State {
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     /// Where the record lies.
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     /// Whether anything was there before.
     pub(crate) replaces: bool,
     /// What this node had coordinated before the batch in which it was written.
@@ -128,7 +128,7 @@ impl Journal {
         (state.next, state.reach(before(epoch, floor, wall_ms())))
     }
 
-    /// The changes from a place on whose storage keys begin with the prefix; `None` when they are not all remembered.
+    /// The changes from a place on whose namespaced keys begin with the prefix; `None` when they are not all remembered.
     pub(crate) fn since(
         &self,
         place: JournalOffset,
@@ -152,7 +152,7 @@ impl Journal {
             if entries.len() >= limits::CHANGES_MAX {
                 break;
             }
-            if entry.slot.key.starts_with(prefix) {
+            if entry.storage_key.key.starts_with(prefix) {
                 entries.push((JournalOffset { number, ..place }, entry.clone()));
             }
             number += 1;
@@ -218,23 +218,27 @@ impl State {
         reach
     }
 
-    fn add(&mut self, slot: &Slot, replaces: bool, before: Reach) {
-        let slot = slot.detached();
-        self.bytes += slot.key.len() + AROUND;
-        self.entries.push_back(Entry { slot, replaces, before });
+    fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Reach) {
+        let storage_key = storage_key.detached();
+        self.bytes += storage_key.key.len() + AROUND;
+        self.entries.push_back(Entry { storage_key, replaces, before });
         self.next.number += 1;
 
         while self.bytes > limits::JOURNAL_BYTES_MAX
             && let Some(oldest) = self.entries.pop_front()
         {
-            self.bytes -= oldest.slot.key.len() + AROUND;
+            self.bytes -= oldest.storage_key.key.len() + AROUND;
         }
     }
 }
 
 impl Batch<'_> {
     /// Says what became of it, which records it has written, and whether there was anything before.
-    pub(crate) fn end<'s>(self, written: &Result<(), StoreError>, slots: impl Iterator<Item = (&'s Slot, bool)>) {
+    pub(crate) fn end<'s>(
+        self,
+        written: &Result<(), StoreError>,
+        storage_keys: impl Iterator<Item = (&'s StorageKey, bool)>,
+    ) {
         let mut state = self.journal.lock();
         let Some(before) = state.under_way.take() else { return };
         let open = match written {
@@ -255,8 +259,8 @@ impl Batch<'_> {
             state.doubt = Some((earliest, Instant::now() + DOUBT_LASTS));
         }
 
-        let records = slots.filter(|(slot, _)| slot.bucket != Bucket::SYSTEM);
-        records.for_each(|(slot, replaces)| state.add(slot, replaces, before));
+        let records = storage_keys.filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
+        records.for_each(|(storage_key, replaces)| state.add(storage_key, replaces, before));
         drop(state);
         self.journal.news.notify_waiters();
     }
@@ -277,13 +281,13 @@ mod tests {
 
     const EPOCH: Epoch = Epoch(3);
 
-    fn slot(key: &str) -> Slot {
-        Slot { bucket: Bucket(1), key: Bytes::copy_from_slice(key.as_bytes()) }
+    fn storage_key(key: &str) -> StorageKey {
+        StorageKey { bucket: Bucket(1), key: Bytes::copy_from_slice(key.as_bytes()) }
     }
 
     fn write(journal: &Journal, wall_ms: u64, keys: &[&str]) {
-        let slots: Vec<Slot> = keys.iter().map(|key| slot(key)).collect();
-        journal.begin(EPOCH, 0, || wall_ms).end(&Ok(()), slots.iter().map(|slot| (slot, false)));
+        let storage_keys: Vec<StorageKey> = keys.iter().map(|key| storage_key(key)).collect();
+        journal.begin(EPOCH, 0, || wall_ms).end(&Ok(()), storage_keys.iter().map(|storage_key| (storage_key, false)));
     }
 
     fn since(journal: &Journal, place: JournalOffset, prefix: &str) -> Option<Since> {
@@ -291,7 +295,7 @@ mod tests {
     }
 
     fn keys(since: &Since) -> Vec<&[u8]> {
-        since.entries.iter().map(|(_, entry)| &entry.slot.key[..]).collect()
+        since.entries.iter().map(|(_, entry)| &entry.storage_key.key[..]).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -321,7 +325,7 @@ mod tests {
         let (place, _) = journal.now(EPOCH, 0, || 20);
         let batch = journal.begin(EPOCH, 0, || 30);
         assert_eq!(journal.now(EPOCH, 0, || 60).1, before(EPOCH, 0, 30));
-        batch.end(&Err(StoreError::Timeout(String::new())), [(&slot("a"), false)].into_iter());
+        batch.end(&Err(StoreError::Timeout(String::new())), [(&storage_key("a"), false)].into_iter());
         assert_eq!(journal.now(EPOCH, 0, || 70).1, before(EPOCH, 0, 30));
         assert_eq!(keys(&since(&journal, place, "").unwrap()), [b"a"], "it may have been stored");
 

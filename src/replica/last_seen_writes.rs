@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::limits;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::version::Dot;
 
@@ -18,9 +18,9 @@ pub(crate) struct LastSeenWrites(Mutex<BTreeMap<NodeId, Seen>>);
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Seen {
     /// A version that the node acknowledged as an owner.
-    pub(crate) took: Option<(Slot, Dot)>,
+    pub(crate) took: Option<(StorageKey, Dot)>,
     /// Where the node itself wrote something, of which this one has a copy.
-    pub(crate) wrote: Option<Slot>,
+    pub(crate) wrote: Option<StorageKey>,
 }
 
 impl LastSeenWrites {
@@ -41,13 +41,13 @@ impl LastSeenWrites {
     }
 
     /// An owner has acknowledged a version.
-    pub(crate) fn took(&self, node: NodeId, slot: &Slot, dot: Dot) {
-        self.note(node, |seen| seen.took = Some((slot.detached(), dot)));
+    pub(crate) fn took(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
+        self.note(node, |seen| seen.took = Some((storage_key.detached(), dot)));
     }
 
     /// An owner has sent what may be a write of its own, and this node has stored it.
-    pub(crate) fn wrote(&self, node: NodeId, slot: &Slot) {
-        self.note(node, |seen| seen.wrote = Some(slot.detached()));
+    pub(crate) fn wrote(&self, node: NodeId, storage_key: &StorageKey) {
+        self.note(node, |seen| seen.wrote = Some(storage_key.detached()));
     }
 
     /// Forgets all: records are about to be dropped, and marks are raised for that.

@@ -65,7 +65,7 @@ use crate::replica::replaced::Shared;
 use crate::replica::trees::Trees;
 use crate::replica::writes::{Write, Writer};
 use crate::stats::Meters;
-use crate::store::{Engine, Held, Slot};
+use crate::store::{Engine, Held, StorageKey};
 use crate::types::{NodeId, PartitionId};
 use crate::version::{Clock, Dot, RequestId, Siblings};
 use crate::wire::rpc::ServeError;
@@ -194,13 +194,13 @@ impl Replica {
     }
 
     /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores that.
-    pub(crate) fn was_replaced(&self, slot: &Slot, request: RequestId) -> Result<bool, ServeError> {
+    pub(crate) fn was_replaced(&self, storage_key: &StorageKey, request: RequestId) -> Result<bool, ServeError> {
         let hash = self.places.hash();
         let mut replaced = self.replaced.lock();
         if request.is_sent_twice() {
-            replaced.give_notice(sent_twice::name(hash, slot, request))?;
+            replaced.give_notice(sent_twice::name(hash, storage_key, request))?;
         }
-        Ok(replaced.is_of(self.epoch()) && replaced.vouches(hash, slot, request))
+        Ok(replaced.is_of(self.epoch()) && replaced.vouches(hash, storage_key, request))
     }
 
     /// What is remembered of requests.
@@ -209,8 +209,8 @@ impl Replica {
     }
 
     /// Makes hints or bucket hints, at these places, for a record that is here.
-    pub(crate) async fn hint(&self, slot: Slot, hints: Vec<Slot>) -> Result<(), ServeError> {
-        self.ask(|reply| Op::Hint(slot, hints, reply)).await
+    pub(crate) async fn hint(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
+        self.ask(|reply| Op::Hint(storage_key, hints, reply)).await
     }
 
     /// Forgets a hint that was delivered.
@@ -224,28 +224,32 @@ impl Replica {
     }
 
     /// Removes versions that the other owners have dropped. Returns whether any were here.
-    pub(crate) async fn forget(&self, slot: Slot, dots: Vec<Dot>) -> Result<bool, ServeError> {
-        self.ask(|reply| Op::Forget(Forget { slot, dots }, reply)).await
+    pub(crate) async fn forget(&self, storage_key: StorageKey, dots: Vec<Dot>) -> Result<bool, ServeError> {
+        self.ask(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
     }
 
     /// The records of these places as stored, unchecked.
-    pub(crate) async fn fetch(&self, slots: Vec<Slot>) -> Result<Vec<Option<Bytes>>, ServeError> {
-        let held = self.fetch_held(slots, None).await?;
+    pub(crate) async fn fetch(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
+        let held = self.fetch_held(storage_keys, None).await?;
         Ok(held.into_iter().map(|held| held.value).collect())
     }
 
     /// The same, with whether they need to be checked, for somebody who waits only so long: what has not begun by then is not done.
-    pub(crate) async fn fetch_held(&self, slots: Vec<Slot>, until: Option<Instant>) -> Result<Vec<Held>, ServeError> {
-        let span = tracing::debug_span!("storage_read", keys = slots.len());
+    pub(crate) async fn fetch_held(
+        &self,
+        storage_keys: Vec<StorageKey>,
+        until: Option<Instant>,
+    ) -> Result<Vec<Held>, ServeError> {
+        let span = tracing::debug_span!("storage_read", keys = storage_keys.len());
         // Whoever asks for nothing wants to know whether the storage is there.
-        if !slots.is_empty()
-            && let Some(records) = self.engine.recall(&slots)
+        if !storage_keys.is_empty()
+            && let Some(records) = self.engine.recall(&storage_keys)
         {
             return Ok(records);
         }
 
         let (reply, answer) = oneshot::channel();
-        let read = Read { slots, since: Instant::now(), until, reply };
+        let read = Read { storage_keys, since: Instant::now(), until, reply };
         let answered = async {
             self.reads.send(read).await.map_err(|_| stopping())?;
             answer.await.map_err(|_| stopping())?

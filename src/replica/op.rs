@@ -8,16 +8,16 @@ use crate::record;
 #[cfg(doc)]
 use crate::replica::hint_record;
 use crate::replica::system;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{NodeId, PartitionId};
 use crate::version::{Context, Dot, RequestId};
 use crate::wire::rpc::ServeError;
 
 /// Places that one operation touches at most.
-pub(crate) const SLOTS_MAX: usize = 128;
+pub(crate) const KEYS_MAX: usize = 128;
 /// Bytes that records which came together hold at most to be one operation.
 const TOGETHER_BYTES: usize = 1024 * 1024;
-const _: () = assert!(limits::REPLICAS_MAX + 2 <= SLOTS_MAX, "a record with hints for all must fit");
+const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with hints for all must fit");
 
 /// Where an outcome goes. The receiver may have given up; the work was done all the same.
 pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
@@ -30,7 +30,7 @@ pub(crate) enum Op {
     /// Merge records of another replica that came together; one outcome each, in order.
     Apply(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
     /// Make hints or bucket hints, at these places, for a record that is here already.
-    Hint(Slot, Vec<Slot>, ReplyTo<()>),
+    Hint(StorageKey, Vec<StorageKey>, ReplyTo<()>),
     /// A hint was delivered.
     RemoveHint(RemoveHint, ReplyTo<()>),
     /// A step towards dropping a dead record.
@@ -42,14 +42,14 @@ pub(crate) enum Op {
 /// Versions that the other owners have dropped.
 #[derive(Debug)]
 pub(crate) struct Forget {
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     pub(crate) dots: Vec<Dot>,
 }
 
 /// A dead record that is to be dropped everywhere.
 #[derive(Debug)]
 pub(crate) struct Reap {
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     /// Its owners, for any of which there may be a hint.
     pub(crate) owners: Vec<NodeId>,
     /// The partition that it is in, whose frontier moves when it is dropped.
@@ -62,8 +62,8 @@ pub(crate) struct Reap {
 
 impl Reap {
     /// Where this node keeps the frontier that it belongs to.
-    pub(crate) fn frontier(&self, node: NodeId) -> Slot {
-        system::frontier_slot(node, self.partition, record::namespace_of(&self.slot.key).unwrap_or_default())
+    pub(crate) fn frontier(&self, node: NodeId) -> StorageKey {
+        system::frontier_key(node, self.partition, record::namespace_of(&self.storage_key.key).unwrap_or_default())
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) enum Step {
 /// A new version to be named and stored.
 #[derive(Debug)]
 pub(crate) struct Mint {
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     /// What its writer has seen.
     pub(crate) seen: Context,
     /// Whether it supersedes all that is here as well.
@@ -113,13 +113,13 @@ pub(crate) struct Mint {
     /// Whether it is refused if the storage has gone back by the time it is named: others would get what was dropped with it.
     pub(crate) needs_whole: bool,
     /// Places of the hints or bucket hints for the owners, when this node is none of them and stands in for all.
-    pub(crate) hints: Vec<Slot>,
+    pub(crate) hints: Vec<StorageKey>,
 }
 
 impl Mint {
     /// Bytes it holds in memory.
     fn weight(&self) -> usize {
-        self.value.as_ref().map_or(0, Bytes::len) + self.slot.key.len()
+        self.value.as_ref().map_or(0, Bytes::len) + self.storage_key.key.len()
     }
 }
 
@@ -173,10 +173,10 @@ pub(crate) struct Minted {
 /// A record to be merged.
 #[derive(Debug)]
 pub(crate) struct Apply {
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     pub(crate) record: Bytes,
     /// Places of the hints or bucket hints for the owners that this node stands in for.
-    pub(crate) hints: Vec<Slot>,
+    pub(crate) hints: Vec<StorageKey>,
     /// Whether it is done before it is on disk: whoever wants it there flushes the storage.
     pub(crate) unsynced: bool,
 }
@@ -184,7 +184,7 @@ pub(crate) struct Apply {
 impl Apply {
     /// Bytes it holds in memory.
     pub(crate) fn weight(&self) -> usize {
-        self.record.len() + self.slot.key.len()
+        self.record.len() + self.storage_key.key.len()
     }
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn fitting(applies: &[Apply]) -> usize {
 /// How full one operation is.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
-    slots: usize,
+    storage_keys: usize,
     bytes: usize,
 }
 
@@ -209,9 +209,9 @@ impl Room {
     }
 
     fn fill(&mut self, hints: usize, bytes: usize) -> bool {
-        self.slots += 1 + hints;
+        self.storage_keys += 1 + hints;
         self.bytes += bytes;
-        self.slots <= SLOTS_MAX && self.bytes <= TOGETHER_BYTES
+        self.storage_keys <= KEYS_MAX && self.bytes <= TOGETHER_BYTES
     }
 }
 
@@ -219,7 +219,7 @@ impl Room {
 #[derive(Debug)]
 pub(crate) struct RemoveHint {
     /// The place of the record; [all of a bucket](hint_record::all_of) when all that its bucket hint speaks of has arrived.
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
     /// The owner that has it now.
     pub(crate) target: NodeId,
     /// The digest in the hint when the record was read for delivery; a renewed hint stays.
@@ -245,13 +245,13 @@ impl Op {
     }
 
     /// The records that it makes or keeps, each with the places of the hints or bucket hints that go with it.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = (&Slot, &[Slot])> {
+    pub(crate) fn kept(&self) -> impl Iterator<Item = (&StorageKey, &[StorageKey])> {
         let mints = if let Self::Mint(mints, _) = self { &mints[..] } else { &[] };
         let applies = if let Self::Apply(applies, _) = self { &applies[..] } else { &[] };
-        let hinted = if let Self::Hint(slot, hints, _) = self { Some((slot, &hints[..])) } else { None };
+        let hinted = if let Self::Hint(storage_key, hints, _) = self { Some((storage_key, &hints[..])) } else { None };
 
-        let mints = mints.iter().map(|mint| (&mint.slot, &*mint.hints));
-        mints.chain(applies.iter().map(|apply| (&apply.slot, &*apply.hints))).chain(hinted)
+        let mints = mints.iter().map(|mint| (&mint.storage_key, &*mint.hints));
+        mints.chain(applies.iter().map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
     }
 
     /// How many operations it counts as.
@@ -278,7 +278,7 @@ impl Op {
     }
 
     /// Places this operation reads at most.
-    pub(crate) fn slots(&self) -> usize {
+    pub(crate) fn storage_keys(&self) -> usize {
         let beside = match self {
             Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
@@ -295,10 +295,10 @@ impl Op {
         match self {
             Self::Mint(mints, _) => mints.iter().map(Mint::weight).sum(),
             Self::Apply(applies, _) => applies.iter().map(Apply::weight).sum(),
-            Self::Hint(slot, ..) => slot.key.len(),
-            Self::RemoveHint(done, _) => done.slot.key.len(),
-            Self::Reap(reap, _) => reap.slot.key.len() + reap.seen.len() * size_of::<(Dot, u64)>(),
-            Self::Forget(forget, _) => forget.slot.key.len() + forget.dots.len() * size_of::<Dot>(),
+            Self::Hint(storage_key, ..) => storage_key.key.len(),
+            Self::RemoveHint(done, _) => done.storage_key.key.len(),
+            Self::Reap(reap, _) => reap.storage_key.key.len() + reap.seen.len() * size_of::<(Dot, u64)>(),
+            Self::Forget(forget, _) => forget.storage_key.key.len() + forget.dots.len() * size_of::<Dot>(),
         }
     }
 }

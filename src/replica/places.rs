@@ -6,18 +6,18 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
 use crate::ring::Ring;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{Namespace, NodeId, PartitionId, Partitions};
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{ServeError, SlotRef};
+use crate::wire::rpc::{ServeError, StorageKeyRef};
 use crate::wire::sync::TreeId;
 
 /// A key's place: position in the hash space, and where its record lies.
 #[derive(Debug, Clone)]
 pub(crate) struct Place {
     pub(crate) position: u64,
-    pub(crate) slot: Slot,
+    pub(crate) storage_key: StorageKey,
 }
 
 /// Who owns the records of a tree.
@@ -76,42 +76,44 @@ impl Places {
     pub(crate) fn of(&self, namespace: &Namespace, key: &[u8]) -> Place {
         let position = self.hash.position(namespace, key);
         let bucket = self.buckets.bucket_of(position);
-        Place { position, slot: Slot { bucket, key: record::storage_key(namespace, key) } }
+        Place { position, storage_key: StorageKey { bucket, key: record::namespaced_key(namespace, key) } }
     }
 
-    /// The slot of a message.
-    pub(crate) fn slot_of(&self, reference: SlotRef) -> Result<Slot, ServeError> {
+    /// The storage key of a message.
+    pub(crate) fn storage_key_of(&self, reference: StorageKeyRef) -> Result<StorageKey, ServeError> {
         if reference.bucket.0 >= self.buckets.count() {
             return Err(self.unknown_part(format!("bucket {}", reference.bucket)));
         }
         let longest = limits::KEY_MAX + limits::NAMESPACE_NAME_MAX + 1;
         if reference.key.is_empty() || reference.key.len() > longest {
-            return Err(ServeError::Invalid(format!("a storage key of {} bytes", reference.key.len())));
+            return Err(ServeError::Invalid(format!("a namespaced key of {} bytes", reference.key.len())));
         }
-        Ok(Slot { bucket: reference.bucket, key: reference.key.0 })
+        Ok(StorageKey { bucket: reference.bucket, key: reference.key.0 })
     }
 
     /// Whether a stored record is in the bucket that its key belongs to.
-    pub(crate) fn is_in_place(&self, slot: &Slot) -> bool {
-        record::position(&self.hash, &slot.key).is_some_and(|position| self.buckets.bucket_of(position) == slot.bucket)
+    pub(crate) fn is_in_place(&self, storage_key: &StorageKey) -> bool {
+        record::position(&self.hash, &storage_key.key)
+            .is_some_and(|position| self.buckets.bucket_of(position) == storage_key.bucket)
     }
 
     /// Where a record of this partition lies. `None` when its key belongs to another.
-    pub(crate) fn slot_in(&self, partition: PartitionId, key: Bytes) -> Option<Slot> {
+    pub(crate) fn storage_key_in(&self, partition: PartitionId, key: Bytes) -> Option<StorageKey> {
         let position = record::position(&self.hash, &key).filter(|position| partition.holds(*position))?;
-        Some(Slot { bucket: self.buckets.bucket_of(position), key })
+        Some(StorageKey { bucket: self.buckets.bucket_of(position), key })
     }
 
     /// The tree that a record belongs to. `None` when the cluster has no such namespace.
-    pub(crate) fn tree_of(&self, view: &ClusterView, slot: &Slot) -> Option<TreeId> {
-        let (namespace, _) = record::split_storage_key(&slot.key)?;
-        let partition = view.partitions().of(record::position(&self.hash, &slot.key)?);
+    pub(crate) fn tree_of(&self, view: &ClusterView, storage_key: &StorageKey) -> Option<TreeId> {
+        let (namespace, _) = record::split_namespaced_key(&storage_key.key)?;
+        let partition = view.partitions().of(record::position(&self.hash, &storage_key.key)?);
         Some(TreeId { partition, copies: view.copies(&namespace)? })
     }
 
     /// The partition of a record, as a ring has them.
-    pub(crate) fn partition_in(&self, ring: &Ring, slot: &Slot) -> PartitionId {
-        record::position(&self.hash, &slot.key).map_or(PartitionId::NONE, |position| ring.partitions().of(position))
+    pub(crate) fn partition_in(&self, ring: &Ring, storage_key: &StorageKey) -> PartitionId {
+        record::position(&self.hash, &storage_key.key)
+            .map_or(PartitionId::NONE, |position| ring.partitions().of(position))
     }
 
     /// Refuses a partition that this cluster does not have.
@@ -127,7 +129,7 @@ impl Places {
     }
 }
 
-/// A slot in a message.
-pub(crate) fn slot_ref(slot: &Slot) -> SlotRef {
-    SlotRef { bucket: slot.bucket, key: Blob(slot.key.clone()) }
+/// A storage key in a message.
+pub(crate) fn key_ref(storage_key: &StorageKey) -> StorageKeyRef {
+    StorageKeyRef { bucket: storage_key.bucket, key: Blob(storage_key.key.clone()) }
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::limits;
 use crate::replica::Replica;
 use crate::replica::trees::Trees;
-use crate::store::{Engine, Slot, StoreError};
+use crate::store::{Engine, StorageKey, StoreError};
 use crate::types::Epoch;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
@@ -295,9 +295,9 @@ impl Replica {
     }
 
     /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped them.
-    pub(crate) async fn fetch_to_give(&self, slots: Vec<Slot>) -> Result<Vec<Option<Bytes>>, ServeError> {
+    pub(crate) async fn fetch_to_give(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
-        let records = self.fetch(slots).await?;
+        let records = self.fetch(storage_keys).await?;
         self.still_reads(epoch).map(|()| records)
     }
 

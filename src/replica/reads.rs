@@ -12,12 +12,12 @@ use crate::replica::errors::storage_error;
 use crate::replica::op::ReplyTo;
 use crate::replica::writes::{EPOCH_TRIES, next};
 use crate::stats::{Call, Meters, Stage};
-use crate::store::{Engine, Held, Slot, StoreError};
+use crate::store::{Engine, Held, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 
 /// A read of some records.
 pub(super) struct Read {
-    pub(super) slots: Vec<Slot>,
+    pub(super) storage_keys: Vec<StorageKey>,
     pub(super) since: Instant,
     /// When nobody waits for it any more, if that is known.
     pub(super) until: Option<Instant>,
@@ -29,10 +29,10 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>,
     while let Some(first) = next(&env, &mut inbox).await {
         let now = Instant::now();
         let mut reads = vec![first];
-        let mut count = reads[0].slots.len();
+        let mut count = reads[0].storage_keys.len();
         while count < limits::STORE_BATCH_MAX {
             let Ok(read) = inbox.try_recv() else { break };
-            count += read.slots.len();
+            count += read.storage_keys.len();
             reads.push(read);
         }
 
@@ -44,16 +44,16 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Read>,
             continue;
         }
 
-        let slots: Vec<Slot> = reads.iter().flat_map(|read| read.slots.iter().cloned()).collect();
-        let span = tracing::debug_span!("read_batch", keys = slots.len());
-        let records = read_all(&engine, &slots).instrument(span).await;
+        let storage_keys: Vec<StorageKey> = reads.iter().flat_map(|read| read.storage_keys.iter().cloned()).collect();
+        let span = tracing::debug_span!("read_batch", keys = storage_keys.len());
+        let records = read_all(&engine, &storage_keys).instrument(span).await;
         meters.stored(Call::Read, now.elapsed(), &records);
 
         match records {
             Ok(records) => {
                 let mut records = records.into_iter();
                 for read in reads {
-                    let own = records.by_ref().take(read.slots.len()).collect();
+                    let own = records.by_ref().take(read.storage_keys.len()).collect();
                     drop(read.reply.send(Ok(own)));
                 }
             }
@@ -83,9 +83,9 @@ fn still_wanted(reads: Vec<Read>, now: Instant, meters: &Meters) -> Vec<Read> {
     wanted
 }
 
-async fn read_all(engine: &Engine, slots: &[Slot]) -> Result<Vec<Held>, StoreError> {
-    let mut records = Vec::with_capacity(slots.len());
-    for chunk in slots.chunks(limits::STORE_CALL_MAX) {
+async fn read_all(engine: &Engine, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
+    let mut records = Vec::with_capacity(storage_keys.len());
+    for chunk in storage_keys.chunks(limits::STORE_CALL_MAX) {
         let mut result = engine.get_held(chunk).await;
         for _ in 1..EPOCH_TRIES {
             if !matches!(result, Err(StoreError::EpochChanged)) {

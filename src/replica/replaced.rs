@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::replica::sent_twice::{self, Name, Names, SentTwice, Update, notice};
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::Epoch;
 use crate::version::RequestId;
 use crate::wire::rpc::ServeError;
@@ -107,8 +107,9 @@ impl Replaced {
     }
 
     /// Whether this write of a key was replaced here, by what was not lost since.
-    pub(crate) fn vouches(&self, hash: &ClusterHash, slot: &Slot, request: RequestId) -> bool {
-        self.has(sent_twice::name(hash, slot, request)) && !self.sent_twice.has(sent_twice::damage(hash, slot))
+    pub(crate) fn vouches(&self, hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> bool {
+        self.has(sent_twice::name(hash, storage_key, request))
+            && !self.sent_twice.has(sent_twice::damage(hash, storage_key))
     }
 
     /// Whether all this is known of a storage in this epoch: one that has begun another may have lost something.

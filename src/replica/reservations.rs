@@ -16,14 +16,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::version::RequestId;
 use crate::wire::rpc::ServeError;
 
 /// The reservations that stand.
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {
-    table: Mutex<BTreeMap<Slot, Reservation>>,
+    table: Mutex<BTreeMap<StorageKey, Reservation>>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Reservation {
 }
 
 impl Reservations {
-    fn table(&self) -> MutexGuard<'_, BTreeMap<Slot, Reservation>> {
+    fn table(&self) -> MutexGuard<'_, BTreeMap<StorageKey, Reservation>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,12 +56,12 @@ impl Reservations {
     /// `Unavailable` when too many keys are reserved.
     pub(crate) fn reserve(
         &self,
-        slot: &Slot,
+        storage_key: &StorageKey,
         (request, token): (RequestId, u64),
         lease: Duration,
     ) -> Result<bool, ServeError> {
         let mut table = self.table();
-        if let Some(held) = table.get(slot)
+        if let Some(held) = table.get(storage_key)
             && held.stands()
             && held.token != token
             && (held.writing || held.request != request)
@@ -77,7 +77,7 @@ impl Reservations {
         }
 
         let until = Instant::now() + lease.min(limits::RESERVATION_LEASE_MAX);
-        table.insert(slot.clone(), Reservation { request, token, until, writing: false });
+        table.insert(storage_key.clone(), Reservation { request, token, until, writing: false });
         Ok(true)
     }
 
@@ -86,8 +86,8 @@ impl Reservations {
     ///
     /// # Errors
     /// `Unavailable` when it has lapsed: nothing must be written then.
-    pub(crate) fn begin(&self, slot: Slot, token: u64) -> Result<Writing<'_>, ServeError> {
-        self.begin_if(slot, token, Reservation::stands)
+    pub(crate) fn begin(&self, storage_key: StorageKey, token: u64) -> Result<Writing<'_>, ServeError> {
+        self.begin_if(storage_key, token, Reservation::stands)
     }
 
     /// The same at another owner, to which the coordinator sends what it has written: also after the time, while nobody else
@@ -95,26 +95,31 @@ impl Reservations {
     ///
     /// # Errors
     /// `Unavailable` when somebody has.
-    pub(crate) fn go_on(&self, slot: Slot, token: u64) -> Result<Writing<'_>, ServeError> {
-        self.begin_if(slot, token, |_| true)
+    pub(crate) fn go_on(&self, storage_key: StorageKey, token: u64) -> Result<Writing<'_>, ServeError> {
+        self.begin_if(storage_key, token, |_| true)
     }
 
-    fn begin_if(&self, slot: Slot, token: u64, may: impl Fn(&Reservation) -> bool) -> Result<Writing<'_>, ServeError> {
+    fn begin_if(
+        &self,
+        storage_key: StorageKey,
+        token: u64,
+        may: impl Fn(&Reservation) -> bool,
+    ) -> Result<Writing<'_>, ServeError> {
         let mut table = self.table();
-        match table.get_mut(&slot) {
+        match table.get_mut(&storage_key) {
             Some(held) if held.token == token && may(held) => {
                 held.writing = true;
-                Ok(Writing { reservations: self, slot, token })
+                Ok(Writing { reservations: self, storage_key, token })
             }
             _ => Err(ServeError::Unavailable("the reservation of the key has lapsed".to_owned())),
         }
     }
 
     /// Ends a reservation that is not needed any more.
-    pub(crate) fn release(&self, slot: &Slot, token: u64) {
+    pub(crate) fn release(&self, storage_key: &StorageKey, token: u64) {
         let mut table = self.table();
-        if table.get(slot).is_some_and(|held| held.token == token && !held.writing) {
-            table.remove(slot);
+        if table.get(storage_key).is_some_and(|held| held.token == token && !held.writing) {
+            table.remove(storage_key);
         }
     }
 }
@@ -123,15 +128,15 @@ impl Reservations {
 #[derive(Debug)]
 pub(crate) struct Writing<'a> {
     reservations: &'a Reservations,
-    slot: Slot,
+    storage_key: StorageKey,
     token: u64,
 }
 
 impl Drop for Writing<'_> {
     fn drop(&mut self) {
         let mut table = self.reservations.table();
-        if table.get(&self.slot).is_some_and(|held| held.token == self.token) {
-            table.remove(&self.slot);
+        if table.get(&self.storage_key).is_some_and(|held| held.token == self.token) {
+            table.remove(&self.storage_key);
         }
     }
 }
@@ -150,18 +155,18 @@ mod tests {
         (RequestId { client: 1, sequence: token }, token)
     }
 
-    fn slot(key: &'static str) -> Slot {
-        Slot { bucket: Bucket(0), key: Bytes::from_static(key.as_bytes()) }
+    fn storage_key(key: &'static str) -> StorageKey {
+        StorageKey { bucket: Bucket(0), key: Bytes::from_static(key.as_bytes()) }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_reserved_for_one_until_it_lapses_or_is_released() {
         let table = Reservations::default();
-        let key = slot("k");
-        let reserve = |key: &Slot, token| table.reserve(key, at(token), LEASE).unwrap();
+        let key = storage_key("k");
+        let reserve = |key: &StorageKey, token| table.reserve(key, at(token), LEASE).unwrap();
         assert!(reserve(&key, 1) && reserve(&key, 1));
         assert!(!reserve(&key, 2));
-        assert!(reserve(&slot("l"), 2));
+        assert!(reserve(&storage_key("l"), 2));
         table.release(&key, 2);
         assert!(!reserve(&key, 2), "only its holder releases it");
         table.release(&key, 1);
@@ -174,7 +179,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_that_has_begun_keeps_its_reservation_and_ends_it() {
         let table = Reservations::default();
-        let key = slot("k");
+        let key = storage_key("k");
         assert!(table.reserve(&key, at(1), LEASE).unwrap());
         let writing = table.begin(key.clone(), 1).unwrap();
         tokio::time::advance(LEASE * 2).await;
@@ -188,7 +193,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn another_attempt_at_the_same_write_takes_the_place_of_one_that_has_not_begun() {
         let table = Reservations::default();
-        let key = slot("k");
+        let key = storage_key("k");
         let write = RequestId { client: 1, sequence: 1 };
         assert!(table.reserve(&key, (write, 1), LEASE).unwrap() && table.reserve(&key, (write, 2), LEASE).unwrap());
         assert!(table.begin(key.clone(), 1).is_err() && table.go_on(key.clone(), 1).is_err());
@@ -199,7 +204,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_comes_late_is_taken_while_nobody_else_has_reserved_the_key() {
         let table = Reservations::default();
-        let key = slot("k");
+        let key = storage_key("k");
         assert!(table.reserve(&key, at(1), LEASE).unwrap());
         tokio::time::advance(LEASE * 2).await;
         assert!(table.begin(key.clone(), 1).is_err(), "its coordinator must not begin so late");
@@ -215,11 +220,11 @@ mod tests {
         let table = Reservations::default();
         for number in 0..limits::RESERVATIONS_MAX {
             let key = Bytes::from(number.to_string());
-            assert!(table.reserve(&Slot { bucket: Bucket(0), key }, at(1), LEASE).unwrap());
+            assert!(table.reserve(&StorageKey { bucket: Bucket(0), key }, at(1), LEASE).unwrap());
         }
-        assert!(table.reserve(&slot("k"), at(1), LEASE).is_err());
+        assert!(table.reserve(&storage_key("k"), at(1), LEASE).is_err());
         tokio::time::advance(LEASE).await;
-        assert!(table.reserve(&slot("k"), at(1), LEASE).unwrap());
+        assert!(table.reserve(&storage_key("k"), at(1), LEASE).unwrap());
         assert_eq!(table.table().len(), 1);
     }
 }

@@ -15,7 +15,7 @@ use crate::hash::{AlreadyHashed, ClusterHash};
 use crate::limits;
 use crate::replica::system;
 use crate::replica::walk::Walk;
-use crate::store::{Engine, Mutation, Slot, StoreError};
+use crate::store::{Engine, Mutation, StorageKey, StoreError};
 use crate::types::NodeId;
 use crate::version::RequestId;
 
@@ -28,9 +28,9 @@ pub(crate) type Name = u128;
 pub(crate) type Names = HashSet<Name, AlreadyHashed>;
 
 /// The name under which a request for this key is remembered.
-pub(crate) fn name(hash: &ClusterHash, slot: &Slot, request: RequestId) -> Name {
+pub(crate) fn name(hash: &ClusterHash, storage_key: &StorageKey, request: RequestId) -> Name {
     let RequestId { client, sequence } = request.plain();
-    hash.write(&slot.key, client, sequence)
+    hash.write(&storage_key.key, client, sequence)
 }
 
 /// What is remembered of a request that was sent twice and is not replaced yet. Names are hashes, so this is nobody's.
@@ -40,8 +40,8 @@ pub(crate) fn notice(name: Name) -> Name {
 
 /// What is remembered of a key whose record was damaged here: what replaced its requests may have gone with it. No request has
 /// this name, since those that are hashed are plain.
-pub(crate) fn damage(hash: &ClusterHash, slot: &Slot) -> Name {
-    hash.write(&slot.key, u64::MAX, u64::MAX)
+pub(crate) fn damage(hash: &ClusterHash, storage_key: &StorageKey) -> Name {
+    hash.write(&storage_key.key, u64::MAX, u64::MAX)
 }
 
 /// The stored names and notices.
@@ -123,9 +123,9 @@ impl SentTwice {
     }
 
     pub(crate) fn mutations(&self, hash: &ClusterHash, node: NodeId, update: &Update) -> Vec<Mutation> {
-        let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::sent_twice_slot(node, *number) };
+        let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::sent_twice_key(node, *number) };
         let add = (!update.added.is_empty()).then(|| Mutation::Put {
-            slot: system::sent_twice_slot(node, self.next),
+            slot: system::sent_twice_key(node, self.next),
             value: system::encode_names(hash, &update.added),
         });
         self.entries.iter().take(update.removed).map(remove).chain(add).collect()
@@ -166,8 +166,8 @@ mod tests {
             assert!(mutations.len() <= MUTATIONS_MAX);
             for mutation in mutations {
                 match mutation {
-                    Mutation::Put { slot, value } => assert!(stored.insert(slot, value).is_none()),
-                    Mutation::Delete { slot } => assert!(stored.remove(&slot).is_some()),
+                    Mutation::Put { slot: storage_key, value } => assert!(stored.insert(storage_key, value).is_none()),
+                    Mutation::Delete { slot: storage_key } => assert!(stored.remove(&storage_key).is_some()),
                 }
             }
             names.commit(update);
@@ -187,7 +187,7 @@ mod tests {
         assert!(names.len() == 1 && names.has(name(100_000)), "what came after the proof began stays");
 
         let mut read = SentTwice::default();
-        stored.iter().for_each(|(slot, value)| read.load(&hash, &slot.key, value));
+        stored.iter().for_each(|(storage_key, value)| read.load(&hash, &storage_key.key, value));
         assert_eq!(read.entries, names.entries);
     }
 }

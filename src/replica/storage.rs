@@ -7,7 +7,7 @@ use crate::replica::Replica;
 use crate::replica::system;
 use crate::replica::trees::Trees;
 use crate::replica::walk::Walk;
-use crate::store::{Health, Slot, StoreError, StoreSize, Warning};
+use crate::store::{Health, StorageKey, StoreError, StoreSize, Warning};
 use crate::swim::StorageHealth;
 use crate::types::Epoch;
 use crate::version::Context;
@@ -96,11 +96,11 @@ impl Replica {
         self.trees.root(tree)
     }
 
-    /// What the record in a slot has seen; `None` when it cannot be read.
-    pub(crate) async fn context(&self, slot: &Slot) -> Result<Option<Context>, StoreError> {
-        let stored = self.engine.get_many(std::slice::from_ref(slot)).await?.pop().flatten();
+    /// What the record under a storage key has seen; `None` when it cannot be read.
+    pub(crate) async fn context(&self, storage_key: &StorageKey) -> Result<Option<Context>, StoreError> {
+        let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();
         let Some(stored) = stored else { return Ok(Some(Context::new())) };
-        Ok(record::decode(self.places.hash(), &slot.key, &stored).ok().map(|state| state.context().clone()))
+        Ok(record::decode(self.places.hash(), &storage_key.key, &stored).ok().map(|state| state.context().clone()))
     }
 }
 

@@ -6,7 +6,7 @@ use crate::hash::ClusterHash;
 use crate::record::{self, RecordError};
 use crate::replica::hint_record;
 use crate::replica::op::Op;
-use crate::store::{Held, Slot};
+use crate::store::{Held, StorageKey};
 use crate::types::{Bucket, NodeId};
 use crate::version::Siblings;
 
@@ -30,48 +30,49 @@ pub(crate) struct Stored {
 }
 
 /// The places a batch of this node has to read.
-pub(crate) fn slots(ops: &[Op], node: NodeId) -> Vec<Slot> {
-    let mut slots = Vec::with_capacity(ops.iter().map(Op::slots).sum());
+pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
+    let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_keys).sum());
     for op in ops {
-        let slot = match op {
+        let storage_key = match op {
             Op::Mint(..) | Op::Apply(..) | Op::Hint(..) => {
-                for (slot, hints) in op.kept() {
-                    slots.extend_from_slice(hints);
-                    slots.extend((!hint_record::is_all(slot)).then(|| slot.clone()));
+                for (storage_key, hints) in op.kept() {
+                    storage_keys.extend_from_slice(hints);
+                    storage_keys.extend((!hint_record::is_all(storage_key)).then(|| storage_key.clone()));
                 }
                 continue;
             }
-            Op::Forget(forget, _) => &forget.slot,
+            Op::Forget(forget, _) => &forget.storage_key,
             Op::Reap(reap, _) => {
-                slots.push(reap.frontier(node));
-                slots.extend(reap.owners.iter().map(|owner| hint_record::slot(*owner, &reap.slot)));
-                &reap.slot
+                storage_keys.push(reap.frontier(node));
+                storage_keys
+                    .extend(reap.owners.iter().map(|owner| hint_record::storage_key(*owner, &reap.storage_key)));
+                &reap.storage_key
             }
             Op::RemoveHint(done, _) => {
                 let owners = done.drop_with.iter().flatten().chain([&done.target]);
-                slots.extend(owners.flat_map(|owner| hint_record::either(*owner, &done.slot)));
-                &done.slot
+                storage_keys.extend(owners.flat_map(|owner| hint_record::either(*owner, &done.storage_key)));
+                &done.storage_key
             }
         };
 
-        if !hint_record::is_all(slot) {
-            slots.push(slot.clone());
+        if !hint_record::is_all(storage_key) {
+            storage_keys.push(storage_key.clone());
         }
     }
 
-    slots.sort_unstable();
-    slots.dedup();
-    slots
+    storage_keys.sort_unstable();
+    storage_keys.dedup();
+    storage_keys
 }
 
 /// Decodes what was read. What this node has checked and kept in memory since is not hashed again, which is most of the work.
-pub(crate) fn decode(hash: &ClusterHash, slots: &[Slot], stored: Vec<impl Into<Held>>) -> Vec<Stored> {
-    let decode = |(slot, held): (&Slot, Held)| {
-        let record = held.value.as_ref().filter(|_| slot.bucket != Bucket::SYSTEM);
-        let state = record.map(|record| decode_one(hash, &slot.key, record, held.is_checked));
+pub(crate) fn decode(hash: &ClusterHash, storage_keys: &[StorageKey], stored: Vec<impl Into<Held>>) -> Vec<Stored> {
+    let decode = |(storage_key, held): (&StorageKey, Held)| {
+        let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
+        let state = record.map(|record| decode_one(hash, &storage_key.key, record, held.is_checked));
         Stored { bytes: held.value, state }
     };
-    slots.iter().zip(stored.into_iter().map(Into::into)).map(decode).collect()
+    storage_keys.iter().zip(stored.into_iter().map(Into::into)).map(decode).collect()
 }
 
 /// The same for one record.

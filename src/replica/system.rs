@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::replica::Replica;
-use crate::store::{Mutation, Slot, StoreError};
+use crate::store::{Mutation, StorageKey, StoreError};
 use crate::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::version::Stamp;
 use crate::wire::recovery::Checkpoint;
@@ -33,33 +33,33 @@ pub(crate) struct Own {
     pub(crate) served: bool,
 }
 
-fn slot(own: NodeId, kind: &[u8], rest: &[u8]) -> Slot {
+fn storage_key(own: NodeId, kind: &[u8], rest: &[u8]) -> StorageKey {
     let mut key = BytesMut::with_capacity(8 + kind.len() + rest.len());
     // No node keeps hints for itself, so no hint begins like this.
     key.put_u64(own.0);
     key.put_slice(kind);
     key.put_slice(rest);
-    Slot { bucket: Bucket::SYSTEM, key: key.freeze() }
+    StorageKey { bucket: Bucket::SYSTEM, key: key.freeze() }
 }
 
 /// What everything that is kept here begins with.
 pub(crate) fn prefix(own: NodeId) -> Bytes {
-    slot(own, b"", b"").key
+    storage_key(own, b"", b"").key
 }
 
 /// Where a storage says how far it has come.
-fn own_slot(own: NodeId) -> Slot {
-    slot(own, b"past", b"")
+fn own_key(own: NodeId) -> StorageKey {
+    storage_key(own, b"past", b"")
 }
 
 /// Where it is kept how far another node's storage had come.
-fn seen_slot(own: NodeId, of: NodeId) -> Slot {
-    slot(own, b"seen", &of.0.to_be_bytes())
+fn seen_key(own: NodeId, of: NodeId) -> StorageKey {
+    storage_key(own, b"seen", &of.0.to_be_bytes())
 }
 
 /// What all of these begin with.
 fn seen_prefix(own: NodeId) -> Bytes {
-    slot(own, b"seen", b"").key
+    storage_key(own, b"seen", b"").key
 }
 
 /// Whose checkpoint lies at this key.
@@ -69,23 +69,23 @@ fn seen_of(key: &[u8]) -> Option<NodeId> {
 
 /// Where the frontier of a namespace in a partition is kept: of a namespace, since what is dropped in one says nothing of
 /// another that comes to have as many copies later.
-pub(crate) fn frontier_slot(own: NodeId, partition: PartitionId, namespace: &str) -> Slot {
-    slot(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
+pub(crate) fn frontier_key(own: NodeId, partition: PartitionId, namespace: &str) -> StorageKey {
+    storage_key(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
 }
 
 /// Where the least count of this node's dots is kept: see [`forgotten`](crate::replica::forgotten).
-pub(crate) fn floor_slot(own: NodeId) -> Slot {
-    slot(own, b"floor", b"")
+pub(crate) fn floor_key(own: NodeId) -> StorageKey {
+    storage_key(own, b"floor", b"")
 }
 
 /// Where the name of a request that was sent twice is kept: see [`sent_twice`](crate::replica::sent_twice).
-pub(crate) fn sent_twice_slot(own: NodeId, number: u64) -> Slot {
-    slot(own, SENT_TWICE, &number.to_be_bytes())
+pub(crate) fn sent_twice_key(own: NodeId, number: u64) -> StorageKey {
+    storage_key(own, SENT_TWICE, &number.to_be_bytes())
 }
 
 /// What all of these begin with.
 pub(crate) fn sent_twice_prefix(own: NodeId) -> Bytes {
-    slot(own, SENT_TWICE, b"").key
+    storage_key(own, SENT_TWICE, b"").key
 }
 
 /// The number under which a name is kept at this key.
@@ -112,13 +112,13 @@ pub(crate) fn decode_names(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<u128
 }
 
 /// Where the storage is tried out.
-fn check_slot(own: NodeId) -> Slot {
-    slot(own, b"check", b"")
+fn check_storage_key(own: NodeId) -> StorageKey {
+    storage_key(own, b"check", b"")
 }
 
 /// Where the number of this cluster is kept: see `node::backup`.
-fn lineage_slot(own: NodeId) -> Slot {
-    slot(own, b"lineage", b"")
+fn lineage_key(own: NodeId) -> StorageKey {
+    storage_key(own, b"lineage", b"")
 }
 
 /// The stored form of a frontier.
@@ -164,19 +164,19 @@ fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
 impl Replica {
     /// How far this storage had come when it last said so.
     pub(crate) async fn own_checkpoint(&self) -> Result<Option<Own>, StoreError> {
-        self.system(&own_slot(self.node)).await
+        self.system(&own_key(self.node)).await
     }
 
     /// Stores how far the storage has come; on disk when this returns.
     pub(crate) async fn keep_own_checkpoint(&self, own: Own) -> Result<(), StoreError> {
-        let put = Mutation::Put { slot: own_slot(self.node), value: encode(self.places.hash(), &own) };
+        let put = Mutation::Put { slot: own_key(self.node), value: encode(self.places.hash(), &own) };
         self.engine.write(own.epoch, vec![put]).await?;
         self.engine.flush().await
     }
 
     /// How far another node's storage had come when it was last seen.
     pub(crate) async fn checkpoint_of(&self, node: NodeId) -> Result<Option<Checkpoint>, StoreError> {
-        self.system(&seen_slot(self.node, node)).await
+        self.system(&seen_key(self.node, node)).await
     }
 
     /// All that is kept of other nodes' storages.
@@ -198,7 +198,7 @@ impl Replica {
     ) -> Result<(), StoreError> {
         for checkpoints in checkpoints.chunks(limits::STORE_CALL_MAX) {
             let put = |(node, checkpoint): &(NodeId, Checkpoint)| Mutation::Put {
-                slot: seen_slot(self.node, *node),
+                slot: seen_key(self.node, *node),
                 value: encode(self.places.hash(), checkpoint),
             };
             self.engine.write(epoch, checkpoints.iter().map(put).collect()).await?;
@@ -211,8 +211,9 @@ impl Replica {
         &self,
         of: Vec<(String, PartitionId)>,
     ) -> Result<BTreeMap<String, Stamp>, StoreError> {
-        let slots: Vec<Slot> = of.iter().map(|(name, partition)| frontier_slot(self.node, *partition, name)).collect();
-        let stored = self.engine.get_many(&slots).await?;
+        let storage_keys: Vec<StorageKey> =
+            of.iter().map(|(name, partition)| frontier_key(self.node, *partition, name)).collect();
+        let stored = self.engine.get_many(&storage_keys).await?;
 
         let mut frontiers: BTreeMap<String, Stamp> = BTreeMap::new();
         for ((name, _), stored) in of.into_iter().zip(stored) {
@@ -224,13 +225,13 @@ impl Replica {
 
     /// The number of this cluster in this storage; the one that is offered, where there was none.
     pub(crate) async fn lineage(&self, offered: Option<u128>) -> Result<Option<u128>, StoreError> {
-        let slot = lineage_slot(self.node);
+        let storage_key = lineage_key(self.node);
         loop {
             let epoch = self.engine.epoch();
-            let known = self.system(&slot).await?;
+            let known = self.system(&storage_key).await?;
             let Some(offered) = offered.filter(|_| known.is_none()) else { return Ok(known) };
 
-            let put = Mutation::Put { slot: slot.clone(), value: encode(self.places.hash(), &offered) };
+            let put = Mutation::Put { slot: storage_key.clone(), value: encode(self.places.hash(), &offered) };
             match self.engine.write(epoch, vec![put]).await {
                 Ok(()) => return Ok(Some(offered)),
                 // The storage has begun another epoch meanwhile.
@@ -242,11 +243,11 @@ impl Replica {
 
     /// Writes a small record of the node's own and reads it back, which an idle node's other work would not.
     pub(crate) async fn try_out(&self, value: Bytes) -> Result<(), StoreError> {
-        let slot = check_slot(self.node);
+        let storage_key = check_storage_key(self.node);
         let epoch = self.engine.epoch();
-        self.engine.write(epoch, vec![Mutation::Put { slot: slot.clone(), value: value.clone() }]).await?;
+        self.engine.write(epoch, vec![Mutation::Put { slot: storage_key.clone(), value: value.clone() }]).await?;
 
-        let read = self.engine.get_many(&[slot]).await?;
+        let read = self.engine.get_many(&[storage_key]).await?;
         match read.as_slice() {
             [Some(found)] if *found == value => Ok(()),
             _ if self.engine.epoch() != epoch => Err(StoreError::EpochChanged),
@@ -254,8 +255,8 @@ impl Replica {
         }
     }
 
-    async fn system<T: DeserializeOwned>(&self, slot: &Slot) -> Result<Option<T>, StoreError> {
-        let stored = self.engine.get_many(std::slice::from_ref(slot)).await?.pop().flatten();
+    async fn system<T: DeserializeOwned>(&self, storage_key: &StorageKey) -> Result<Option<T>, StoreError> {
+        let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();
         Ok(stored.and_then(|stored| decode(self.places.hash(), &stored)))
     }
 }
@@ -303,16 +304,16 @@ mod tests {
     #[test]
     fn places_lead_back_to_whom_they_speak_of_and_no_hint_lies_there() {
         let (own, other) = (NodeId(7), NodeId(9));
-        let seen = seen_slot(own, other);
+        let seen = seen_key(own, other);
         assert!(seen.key.starts_with(&seen_prefix(own)));
         assert_eq!(seen_of(&seen.key), Some(other));
         let places = [
             seen,
-            own_slot(own),
-            frontier_slot(own, PartitionId(17), "default"),
-            lineage_slot(own),
-            floor_slot(own),
-            check_slot(own),
+            own_key(own),
+            frontier_key(own, PartitionId(17), "default"),
+            lineage_key(own),
+            floor_key(own),
+            check_storage_key(own),
         ];
         let distinct: std::collections::BTreeSet<_> = places.iter().collect();
         assert_eq!(distinct.len(), places.len());

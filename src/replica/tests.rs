@@ -14,12 +14,12 @@ use crate::replica::Write;
 use crate::replica::batch::{Changed, Minter, Named, Outcome, plan};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record;
-use crate::replica::op::{Apply, Extent, Merged, Mint, Minted, Op, Reap, RemoveHint, SLOTS_MAX, Step, fitting};
+use crate::replica::op::{Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, Reap, RemoveHint, Step, fitting};
 use crate::replica::replaced::Replaced;
-use crate::replica::stored::{Before, damaged as count_damaged, decode, slots};
+use crate::replica::stored::{Before, damaged as count_damaged, decode, storage_keys};
 use crate::replica::system;
 use crate::replica::writes::gather;
-use crate::store::{Mutation, Slot, UNREADABLE};
+use crate::store::{Mutation, StorageKey, UNREADABLE};
 use crate::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
 use crate::wire::rpc::ServeError;
@@ -30,7 +30,7 @@ pub(crate) struct Bench {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) clock: Clock,
-    pub(crate) stored: BTreeMap<Slot, Bytes>,
+    pub(crate) stored: BTreeMap<StorageKey, Bytes>,
     pub(crate) sequence: u64,
     pub(crate) forgotten: Forgotten,
     pub(crate) replaced: Replaced,
@@ -51,8 +51,8 @@ pub(crate) struct Bench {
     pub(crate) wall_ms: u64,
 }
 
-pub(crate) fn key(name: &'static str) -> Slot {
-    Slot { bucket: Bucket(1), key: Bytes::from_static(name.as_bytes()) }
+pub(crate) fn key(name: &'static str) -> StorageKey {
+    StorageKey { bucket: Bucket(1), key: Bytes::from_static(name.as_bytes()) }
 }
 
 /// The operation that names just this version.
@@ -88,15 +88,16 @@ impl Bench {
     }
 
     /// Where hints for these targets go.
-    pub(crate) fn places(&self, slot: &Slot, targets: &[NodeId]) -> Vec<Slot> {
-        let of = if self.bucket_hints { hint_record::all_of(slot.bucket) } else { slot.clone() };
-        targets.iter().map(|target| hint_record::slot(*target, &of)).collect()
+    pub(crate) fn places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
+        let of = if self.bucket_hints { hint_record::all_of(storage_key.bucket) } else { storage_key.clone() };
+        targets.iter().map(|target| hint_record::storage_key(*target, &of)).collect()
     }
 
     pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
-        let slots = slots(ops, self.node);
-        let stored: Vec<Option<Bytes>> = slots.iter().map(|slot| self.stored.get(slot).cloned()).collect();
-        let stored = decode(&self.hash, &slots, stored);
+        let storage_keys = storage_keys(ops, self.node);
+        let stored: Vec<Option<Bytes>> =
+            storage_keys.iter().map(|storage_key| self.stored.get(storage_key).cloned()).collect();
+        let stored = decode(&self.hash, &storage_keys, stored);
         let mut minter = Minter {
             hash: &self.hash,
             node: self.node,
@@ -108,12 +109,12 @@ impl Bench {
             forgotten: &mut self.forgotten,
             replaced: &self.replaced,
         };
-        let mut plan = plan(ops, slots, stored, &mut minter);
+        let mut plan = plan(ops, storage_keys, stored, &mut minter);
         let before = self.digests();
         for mutation in std::mem::take(&mut plan.mutations) {
             match mutation {
-                Mutation::Put { slot, value } => drop(self.stored.insert(slot, value)),
-                Mutation::Delete { slot } => drop(self.stored.remove(&slot)),
+                Mutation::Put { slot: storage_key, value } => drop(self.stored.insert(storage_key, value)),
+                Mutation::Delete { slot: storage_key } => drop(self.stored.remove(&storage_key)),
             }
         }
         assert_eq!(replay(before, std::mem::take(&mut plan.changed)), self.digests(), "the trees would go wrong");
@@ -126,7 +127,7 @@ impl Bench {
             .map(|(op, outcome)| {
                 Ok(match (op, outcome) {
                     (Op::Mint(mints, _), Outcome::Minted(named)) => match named[0].clone()? {
-                        Named::Done { dot, may_replace } => plan.minted(&mints[0].slot, dot, may_replace),
+                        Named::Done { dot, may_replace } => plan.minted(&mints[0].storage_key, dot, may_replace),
                         Named::Behind => None,
                     },
                     (Op::Apply(..), Outcome::Merged(together)) => {
@@ -147,20 +148,20 @@ impl Bench {
     }
 
     /// The digests of what is stored, without hints.
-    fn digests(&self) -> BTreeMap<Slot, u64> {
-        let records = self.stored.iter().filter(|(slot, _)| slot.bucket != Bucket::SYSTEM);
-        records.map(|(slot, record)| (slot.clone(), record::digest(record).unwrap())).collect()
+    fn digests(&self) -> BTreeMap<StorageKey, u64> {
+        let records = self.stored.iter().filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
+        records.map(|(storage_key, record)| (storage_key.clone(), record::digest(record).unwrap())).collect()
     }
 
     /// An operation whose caller waits, as far as the batch can see.
-    pub(crate) fn mint_op(&mut self, slot: &Slot, seen: Option<Context>, stand_in_for: &[NodeId]) -> Op {
-        alone(self.version(slot, seen, stand_in_for))
+    pub(crate) fn mint_op(&mut self, storage_key: &StorageKey, seen: Option<Context>, stand_in_for: &[NodeId]) -> Op {
+        alone(self.version(storage_key, seen, stand_in_for))
     }
 
-    pub(crate) fn version(&mut self, slot: &Slot, seen: Option<Context>, stand_in_for: &[NodeId]) -> Mint {
+    pub(crate) fn version(&mut self, storage_key: &StorageKey, seen: Option<Context>, stand_in_for: &[NodeId]) -> Mint {
         self.sequence += 1;
         Mint {
-            slot: slot.clone(),
+            storage_key: storage_key.clone(),
             replaces_all: seen.is_none(),
             seen: seen.unwrap_or_default(),
             request: RequestId { client: 1, sequence: self.sequence },
@@ -171,54 +172,63 @@ impl Bench {
             has_asked: true,
             needs_whole: true,
             extent: Extent::ALL,
-            hints: self.places(slot, stand_in_for),
+            hints: self.places(storage_key, stand_in_for),
         }
     }
 
-    fn mint(&mut self, slot: &Slot, stand_in_for: &[NodeId]) -> Minted {
-        let op = self.mint_op(slot, Some(Context::new()), stand_in_for);
+    fn mint(&mut self, storage_key: &StorageKey, stand_in_for: &[NodeId]) -> Minted {
+        let op = self.mint_op(storage_key, Some(Context::new()), stand_in_for);
         self.run(&[op]).pop().unwrap().unwrap().unwrap()
     }
 
-    pub(crate) fn apply(&mut self, slot: &Slot, record: &Bytes, hints: &[NodeId]) -> Result<(), ServeError> {
-        let apply =
-            Apply { slot: slot.clone(), record: record.clone(), hints: self.places(slot, hints), unsynced: false };
+    pub(crate) fn apply(
+        &mut self,
+        storage_key: &StorageKey,
+        record: &Bytes,
+        hints: &[NodeId],
+    ) -> Result<(), ServeError> {
+        let apply = Apply {
+            storage_key: storage_key.clone(),
+            record: record.clone(),
+            hints: self.places(storage_key, hints),
+            unsynced: false,
+        };
         self.run(&[Op::Apply(vec![apply], oneshot::channel().0)]).pop().unwrap().map(drop)
     }
 
-    fn remove_hint(&mut self, slot: &Slot, target: NodeId, owners: &[NodeId]) {
-        let hint = self.stored[&hint_record::slot(target, slot)].clone();
+    fn remove_hint(&mut self, storage_key: &StorageKey, target: NodeId, owners: &[NodeId]) {
+        let hint = self.stored[&hint_record::storage_key(target, storage_key)].clone();
         let hint_digest = hint_record::HintRecord::decode(&hint).unwrap().digest;
         let done = RemoveHint {
-            slot: slot.clone(),
+            storage_key: storage_key.clone(),
             target,
             hint_digest,
-            delivered: self.stored.get(slot).and_then(|record| record::digest(record)),
+            delivered: self.stored.get(storage_key).and_then(|record| record::digest(record)),
             drop_with: Some(owners.to_vec()),
         };
         self.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
     }
 
-    pub(crate) fn state(&self, slot: &Slot) -> Siblings {
-        self.found(slot).unwrap()
+    pub(crate) fn state(&self, storage_key: &StorageKey) -> Siblings {
+        self.found(storage_key).unwrap()
     }
 
     /// The state of a record, if there is one.
-    pub(crate) fn found(&self, slot: &Slot) -> Option<Siblings> {
-        self.stored.get(slot).map(|record| record::decode(&self.hash, &slot.key, record).unwrap())
+    pub(crate) fn found(&self, storage_key: &StorageKey) -> Option<Siblings> {
+        self.stored.get(storage_key).map(|record| record::decode(&self.hash, &storage_key.key, record).unwrap())
     }
 }
 
 /// What the trees make of a batch.
-fn replay(mut digests: BTreeMap<Slot, u64>, changed: Vec<Changed>) -> BTreeMap<Slot, u64> {
-    for Changed { slot, before, after } in changed {
+fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<Changed>) -> BTreeMap<StorageKey, u64> {
+    for Changed { storage_key, before, after } in changed {
         let old = match before {
             Before::Nothing => None,
             Before::Digest(digest) => Some(digest),
-            Before::Unreadable => digests.get(&slot).copied(),
+            Before::Unreadable => digests.get(&storage_key).copied(),
         };
-        assert_eq!(digests.remove(&slot), old, "{slot:?}");
-        digests.extend(after.map(|after| (slot, after)));
+        assert_eq!(digests.remove(&storage_key), old, "{storage_key:?}");
+        digests.extend(after.map(|after| (storage_key, after)));
     }
     digests
 }
@@ -234,24 +244,24 @@ mod walk;
 #[test]
 fn puts_of_one_batch_see_each_other() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    let ops = [bench.mint_op(&slot, Some(Context::new()), &[]), bench.mint_op(&slot, None, &[])];
+    let storage_key = key("a");
+    let ops = [bench.mint_op(&storage_key, Some(Context::new()), &[]), bench.mint_op(&storage_key, None, &[])];
     let outcomes = bench.run(&ops);
-    assert_eq!(bench.state(&slot).versions().len(), 1, "the second put supersedes all it finds");
+    assert_eq!(bench.state(&storage_key).versions().len(), 1, "the second put supersedes all it finds");
     for outcome in outcomes {
         let minted = outcome.unwrap().unwrap();
-        assert_eq!(minted.record, bench.stored[&slot]);
+        assert_eq!(minted.record, bench.stored[&storage_key]);
     }
 }
 
 #[test]
 fn a_record_merged_twice_or_out_of_order_changes_nothing_more() {
     let (mut a, mut b) = (Bench::new(1), Bench::new(2));
-    let slot = key("a");
-    let first = a.mint(&slot, &[]).record;
-    let second = a.mint(&slot, &[]).record;
+    let storage_key = key("a");
+    let first = a.mint(&storage_key, &[]).record;
+    let second = a.mint(&storage_key, &[]).record;
     for record in [&second, &first, &second] {
-        b.apply(&slot, record, &[]).unwrap();
+        b.apply(&storage_key, record, &[]).unwrap();
     }
     assert_eq!(b.stored, a.stored);
 }
@@ -259,49 +269,49 @@ fn a_record_merged_twice_or_out_of_order_changes_nothing_more() {
 #[test]
 fn a_damaged_record_from_a_peer_is_refused_and_a_stored_one_is_noticed() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    let mut damaged = bench.mint(&slot, &[]).record.to_vec();
+    let storage_key = key("a");
+    let mut damaged = bench.mint(&storage_key, &[]).record.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
     let damaged = Bytes::from(damaged);
-    assert!(matches!(bench.apply(&slot, &damaged, &[]), Err(ServeError::Invalid(_))));
-    let slots = std::slice::from_ref(&slot);
+    assert!(matches!(bench.apply(&storage_key, &damaged, &[]), Err(ServeError::Invalid(_))));
+    let storage_keys = std::slice::from_ref(&storage_key);
     for stored in [damaged, UNREADABLE] {
-        assert_eq!(count_damaged(&decode(&bench.hash, slots, vec![Some(stored)])), 1);
+        assert_eq!(count_damaged(&decode(&bench.hash, storage_keys, vec![Some(stored)])), 1);
     }
 }
 
 #[test]
 fn siblings_are_bounded_and_a_repeated_request_is_let_through() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
+    let storage_key = key("a");
     for _ in 0..crate::limits::SIBLINGS_MAX {
-        bench.mint(&slot, &[]);
+        bench.mint(&storage_key, &[]);
     }
-    let op = bench.mint_op(&slot, Some(Context::new()), &[]);
+    let op = bench.mint_op(&storage_key, Some(Context::new()), &[]);
     assert!(matches!(bench.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
     bench.sequence -= 2;
-    let again = bench.mint_op(&slot, Some(Context::new()), &[]);
+    let again = bench.mint_op(&storage_key, Some(Context::new()), &[]);
     assert!(bench.run(&[again]).pop().unwrap().is_ok());
-    let resolving = bench.state(&slot).context().clone();
+    let resolving = bench.state(&storage_key).context().clone();
     bench.sequence += 10;
-    let op = bench.mint_op(&slot, Some(resolving), &[]);
+    let op = bench.mint_op(&storage_key, Some(resolving), &[]);
     assert!(bench.run(&[op]).pop().unwrap().is_ok());
-    assert_eq!(bench.state(&slot).versions().len(), 1);
+    assert_eq!(bench.state(&storage_key).versions().len(), 1);
 }
 
 #[test]
 fn what_waited_while_the_storage_went_back_is_named_only_where_nobody_else_can() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    bench.mint(&slot, &[]);
+    let storage_key = key("a");
+    bench.mint(&storage_key, &[]);
     bench.is_whole = false;
     for needs_whole in [true, false] {
-        let mint = bench.version(&slot, Some(Context::new()), &[]);
+        let mint = bench.version(&storage_key, Some(Context::new()), &[]);
         let mint = Mint { needs_whole, ..mint };
-        let before = bench.state(&slot);
+        let before = bench.state(&storage_key);
         let minted = bench.run(&[alone(mint)]).pop().unwrap();
         assert_eq!(matches!(minted, Err(ServeError::Unavailable(_))), needs_whole);
-        assert_eq!(bench.state(&slot) == before, needs_whole);
+        assert_eq!(bench.state(&storage_key) == before, needs_whole);
     }
 }
 
@@ -309,8 +319,8 @@ fn what_waited_while_the_storage_went_back_is_named_only_where_nobody_else_can()
 fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked() {
     type Change = fn(&mut Mint, &Context);
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    let here = bench.mint(&slot, &[]).dot;
+    let storage_key = key("a");
+    let here = bench.mint(&storage_key, &[]).dot;
     let mut unknown = Context::new();
     unknown.add(Dot { actor: Actor { node: NodeId(2), epoch: Epoch(1) }, counter: 1 });
     let cases: [(&str, Change); 2] = [
@@ -319,39 +329,39 @@ fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked(
     ];
     for (why, change) in cases {
         for has_asked in [false, true] {
-            let mut mint = bench.version(&slot, Some(Context::new()), &[]);
+            let mut mint = bench.version(&storage_key, Some(Context::new()), &[]);
             change(&mut mint, &unknown);
             mint.has_asked = has_asked;
-            let before = bench.state(&slot);
+            let before = bench.state(&storage_key);
             let minted = bench.run(&[alone(mint)]).pop().unwrap().unwrap();
-            assert_eq!((minted.is_some(), bench.state(&slot) != before), (has_asked, has_asked), "{why}");
+            assert_eq!((minted.is_some(), bench.state(&storage_key) != before), (has_asked, has_asked), "{why}");
         }
     }
-    assert!(bench.state(&slot).context().covers(here));
+    assert!(bench.state(&storage_key).context().covers(here));
 }
 
 #[test]
 fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sent() {
     let left = |came_late| {
         let mut bench = Bench::new(1);
-        let slot = key("a");
+        let storage_key = key("a");
         let mut write = |at, node| {
             let mut other = Bench { wall_ms: at, ..Bench::new(node) };
             other.sequence += at;
-            let record = other.mint(&slot, &[]).record;
-            bench.apply(&slot, &record, &[]).unwrap();
+            let record = other.mint(&storage_key, &[]).record;
+            bench.apply(&storage_key, &record, &[]).unwrap();
         };
         write(10, 2);
         write(30, 3);
         bench.wall_ms = 40;
         bench.sequence = 40;
-        bench.mint(&slot, &[]);
+        bench.mint(&storage_key, &[]);
         bench.wall_ms = 50;
-        let mint = bench.version(&slot, None, &[]);
+        let mint = bench.version(&storage_key, None, &[]);
         let late = Mint { extent: Extent { until_ms: 20, came_late }, ..mint };
         let minted = bench.run(&[alone(late)]).pop().unwrap().unwrap().unwrap();
         assert!(!minted.may_replace);
-        bench.state(&slot).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
+        bench.state(&storage_key).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
     };
     assert_eq!(left(true), BTreeSet::from([3031, 41, 42]));
     assert_eq!(left(false), BTreeSet::from([3031, 42]), "what this node wrote before it was asked for before it");
@@ -362,18 +372,18 @@ fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sen
 #[test]
 fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
     let mut bench = Bench::new(9);
-    let slot = key("a");
+    let storage_key = key("a");
     let owners = [NodeId(1), NodeId(2)];
     let mut dots: Vec<Dot> = Vec::new();
     for _ in 0..3 {
-        dots.push(bench.mint(&slot, &owners).dot);
-        dots.push(bench.mint(&slot, &owners).dot);
-        bench.remove_hint(&slot, owners[0], &owners);
-        assert!(bench.stored.contains_key(&slot), "one owner still lacks it");
-        dots.push(bench.mint(&slot, &owners).dot);
-        bench.remove_hint(&slot, owners[0], &owners);
-        bench.remove_hint(&slot, owners[1], &owners);
-        assert!(bench.stored.keys().eq([&system::floor_slot(bench.node)]), "{:?}", bench.stored);
+        dots.push(bench.mint(&storage_key, &owners).dot);
+        dots.push(bench.mint(&storage_key, &owners).dot);
+        bench.remove_hint(&storage_key, owners[0], &owners);
+        assert!(bench.stored.contains_key(&storage_key), "one owner still lacks it");
+        dots.push(bench.mint(&storage_key, &owners).dot);
+        bench.remove_hint(&storage_key, owners[0], &owners);
+        bench.remove_hint(&storage_key, owners[1], &owners);
+        assert!(bench.stored.keys().eq([&system::floor_key(bench.node)]), "{:?}", bench.stored);
         bench.restart();
     }
     let mut unique = dots.clone();
@@ -385,16 +395,18 @@ fn a_stand_in_never_issues_a_dot_twice_though_it_forgets_the_key() {
 #[test]
 fn a_hint_renewed_while_it_was_delivered_stays() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let slot = key("a");
+    let storage_key = key("a");
     let owners = [NodeId(1)];
-    let first = owner.mint(&slot, &[]).record;
-    bench.apply(&slot, &first, &owners).unwrap();
+    let first = owner.mint(&storage_key, &[]).record;
+    bench.apply(&storage_key, &first, &owners).unwrap();
     let hint_digest =
-        hint_record::HintRecord::decode(&bench.stored[&hint_record::slot(owners[0], &slot)]).unwrap().digest;
-    let second = owner.mint(&slot, &[]).record;
-    bench.apply(&slot, &second, &owners).unwrap();
+        hint_record::HintRecord::decode(&bench.stored[&hint_record::storage_key(owners[0], &storage_key)])
+            .unwrap()
+            .digest;
+    let second = owner.mint(&storage_key, &[]).record;
+    bench.apply(&storage_key, &second, &owners).unwrap();
     let done = RemoveHint {
-        slot: slot.clone(),
+        storage_key: storage_key.clone(),
         target: owners[0],
         hint_digest,
         delivered: record::digest(&first),
@@ -408,14 +420,14 @@ fn a_hint_renewed_while_it_was_delivered_stays() {
 #[test]
 fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stored() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    bench.mint(&slot, &[]);
+    let storage_key = key("a");
+    bench.mint(&storage_key, &[]);
     let before = bench.stored.clone();
     let actor = |node| Actor { node: NodeId(node), epoch: Epoch(1) };
     let most = Context::from_entries(vec![(actor(1), u64::MAX / 2)]).unwrap();
     let many = (1..=crate::limits::CONTEXT_ACTORS_MAX as u64).map(|node| (actor(node + 100), 1)).collect();
     for seen in [most, Context::from_entries(many).unwrap()] {
-        let op = bench.mint_op(&slot, Some(seen), &[]);
+        let op = bench.mint_op(&storage_key, Some(seen), &[]);
         assert!(matches!(bench.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));
         assert_eq!(bench.stored, before);
     }
@@ -425,23 +437,27 @@ fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stor
 #[test]
 fn a_record_that_a_new_hint_needs_does_not_go_with_the_old_one() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let slot = key("a");
+    let storage_key = key("a");
     let owners = [NodeId(1), NodeId(2)];
-    let record = owner.mint(&slot, &[]).record;
-    bench.apply(&slot, &record, &owners[..1]).unwrap();
+    let record = owner.mint(&storage_key, &[]).record;
+    bench.apply(&storage_key, &record, &owners[..1]).unwrap();
     let digest = record::digest(&record);
-    let again =
-        Apply { slot: slot.clone(), record: record.clone(), hints: bench.places(&slot, &owners[1..]), unsynced: false };
+    let again = Apply {
+        storage_key: storage_key.clone(),
+        record: record.clone(),
+        hints: bench.places(&storage_key, &owners[1..]),
+        unsynced: false,
+    };
     let done = RemoveHint {
-        slot: slot.clone(),
+        storage_key: storage_key.clone(),
         target: owners[0],
         hint_digest: digest.unwrap(),
         delivered: digest,
         drop_with: Some(owners.to_vec()),
     };
     bench.run(&[Op::Apply(vec![again], oneshot::channel().0), Op::RemoveHint(done, oneshot::channel().0)]);
-    assert_eq!(bench.stored.get(&slot), Some(&record), "the second owner's hint leads to nothing");
-    assert!(bench.stored.contains_key(&hint_record::slot(owners[1], &slot)));
+    assert_eq!(bench.stored.get(&storage_key), Some(&record), "the second owner's hint leads to nothing");
+    assert!(bench.stored.contains_key(&hint_record::storage_key(owners[1], &storage_key)));
 }
 
 #[tokio::test]
@@ -467,14 +483,14 @@ async fn operations_of_tasks_that_were_ready_go_into_one_batch_up_to_its_bound()
 #[test]
 fn of_records_that_came_together_one_that_is_refused_keeps_no_other_out() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let apply = |place: &Slot, record: &Bytes, hints| Apply {
-        slot: place.clone(),
+    let apply = |place: &StorageKey, record: &Bytes, hints| Apply {
+        storage_key: place.clone(),
         record: record.clone(),
         hints,
         unsynced: false,
     };
     let records = ["a", "b"].map(|name| owner.mint(&key(name), &[]).record);
-    let hint = hint_record::slot(NodeId(1), &key("b"));
+    let hint = hint_record::storage_key(NodeId(1), &key("b"));
     let applies = vec![
         apply(&key("a"), &records[0], Vec::new()),
         apply(&key("c"), &records[0], Vec::new()),
@@ -489,11 +505,11 @@ fn of_records_that_came_together_one_that_is_refused_keeps_no_other_out() {
 fn records_that_came_together_are_one_operation_as_far_as_they_fit() {
     let apply = |size: usize, hints: usize| {
         let hints = vec![key("hint"); hints];
-        Apply { slot: key("a"), record: vec![0; size].into(), hints, unsynced: false }
+        Apply { storage_key: key("a"), record: vec![0; size].into(), hints, unsynced: false }
     };
-    let many: Vec<Apply> = (0..SLOTS_MAX + 1).map(|_| apply(1, 0)).collect();
-    assert_eq!(fitting(&many), SLOTS_MAX);
-    assert_eq!(fitting(&[apply(1, SLOTS_MAX - 2), apply(1, 0), apply(1, 0)]), 2);
+    let many: Vec<Apply> = (0..KEYS_MAX + 1).map(|_| apply(1, 0)).collect();
+    assert_eq!(fitting(&many), KEYS_MAX);
+    assert_eq!(fitting(&[apply(1, KEYS_MAX - 2), apply(1, 0), apply(1, 0)]), 2);
     assert_eq!(fitting(&[apply(limits::RECORD_MAX, 0), apply(1, 0)]), 1, "the first always fits");
     assert_eq!(fitting(&[]), 0);
 }
@@ -502,19 +518,19 @@ fn records_that_came_together_are_one_operation_as_far_as_they_fit() {
 #[test]
 fn a_damaged_hint_is_made_anew_or_goes_when_there_is_nothing_to_hand_over() {
     let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
-    let slot = key("a");
+    let storage_key = key("a");
     let target = NodeId(1);
-    let record = owner.mint(&slot, &[]).record;
-    bench.apply(&slot, &record, &[target]).unwrap();
-    let place = hint_record::slot(target, &slot);
+    let record = owner.mint(&storage_key, &[]).record;
+    bench.apply(&storage_key, &record, &[target]).unwrap();
+    let place = hint_record::storage_key(target, &storage_key);
     bench.stored.insert(place.clone(), Bytes::new());
-    bench.run(&[Op::Hint(slot.clone(), vec![place.clone()], oneshot::channel().0)]);
+    bench.run(&[Op::Hint(storage_key.clone(), vec![place.clone()], oneshot::channel().0)]);
     assert_eq!(
         hint_record::HintRecord::decode(&bench.stored[&place]).unwrap().digest,
         record::digest(&record).unwrap()
     );
     bench.stored = BTreeMap::from([(place, Bytes::new())]);
-    let done = RemoveHint { slot, target, hint_digest: 0, delivered: None, drop_with: None };
+    let done = RemoveHint { storage_key, target, hint_digest: 0, delivered: None, drop_with: None };
     bench.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
     assert!(bench.stored.is_empty());
 }

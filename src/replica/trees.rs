@@ -140,17 +140,17 @@ impl Trees {
 
 impl State {
     fn change(&self, hash: &ClusterHash, changed: Changed) -> Option<Change> {
-        let Changed { slot, before, after } = changed;
-        let name = record::namespace_of(&slot.key)?;
+        let Changed { storage_key, before, after } = changed;
+        let name = record::namespace_of(&storage_key.key)?;
         let copies = copies_of_namespace(&self.copies, name)?;
-        let position = hash.position_in(name, &slot.key[name.len() + 1..]);
+        let position = hash.position_in(name, &storage_key.key[name.len() + 1..]);
 
         let old = match before {
             Before::Digest(digest) => Some(digest),
             Before::Nothing | Before::Unreadable => None,
         };
         let readable = before != Before::Unreadable;
-        Some(Change { position, key: slot.key, copies, old, new: after, readable })
+        Some(Change { position, key: storage_key.key, copies, old, new: after, readable })
     }
 }
 

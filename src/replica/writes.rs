@@ -31,7 +31,7 @@ use crate::wire::rpc::ServeError;
 /// Bytes one storage batch may hold beyond its first operation.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Places one storage batch may touch beyond its last operation.
-const SLOTS_MAX: usize = limits::STORE_CALL_MAX - op::SLOTS_MAX - sent_twice::MUTATIONS_MAX;
+const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - sent_twice::MUTATIONS_MAX;
 /// How often other tasks get a turn before a batch is closed that is not full.
 const GATHERING_TURNS: usize = 3;
 /// How often a batch is tried anew because the storage lost its epoch meanwhile.
@@ -124,7 +124,7 @@ impl Writer {
     /// kept here: in a storage that went back it may be less, but there the epoch is another.
     async fn read_floor(&mut self) -> Result<bool, ServeError> {
         let epoch = self.engine.epoch();
-        let read = match self.engine.get_many(&[system::floor_slot(self.node)]).await {
+        let read = match self.engine.get_many(&[system::floor_key(self.node)]).await {
             Err(StoreError::EpochChanged) => return Ok(false),
             read => read.map_err(|error| storage_error(&error))?,
         };
@@ -177,16 +177,16 @@ impl Writer {
             return Ok(None);
         }
 
-        let slots = stored::slots(ops, self.node);
+        let storage_keys = stored::storage_keys(ops, self.node);
         let mut epoch = self.engine.epoch();
         let began = Instant::now();
-        let read = self.engine.get_to_write(&slots).await;
+        let read = self.engine.get_to_write(&storage_keys).await;
         self.meters.stored(Call::Read, began.elapsed(), &read);
         let (stored, is_remembered) = match read {
             Err(StoreError::EpochChanged) => return Ok(None),
             stored => stored.map_err(|error| storage_error(&error))?,
         };
-        let stored = stored::decode(&self.hash, &slots, stored);
+        let stored = stored::decode(&self.hash, &storage_keys, stored);
 
         let damaged = stored::damaged(&stored);
         if damaged > 0 {
@@ -217,7 +217,7 @@ impl Writer {
                 forgotten: &mut self.forgotten,
                 replaced: &replaced,
             };
-            batch::plan(ops, slots, stored, &mut minter)
+            batch::plan(ops, storage_keys, stored, &mut minter)
         };
 
         let mutations = std::mem::take(&mut plan.mutations);
@@ -252,8 +252,8 @@ impl Writer {
     /// Remembers what a batch has replaced, and which key has many siblings now.
     fn note(&self, plan: &mut Plan) {
         self.replaced.lock().commit(std::mem::take(&mut plan.names));
-        if let Some((slot, siblings)) = plan.crowded.take() {
-            self.meters.crowds.note(record::namespace_of(&slot.key).unwrap_or_default(), siblings);
+        if let Some((storage_key, siblings)) = plan.crowded.take() {
+            self.meters.crowds.note(record::namespace_of(&storage_key.key).unwrap_or_default(), siblings);
         }
     }
 }
@@ -286,7 +286,7 @@ async fn store(
 /// for a write, perhaps to disk, that serves one.
 pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> Vec<Write> {
     let mut weight = first.op.weight();
-    let mut slots = first.op.slots();
+    let mut storage_keys = first.op.storage_keys();
     let mut count = first.op.count();
     let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
     writes.push(first);
@@ -296,13 +296,13 @@ pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> V
             tokio::task::yield_now().await;
         }
         loop {
-            if count >= limits::STORE_BATCH_MAX || weight >= BATCH_BYTES || slots >= SLOTS_MAX {
+            if count >= limits::STORE_BATCH_MAX || weight >= BATCH_BYTES || storage_keys >= KEYS_MAX {
                 return writes;
             }
 
             let Ok(write) = inbox.try_recv() else { break };
             weight += write.op.weight();
-            slots += write.op.slots();
+            storage_keys += write.op.storage_keys();
             count += write.op.count();
             writes.push(write);
         }
@@ -341,7 +341,7 @@ fn answer(ops: Vec<Op>, mut plan: Plan) {
 
 fn minting(plan: &Plan, mint: Mint, named: Named) -> Result<Minting, ServeError> {
     let Named::Done { dot, may_replace } = named else { return Ok(Minting::Behind(Box::new(mint))) };
-    let minted = plan.minted(&mint.slot, dot, may_replace).map(Minting::Done);
+    let minted = plan.minted(&mint.storage_key, dot, may_replace).map(Minting::Done);
     minted.ok_or_else(|| ServeError::Internal("a minted version has no record".to_owned()))
 }
 

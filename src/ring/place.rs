@@ -99,8 +99,8 @@ impl<'a> Placement<'a> {
 
     /// Makes the partition the one at hand.
     fn look_at(&mut self, partition: u32) {
-        for (slot, scores) in self.row.iter_mut().zip(&self.scores) {
-            *slot = scores.of(partition);
+        for (score, scores) in self.row.iter_mut().zip(&self.scores) {
+            *score = scores.of(partition);
         }
         self.in_zone.fill(0);
         for &node in &self.owners[index(partition)] {

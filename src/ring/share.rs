@@ -100,8 +100,8 @@ fn with_room(zone_of: &[usize], zones: usize, ideal: &[f64], limit: &[usize], di
 /// Numbers the zones by name: the zone of each member, and the members in each zone.
 fn number_zones(members: &[&RingMember]) -> (Vec<usize>, Vec<usize>) {
     let mut numbers: BTreeMap<&Zone, usize> = members.iter().map(|member| (&member.zone, 0)).collect();
-    for (number, slot) in numbers.values_mut().enumerate() {
-        *slot = number;
+    for (number, value) in numbers.values_mut().enumerate() {
+        *value = number;
     }
 
     let zone_of: Vec<usize> = members.iter().map(|member| numbers[&member.zone]).collect();

@@ -17,7 +17,7 @@ use crate::store::Engine;
 use crate::store::Health;
 use crate::store::Mutation;
 use crate::store::ScanPage;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::StoreIdentity;
 use crate::types::Bucket;
@@ -35,22 +35,22 @@ pub(crate) fn identity(node: &str) -> StoreIdentity {
     }
 }
 
-pub(crate) fn slot(bucket: u32, key: impl AsRef<[u8]>) -> Slot {
-    Slot { bucket: Bucket(bucket), key: Bytes::copy_from_slice(key.as_ref()) }
+pub(crate) fn storage_key(bucket: u32, key: impl AsRef<[u8]>) -> StorageKey {
+    StorageKey { bucket: Bucket(bucket), key: Bytes::copy_from_slice(key.as_ref()) }
 }
 
 pub(crate) fn put(bucket: u32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Mutation {
-    Mutation::Put { slot: slot(bucket, key), value: Bytes::copy_from_slice(value.as_ref()) }
+    Mutation::Put { slot: storage_key(bucket, key), value: Bytes::copy_from_slice(value.as_ref()) }
 }
 
 /// A deletion.
 pub(crate) fn delete(bucket: u32, key: impl AsRef<[u8]>) -> Mutation {
-    Mutation::Delete { slot: slot(bucket, key) }
+    Mutation::Delete { slot: storage_key(bucket, key) }
 }
 
 /// Reads one record.
 pub(crate) async fn get(engine: &Engine, bucket: u32, key: impl AsRef<[u8]>) -> Option<Bytes> {
-    engine.get_many(&[slot(bucket, key)]).await.unwrap().remove(0)
+    engine.get_many(&[storage_key(bucket, key)]).await.unwrap().remove(0)
 }
 
 /// Waits until the condition holds, at most ten seconds of the runtime's clock.
@@ -114,7 +114,7 @@ pub(crate) async fn check_reopening<F: Future<Output = Engine>>(open: impl Fn() 
     engine.write(epoch, vec![delete(2, "gone")]).await.unwrap();
     let clone = engine.clone();
     engine.close().await.unwrap();
-    assert!(matches!(clone.get_many(&[slot(1, "kept")]).await, Err(StoreError::Unavailable(_))));
+    assert!(matches!(clone.get_many(&[storage_key(1, "kept")]).await, Err(StoreError::Unavailable(_))));
     drop(clone);
     for _ in 0..2 {
         let engine = open().await;
@@ -128,8 +128,8 @@ pub(crate) async fn check_reopening<F: Future<Output = Engine>>(open: impl Fn() 
 async fn gets_answer_in_order_and_say_what_is_missing(engine: &Engine) {
     let batch = (0..40u32).map(|n| put(n % 3, format!("order-{n}"), n.to_be_bytes())).collect();
     engine.write(engine.epoch(), batch).await.unwrap();
-    let slots: Vec<_> = (0..50u32).rev().map(|n| slot(n % 3, format!("order-{n}"))).collect();
-    let values = engine.get_many(&slots).await.unwrap();
+    let storage_keys: Vec<_> = (0..50u32).rev().map(|n| storage_key(n % 3, format!("order-{n}"))).collect();
+    let values = engine.get_many(&storage_keys).await.unwrap();
     for (n, value) in (0..50u32).rev().zip(values) {
         assert_eq!(value.as_deref(), (n < 40).then(|| n.to_be_bytes()).as_ref().map(|bytes| &bytes[..]), "{n}");
     }
@@ -176,9 +176,9 @@ async fn later_changes_of_a_batch_hold(engine: &Engine) {
 }
 
 async fn what_was_not_checked_is_never_given_as_checked(engine: &Engine) {
-    let slots = [slot(42, "a"), slot(42, "b")];
+    let storage_keys = [storage_key(42, "a"), storage_key(42, "b")];
     let checked = async || {
-        let (held, _) = engine.get_to_write(&slots).await.unwrap();
+        let (held, _) = engine.get_to_write(&storage_keys).await.unwrap();
         held.iter().map(|held| held.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], true).await.unwrap();
@@ -262,25 +262,25 @@ async fn scans_beside_writes_skip_and_repeat_nothing(engine: &Engine) {
 }
 
 async fn batches_are_seen_whole_or_not_at_all(engine: &Engine) {
-    let slots: Vec<_> = (0..8).map(|n| slot(20 + n, "whole")).collect();
+    let storage_keys: Vec<_> = (0..8).map(|n| storage_key(20 + n, "whole")).collect();
     let writer = async {
         for round in 0..60u32 {
             let batch = (0..8).map(|n| put(20 + n, "whole", round.to_be_bytes())).collect();
             engine.write(engine.epoch(), batch).await.unwrap();
         }
     };
-    // Eight reads of one call may straddle a batch, but a batch that was seen is seen by the next call, in each slot.
+    // Eight reads of one call may straddle a batch, but a batch that was seen is seen by the next call, under each storage key.
     let reader = async {
         let mut floor = None;
         for _ in 0..60 {
-            let values = engine.get_many(&slots).await.unwrap();
-            assert!(values.iter().all(|value| *value >= floor), "a slot went back: {values:?} below {floor:?}");
+            let values = engine.get_many(&storage_keys).await.unwrap();
+            assert!(values.iter().all(|value| *value >= floor), "a storage_key went back: {values:?} below {floor:?}");
             floor = values.into_iter().max().unwrap_or_default();
         }
     };
     tokio::join!(writer, reader);
     let last = Some(Bytes::copy_from_slice(&59u32.to_be_bytes()));
-    assert_eq!(engine.get_many(&slots).await.unwrap(), vec![last; 8]);
+    assert_eq!(engine.get_many(&storage_keys).await.unwrap(), vec![last; 8]);
 }
 
 async fn partitions_are_deleted_apart(engine: &Engine) {

@@ -13,7 +13,7 @@ use crate::store::Held;
 use crate::store::Mutation;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::StoreIdentity;
 use crate::store::StoreSize;
@@ -96,12 +96,12 @@ impl Memory {
         Ok(state.epoch)
     }
 
-    pub(super) async fn get_many<T: From<Held>>(&self, slots: &[Slot]) -> Result<Vec<T>, StoreError> {
-        Ok(self.open()?.records.get_many(slots))
+    pub(super) async fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+        Ok(self.open()?.records.get_many(storage_keys))
     }
 
-    pub(super) fn recall(&self, slots: &[Slot]) -> Option<Vec<Held>> {
-        Some(self.open().ok()?.records.get_many(slots))
+    pub(super) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+        Some(self.open().ok()?.records.get_many(storage_keys))
     }
 
     pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
@@ -121,7 +121,7 @@ impl Memory {
         let mut state = self.open()?;
         let keys = state.records.keys(bucket);
         let gone = keys.len() as u64;
-        let deletions = keys.into_iter().map(|key| Mutation::Delete { slot: Slot { bucket, key } }).collect();
+        let deletions = keys.into_iter().map(|key| Mutation::Delete { slot: StorageKey { bucket, key } }).collect();
         state.records.apply(deletions, false);
         Ok(gone)
     }

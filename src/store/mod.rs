@@ -71,43 +71,53 @@ pub(crate) use state_file::StateFile;
 
 /// Where a record lies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Slot {
+pub struct StorageKey {
     /// Its bucket: one of the [`StoreIdentity::buckets`], or [`Bucket::SYSTEM`].
     pub bucket: Bucket,
     /// Its key within the bucket: 1 to [`limits::STORE_KEY_MAX`] bytes of any value.
     pub key: Bytes,
 }
 
-impl Slot {
+/// The earlier name of [`StorageKey`], which the fields of [`Mutation`] and of messages keep.
+#[deprecated(note = "use `StorageKey`")]
+pub type Slot = StorageKey;
+
+impl StorageKey {
     /// The same without the message of which the key was a part: for whoever keeps it.
     pub(crate) fn detached(&self) -> Self {
         Self { bucket: self.bucket, key: Bytes::copy_from_slice(&self.key) }
     }
 }
 
-/// One change of a batch. When a batch names a slot twice, the later change holds.
+/// One change of a batch. When a batch names a storage key twice, the later change holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mutation {
     /// Stores the value, in place of what was there.
     Put {
         /// Where.
-        slot: Slot,
+        slot: StorageKey,
         /// What: up to [`limits::RECORD_MAX`] bytes.
         value: Bytes,
     },
     /// Removes what is there, if anything.
     Delete {
         /// Where.
-        slot: Slot,
+        slot: StorageKey,
     },
 }
 
 impl Mutation {
-    /// The slot that is changed.
-    pub fn slot(&self) -> &Slot {
+    /// The storage key that is changed.
+    pub fn storage_key(&self) -> &StorageKey {
         match self {
-            Self::Put { slot, .. } | Self::Delete { slot } => slot,
+            Self::Put { slot: storage_key, .. } | Self::Delete { slot: storage_key } => storage_key,
         }
+    }
+
+    /// The same.
+    #[deprecated(note = "use `Mutation::storage_key`")]
+    pub fn slot(&self) -> &StorageKey {
+        self.storage_key()
     }
 }
 
@@ -282,33 +292,33 @@ impl Engine {
     ///
     /// # Errors
     /// [`StoreError::EpochChanged`] when the storage turned out to be flushed or replaced; never "missing" then.
-    pub async fn get_many(&self, slots: &[Slot]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.read(slots).await
+    pub async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.read(storage_keys).await
     }
 
-    async fn read<T: From<Held> + Send + 'static>(&self, slots: &[Slot]) -> Result<Vec<T>, StoreError> {
-        check_count(slots.len())?;
+    async fn read<T: From<Held> + Send + 'static>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+        check_count(storage_keys.len())?;
         each!(self, engine => {
-            slots.iter().try_for_each(|slot| check_slot(slot, engine.buckets()))?;
-            engine.get_many(slots).await
+            storage_keys.iter().try_for_each(|storage_key| check_storage_key(storage_key, engine.buckets()))?;
+            engine.get_many(storage_keys).await
         })
     }
 
     /// The same records, with whether they need to be checked.
-    pub(crate) async fn get_held(&self, slots: &[Slot]) -> Result<Vec<Held>, StoreError> {
-        self.read(slots).await
+    pub(crate) async fn get_held(&self, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
+        self.read(storage_keys).await
     }
 
     /// The same records for somebody who writes next what follows from them, and whether Redis was taken at its word of before:
     /// then it is [`Engine::write`], or [`Engine::confirm`], that asks whether it still has them.
-    pub(crate) async fn get_to_write(&self, slots: &[Slot]) -> Result<(Vec<Held>, bool), StoreError> {
+    pub(crate) async fn get_to_write(&self, storage_keys: &[StorageKey]) -> Result<(Vec<Held>, bool), StoreError> {
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
-            && let Some(known) = engine.remember(slots)
+            && let Some(known) = engine.remember(storage_keys)
         {
             return Ok((known, true));
         }
-        Ok((self.read(slots).await?, false))
+        Ok((self.read(storage_keys).await?, false))
     }
 
     /// Sees that the storage still has what [`Engine::get_to_write`] remembered at this epoch, for somebody who need not write
@@ -322,15 +332,17 @@ impl Engine {
     }
 
     /// The same records if all of them are in memory, so that nobody needs to wait for them. `None` says nothing about them.
-    pub(crate) fn recall(&self, slots: &[Slot]) -> Option<Vec<Held>> {
+    pub(crate) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         let buckets = each!(self, engine => engine.buckets());
-        if slots.len() > limits::STORE_CALL_MAX || slots.iter().any(|slot| check_slot(slot, buckets).is_err()) {
+        if storage_keys.len() > limits::STORE_CALL_MAX
+            || storage_keys.iter().any(|storage_key| check_storage_key(storage_key, buckets).is_err())
+        {
             return None;
         }
 
         match self {
-            Self::Memory(engine) => engine.recall(slots),
-            Self::Embedded(engine) => engine.recall(slots),
+            Self::Memory(engine) => engine.recall(storage_keys),
+            Self::Embedded(engine) => engine.recall(storage_keys),
             #[cfg(feature = "redis")]
             Self::Redis(_) => None,
         }
@@ -505,11 +517,15 @@ fn check_bucket(bucket: Bucket, buckets: Partitions) -> Result<(), StoreError> {
     Err(StoreError::Misuse(format!("bucket {bucket} of {}", buckets.count())))
 }
 
-fn check_slot(slot: &Slot, buckets: Partitions) -> Result<(), StoreError> {
-    if slot.key.is_empty() || slot.key.len() > limits::STORE_KEY_MAX {
-        return Err(StoreError::Misuse(format!("a key of {} bytes: 1 to {}", slot.key.len(), limits::STORE_KEY_MAX)));
+fn check_storage_key(storage_key: &StorageKey, buckets: Partitions) -> Result<(), StoreError> {
+    if storage_key.key.is_empty() || storage_key.key.len() > limits::STORE_KEY_MAX {
+        return Err(StoreError::Misuse(format!(
+            "a key of {} bytes: 1 to {}",
+            storage_key.key.len(),
+            limits::STORE_KEY_MAX
+        )));
     }
-    check_bucket(slot.bucket, buckets)
+    check_bucket(storage_key.bucket, buckets)
 }
 
 fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreError> {
@@ -518,7 +534,7 @@ fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreE
     {
         return Err(StoreError::Misuse(format!("a value of {} bytes: at most {}", value.len(), limits::RECORD_MAX)));
     }
-    check_slot(mutation.slot(), buckets)
+    check_storage_key(mutation.storage_key(), buckets)
 }
 
 /// The smallest key above every key that begins with `prefix`; `None` when there is no such key.

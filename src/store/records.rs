@@ -10,7 +10,7 @@ use crate::store::Held;
 use crate::store::Mutation;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreSize;
 use crate::types::Bucket;
 
@@ -30,20 +30,22 @@ struct Record {
 
 impl Records {
     /// What is at these places, in the order asked for.
-    pub(crate) fn get_many<T: From<Held>>(&self, slots: &[Slot]) -> Vec<T> {
-        let get = |slot: &Slot| match self.records.get(&(slot.bucket, slot.key.clone())) {
+    pub(crate) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Vec<T> {
+        let get = |storage_key: &StorageKey| match self.records.get(&(storage_key.bucket, storage_key.key.clone())) {
             Some(Record { value, is_checked }) => Held { value: Some(value.clone()), is_checked: *is_checked },
             None => Held::default(),
         };
-        slots.iter().map(|slot| get(slot).into()).collect()
+        storage_keys.iter().map(|storage_key| get(storage_key).into()).collect()
     }
 
     /// Makes all these changes, in order; `is_checked` as in [`Held`].
     pub(crate) fn apply(&mut self, batch: Vec<Mutation>, is_checked: bool) {
         for mutation in batch {
             match mutation {
-                Mutation::Put { slot, value } => self.put((slot.bucket, slot.key), Record { value, is_checked }),
-                Mutation::Delete { slot } => self.delete(&(slot.bucket, slot.key)),
+                Mutation::Put { slot: storage_key, value } => {
+                    self.put((storage_key.bucket, storage_key.key), Record { value, is_checked })
+                }
+                Mutation::Delete { slot: storage_key } => self.delete(&(storage_key.bucket, storage_key.key)),
             }
         }
     }

@@ -170,10 +170,10 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
         let drops = records.into_iter().filter(|(key, _)| counted(key)).filter_map(|(key, stored)| {
             let digest = record::digest(&stored)?;
             let size = key.len() + stored.len();
-            let slot = mover.places.slot_in(tree.partition, key)?;
+            let storage_key = mover.places.storage_key_in(tree.partition, key)?;
             let owners = members.clone();
             let step = Step::Cleanup { digest };
-            Some((size, Reap { slot, partition: tree.partition, owners, step, seen: Context::new() }))
+            Some((size, Reap { storage_key, partition: tree.partition, owners, step, seen: Context::new() }))
         });
         let (sizes, drops): (Vec<usize>, Vec<Reap>) = drops.unzip();
 

@@ -54,20 +54,20 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
     let mut walk = base.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     while let Some(hints) = walk.next().await.map_err(|error| storage_error(&error))? {
         for (key, value) in hints {
-            let Some(slot) = hint_record::record_slot(&key) else { continue };
+            let Some(storage_key) = hint_record::record_key(&key) else { continue };
             let view = base.view();
-            let tree = base.places.tree_of(&view, &slot);
+            let tree = base.places.tree_of(&view, &storage_key);
             // Those whom a later change adds copy from these.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
             // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it compares with
             // its owners before it drops it.
             if !owners.contains(&base.id) && !owners.is_empty() {
-                base.replica.hint_for(slot.clone(), owners).await?;
+                base.replica.hint_for(storage_key.clone(), owners).await?;
             }
 
             let hint_digest = HintRecord::decode(&value).map_or(0, |hint| hint.digest);
-            let done = RemoveHint { slot, target, hint_digest, delivered: None, drop_with: None };
+            let done = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
             base.replica.remove_hint(done).await?;
             redirected += 1;
         }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Epoch, NodeId};
 use crate::version::Context;
 use crate::wire::recovery::Checkpoint;
-use crate::wire::rpc::SlotRef;
+use crate::wire::rpc::StorageKeyRef;
 
 /// A step towards dropping dead records.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct ReapOrder {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadRecord {
     /// Its place.
-    pub slot: SlotRef,
+    pub slot: StorageKeyRef,
     pub digest: u64,
     /// What it has seen.
     pub seen: Context,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Copies, PartitionId};
 use crate::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::SlotRef;
+use crate::wire::rpc::StorageKeyRef;
 
 /// How far a node's storage had come when it was seen. It only grows, so a storage that is behind what somebody saw of it
 /// was put back to an older copy.
@@ -44,7 +44,7 @@ pub struct Sight {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenWrite {
     /// Its place.
-    pub slot: SlotRef,
+    pub slot: StorageKeyRef,
     /// Writes that it had seen.
     pub dots: Vec<Dot>,
 }
@@ -91,9 +91,9 @@ mod tests {
         assert_eq!(hex(&Checkpoint { starts: 1, start_id: 2, sequence: 300 }), "0102ac02");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
-        let slot = SlotRef { bucket: crate::types::Bucket(7), key: Blob::copy(b"k") };
+        let storage_key = StorageKeyRef { bucket: crate::types::Bucket(7), key: Blob::copy(b"k") };
         let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
-        let sight = Sight { checkpoint, held: vec![SeenWrite { slot, dots: vec![dot] }] };
+        let sight = Sight { checkpoint, held: vec![SeenWrite { slot: storage_key, dots: vec![dot] }] };
         assert_eq!(hex(&sight), "010102030107016b01010203");
         assert_eq!(
             hex(&DroppedRequest { partition: PartitionId(7), copies: Copies::settled(3), keys }),

@@ -52,9 +52,9 @@ pub struct RecordsRequest {
     pub tree: TreeId,
     /// Its leaves that differ; none stands for all.
     pub leaves: Vec<u32>,
-    /// Storage keys after this one.
+    /// Namespaced keys after this one.
     pub after: Option<Blob>,
-    /// Storage keys up to this one, itself included.
+    /// Namespaced keys up to this one, itself included.
     pub until: Option<Blob>,
     /// What the asker holds in these leaves and this range: hash of the key within the tree, digest of the record.
     pub held: Vec<(u64, u64)>,
@@ -63,7 +63,7 @@ pub struct RecordsRequest {
 /// What the answerer holds that the asker does not, and the other way round.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordsPage {
-    /// Storage keys and records, in order.
+    /// Namespaced keys and records, in order.
     pub records: Vec<(Blob, Blob)>,
     /// The last key that was looked at, when that is not yet the end of the range.
     pub covered: Option<Blob>,

@@ -37,8 +37,8 @@ async fn kept(cluster: &Cluster, client: &Client) -> u64 {
 
 /// Records on the disk of the node that was away.
 fn arrived(cluster: &Cluster) -> u64 {
-    let slots = cluster.host(AWAY).disk.slots();
-    slots.iter().filter(|slot| slot.bucket != Bucket::SYSTEM).count() as u64
+    let storage_keys = cluster.host(AWAY).disk.storage_keys();
+    storage_keys.iter().filter(|storage_key| storage_key.bucket != Bucket::SYSTEM).count() as u64
 }
 
 #[test]

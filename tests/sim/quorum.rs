@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
-use dynamomini::store::{Mutation, Slot};
+use dynamomini::store::{Mutation, StorageKey};
 use dynamomini::types::Consistency;
 use dynamomini::version::Dot;
 use rand::RngExt;
@@ -189,7 +189,7 @@ async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, u
         let engine = &engines[&number];
         let held = records(engine, buckets()).await;
         assert_eq!(held.len(), 1, "n{number} never had it");
-        let missed = held.into_keys().map(|(bucket, key)| Mutation::Delete { slot: Slot { bucket, key } });
+        let missed = held.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
         engine.write(engine.epoch(), missed.collect()).await.unwrap();
     }
     let holders = async || {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::hash::ClusterHash;
 use dynamomini::record;
-use dynamomini::store::{Engine, Mutation, Slot};
+use dynamomini::store::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Epoch, NodeId};
 use dynamomini::version::{Actor, Context, Dot, NewVersion, RequestId, Siblings, Stamp};
 use rand::RngExt;
@@ -36,7 +36,7 @@ fn key(number: usize) -> String {
 }
 
 /// Dead records in the storage of one node.
-async fn dead(cluster: &Cluster, engine: &Engine) -> Vec<(Slot, Bytes)> {
+async fn dead(cluster: &Cluster, engine: &Engine) -> Vec<(StorageKey, Bytes)> {
     let hash = ClusterHash::new(&cluster.info.cluster);
     let wall_ms = EPOCH_MS + u64::try_from(cluster.simulation.elapsed().as_millis()).unwrap();
     let mut dead = Vec::new();
@@ -45,7 +45,7 @@ async fn dead(cluster: &Cluster, engine: &Engine) -> Vec<(Slot, Bytes)> {
         assert!(!page.more, "the page is not the whole bucket");
         for (key, stored) in page.items {
             if record::decode(&hash, &key, &stored).unwrap().live(wall_ms).count() == 0 {
-                dead.push((Slot { bucket, key }, stored));
+                dead.push((StorageKey { bucket, key }, stored));
             }
         }
     }
@@ -205,12 +205,12 @@ fn dropping_by_the_clock_alone_is_found_out() {
         tokio::time::sleep(AFTER).await;
         assert_eq!(wrong(&cluster.client(2).await, &Model::default()).await, None);
         for engine in [1, 2].map(|number| cluster.engines().remove(&number).unwrap()) {
-            let dead = dead(&cluster, &engine).await.into_iter().map(|(slot, _)| slot);
+            let dead = dead(&cluster, &engine).await.into_iter().map(|(storage_key, _)| storage_key);
             let page = engine.scan(Bucket::SYSTEM, b"", None, 1_000, usize::MAX).await.unwrap();
-            let hints = page.items.into_iter().map(|(key, _)| Slot { bucket: Bucket::SYSTEM, key });
-            let slots: BTreeSet<Slot> = dead.chain(hints).collect();
-            assert!(!slots.is_empty());
-            let drop_all = slots.into_iter().map(|slot| Mutation::Delete { slot }).collect();
+            let hints = page.items.into_iter().map(|(key, _)| StorageKey { bucket: Bucket::SYSTEM, key });
+            let storage_keys: BTreeSet<StorageKey> = dead.chain(hints).collect();
+            assert!(!storage_keys.is_empty());
+            let drop_all = storage_keys.into_iter().map(|storage_key| Mutation::Delete { slot: storage_key }).collect();
             engine.write(engine.epoch(), drop_all).await.unwrap();
         }
         // In memory they still know for a while what was replaced, and would leave it out.
@@ -299,7 +299,12 @@ fn what_is_deleted_or_expired_stays_away_though_clocks_are_wrong_by_more_than_it
 }
 
 /// A record with a context so wide that it cannot be merged with one of other actors, and perhaps a value.
-fn wide(cluster: &Cluster, slot: &Slot, actors: std::ops::Range<u64>, value: Option<&'static str>) -> Bytes {
+fn wide(
+    cluster: &Cluster,
+    storage_key: &StorageKey,
+    actors: std::ops::Range<u64>,
+    value: Option<&'static str>,
+) -> Bytes {
     let actor = |node| Actor { node: NodeId(node), epoch: Epoch(1) };
     let mut context = Context::new();
     actors.clone().for_each(|node| context.add(Dot { actor: actor(node), counter: 1 }));
@@ -310,7 +315,7 @@ fn wide(cluster: &Cluster, slot: &Slot, actors: std::ops::Range<u64>, value: Opt
         let new = NewVersion { request, after: Vec::new(), stamp: Stamp(1), expires_at: None, value };
         state.put(&context, new, actor(actors.start), 0);
     }
-    record::encode(&ClusterHash::new(&cluster.info.cluster), &slot.key, &state)
+    record::encode(&ClusterHash::new(&cluster.info.cluster), &storage_key.key, &state)
 }
 
 /// What an owner says of what was dropped rests on this, that all owners held the same before. Here one of them has a value
@@ -322,11 +327,11 @@ fn nothing_is_dropped_where_owners_hold_different_things() {
         let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
         let hash = ClusterHash::new(&cluster.info.cluster);
         let partitions = cluster.info.partitions;
-        let slot_of = |key: &str| Slot {
+        let storage_key_of = |key: &str| StorageKey {
             bucket: partitions.bucket_of(hash.position(&Default::default(), key.as_bytes())),
-            key: record::storage_key(&Default::default(), key.as_bytes()),
+            key: record::namespaced_key(&Default::default(), key.as_bytes()),
         };
-        let odd = slot_of("odd");
+        let odd = storage_key_of("odd");
         for (number, actors, value) in
             [(1, 1_000..1_300, Some("kept")), (2, 2_000..2_300, None), (3, 2_000..2_300, None)]
         {
@@ -340,14 +345,14 @@ fn nothing_is_dropped_where_owners_hold_different_things() {
         }
         let (client, mut model) = (cluster.client(1).await, Model::default());
         let mut names = (0..).map(key);
-        let beside = names.find(|key| slot_of(key).bucket == odd.bucket).unwrap();
-        let elsewhere = names.find(|key| slot_of(key).bucket != odd.bucket).unwrap();
+        let beside = names.find(|key| storage_key_of(key).bucket == odd.bucket).unwrap();
+        let elsewhere = names.find(|key| storage_key_of(key).bucket != odd.bucket).unwrap();
         let copy = cluster.copy(1);
         for key in [&beside, &elsewhere] {
             settle(&client, key, Some("value"), &mut model).await;
             settle(&client, key, None, &mut model).await;
         }
-        let (beside, elsewhere) = (slot_of(&beside), slot_of(&elsewhere));
+        let (beside, elsewhere) = (storage_key_of(&beside), storage_key_of(&elsewhere));
         let give_up = simulation.elapsed() + GONE_AFTER;
         loop {
             tokio::time::sleep(AFTER).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::hash::ClusterHash;
-use dynamomini::store::{DiskFaults, Durability, Engine, MemoryCopy, Mutation, Slot};
+use dynamomini::store::{DiskFaults, Durability, Engine, MemoryCopy, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
 use dynamomini::version::Dot;
 use dynamomini::wire::status::NodeStatus;
@@ -106,7 +106,7 @@ async fn forget_all(cluster: &mut Cluster) {
             .items
             .into_iter()
             .filter(|(key, _)| [&b"seen"[..], b"frontier"].iter().any(|kind| key[8..].starts_with(kind)));
-        let forget = known.map(|(key, _)| Mutation::Delete { slot: Slot { bucket: Bucket::SYSTEM, key } });
+        let forget = known.map(|(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } });
         engine.write(engine.epoch(), forget.collect()).await.unwrap();
     }
 }

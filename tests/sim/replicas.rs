@@ -54,7 +54,7 @@ pub(crate) async fn difference_by(cluster: &Cluster, view: &ClusterView) -> Opti
         if key.0 == Bucket::SYSTEM {
             return Some(format!("a hint is left: {key:?}"));
         }
-        let (namespace, _) = record::split_storage_key(&key.1).unwrap();
+        let (namespace, _) = record::split_namespaced_key(&key.1).unwrap();
         let ring = view.ring(view.copies(&namespace).unwrap()).unwrap();
         let owners = ring.preference_list(ring.partitions().of(record::position(view.hash(), &key.1).unwrap()));
         let stranger = held.iter().find(|(id, (_, records))| !owners.contains(id) && records.contains_key(&key));

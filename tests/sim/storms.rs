@@ -188,10 +188,10 @@ impl Weather {
     /// Damages some of the records, and of the notes that the node keeps among them.
     fn damage(&mut self, cluster: &Cluster, victim: usize) {
         let disk = &cluster.host(victim).disk;
-        for slot in disk.slots() {
+        for storage_key in disk.storage_keys() {
             if self.rng.random_bool(0.3) {
                 let damage = if self.rng.random_bool(0.5) { Damage::Flipped } else { Damage::Unreadable };
-                assert!(disk.damage(&slot, damage));
+                assert!(disk.damage(&storage_key, damage));
                 self.damaged = true;
             }
         }

@@ -8,7 +8,7 @@ use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
 use dynamomini::hash::ClusterHash;
 use dynamomini::limits;
 use dynamomini::record;
-use dynamomini::store::{Engine, Mutation, Slot};
+use dynamomini::store::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Copies, Epoch, NodeId, NodeName};
 use dynamomini::version::{Actor, Context, Dot, Siblings};
 use dynamomini::view::ClusterView;
@@ -109,7 +109,7 @@ async fn lose_hints(cluster: &Cluster) -> bool {
     for (_, engine) in cluster.engines() {
         let hints = records(&engine, [Bucket::SYSTEM].into_iter()).await;
         any |= !hints.is_empty();
-        let delete = |(bucket, key)| Mutation::Delete { slot: Slot { bucket, key } };
+        let delete = |(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } };
         engine.write(engine.epoch(), hints.into_keys().map(delete).collect()).await.unwrap();
     }
     any
@@ -157,10 +157,10 @@ fn a_storage_flushed_under_its_node_is_filled_again() {
 }
 
 /// Flips a bit of a record behind its node's back.
-async fn damage(engine: &Engine, slot: &Slot, record: &Bytes) {
+async fn damage(engine: &Engine, storage_key: &StorageKey, record: &Bytes) {
     let mut damaged = record.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
-    let put = Mutation::Put { slot: slot.clone(), value: damaged.into() };
+    let put = Mutation::Put { slot: storage_key.clone(), value: damaged.into() };
     engine.write(engine.epoch(), vec![put]).await.unwrap();
 }
 
@@ -176,9 +176,9 @@ fn a_scan_does_not_leave_out_what_one_replica_cannot_read() {
         let engines = cluster.engines();
         let all = records(&engines[&1], view.info().partitions.buckets()).await;
         let ((bucket, key), record) = all.into_iter().next().unwrap();
-        let slot = Slot { bucket, key };
+        let storage_key = StorageKey { bucket, key };
         for number in [1, 2] {
-            damage(&engines[&number], &slot, &record).await;
+            damage(&engines[&number], &storage_key, &record).await;
         }
         for _ in 0..4 {
             let options = ScanOptions { r: Some(Consistency::One), ..ScanOptions::default() };
@@ -186,7 +186,7 @@ fn a_scan_does_not_leave_out_what_one_replica_cannot_read() {
             assert_eq!(found.expect("the record was left out").0, "key");
         }
         converged(&cluster).await;
-        assert_eq!(engines[&1].get_many(std::slice::from_ref(&slot)).await.unwrap(), [Some(record)]);
+        assert_eq!(engines[&1].get_many(std::slice::from_ref(&storage_key)).await.unwrap(), [Some(record)]);
     });
 }
 
@@ -203,15 +203,15 @@ fn a_damaged_record_that_a_read_meets_is_repaired_from_the_other_owners() {
         let view = ClusterView::new(cluster.info.clone()).unwrap();
         let all = records(&engine, view.info().partitions.buckets()).await;
         let ((bucket, key), record) = all.into_iter().next().unwrap();
-        let slot = Slot { bucket, key: key.clone() };
-        damage(&engine, &slot, &record).await;
-        let (_, key) = dynamomini::record::split_storage_key(&key).unwrap();
+        let storage_key = StorageKey { bucket, key: key.clone() };
+        damage(&engine, &storage_key, &record).await;
+        let (_, key) = dynamomini::record::split_namespaced_key(&key).unwrap();
         // All three are asked, and one cannot answer; by the time the client tries again it may be repaired.
         let all =
             GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };
         drop(client.get_with(key, all).await);
         converged(&cluster).await;
-        assert_eq!(engine.get_many(&[slot]).await.unwrap(), [Some(record)]);
+        assert_eq!(engine.get_many(&[storage_key]).await.unwrap(), [Some(record)]);
     });
 }
 
@@ -230,7 +230,7 @@ fn damage_that_nobody_meets_is_found_in_turn_and_repaired() {
         let damaged = records(&engine, first_turns).await;
         assert!(!damaged.is_empty(), "there is nothing to damage");
         for ((bucket, key), record) in damaged {
-            damage(&engine, &Slot { bucket, key }, &record).await;
+            damage(&engine, &StorageKey { bucket, key }, &record).await;
         }
         let turn = limits::TREE_CHECK_INTERVAL / cluster.info.partitions.count();
         tokio::time::sleep(turn / 2).await;
@@ -258,7 +258,7 @@ fn a_stand_in_drops_what_it_cannot_read_when_the_owner_is_back() {
             for ((bucket, key), record) in records(&engine, view.info().partitions.buckets()).await {
                 let partition = ring.partitions().of(record::position(view.hash(), &key).unwrap());
                 if !ring.preference_list(partition).contains(&id) {
-                    damage(&engine, &Slot { bucket, key }, &record).await;
+                    damage(&engine, &StorageKey { bucket, key }, &record).await;
                     damaged += 1;
                 }
             }
@@ -324,13 +324,13 @@ fn hints_are_counted_with_their_age_and_travel_in_few_messages() {
 }
 
 /// A record that one owner has, with a context so wide that it cannot be merged with that of another one.
-fn wide(cluster: &Cluster, slot: &Slot, from: u64) -> Bytes {
+fn wide(cluster: &Cluster, storage_key: &StorageKey, from: u64) -> Bytes {
     let mut context = Context::new();
     for node in from..from + 300 {
         context.add(Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter: 1 });
     }
     let hash = ClusterHash::new(&cluster.info.cluster);
-    record::encode(&hash, &slot.key, &Siblings::seen(context))
+    record::encode(&hash, &storage_key.key, &Siblings::seen(context))
 }
 
 #[test]
@@ -341,13 +341,13 @@ fn a_repair_says_which_comparisons_can_never_agree_instead_of_waiting_for_them()
         quiet(&client, &cluster).await;
         let hash = ClusterHash::new(&cluster.info.cluster);
         let position = hash.position(&Default::default(), b"wide");
-        let slot = Slot {
+        let storage_key = StorageKey {
             bucket: cluster.info.partitions.bucket_of(position),
-            key: record::storage_key(&Default::default(), b"wide"),
+            key: record::namespaced_key(&Default::default(), b"wide"),
         };
         for (number, from) in [(1, 1_000), (2, 2_000)] {
             let engine = &cluster.engines()[&number];
-            let put = Mutation::Put { slot: slot.clone(), value: wide(&cluster, &slot, from) };
+            let put = Mutation::Put { slot: storage_key.clone(), value: wide(&cluster, &storage_key, from) };
             engine.write(engine.epoch(), vec![put]).await.unwrap();
             // What was written beside the trees is found when the storage is read at the next start.
             let copy = cluster.copy(number);

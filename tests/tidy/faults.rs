@@ -24,8 +24,8 @@ fn imports_that_hide_names_are_caught() {
     let found = |text| lines(rules::imports, "src/node/core.rs", text);
     assert_eq!(found("use crate::{limits, record};\n"), [1]);
     assert_eq!(found("use crate::*;\n"), [1]);
-    assert_eq!(found("pub(crate) use crate::store::Slot;\n"), [1]);
-    assert_eq!(found("pub(crate) use crate::node::op::Apply;\nuse crate::store::{Engine, Slot};\n"), []);
+    assert_eq!(found("pub(crate) use crate::store::StorageKey;\n"), [1]);
+    assert_eq!(found("pub(crate) use crate::node::op::Apply;\nuse crate::store::{Engine, StorageKey};\n"), []);
     let found = |text| lines(rules::escapes, "src/node/core.rs", text);
     assert_eq!(found("use crate as all;\n"), [1]);
     assert_eq!(found("use dynamomini::client::Client;\n"), [1]);

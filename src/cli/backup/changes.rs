@@ -53,7 +53,7 @@ impl Changes {
     ) -> anyhow::Result<()> {
         let name = asker.namespace.as_str();
         for (key, fetched) in items {
-            let stored = record::storage_key(asker.namespace, &key);
+            let stored = record::namespaced_key(asker.namespace, &key);
             let place = Position::of(&self.known.hash, self.known.about.partitions, &stored);
             let mut known = None;
             while let (Some(next), Some(place)) = (self.known.peek()?, &place) {
@@ -96,7 +96,7 @@ impl Changes {
         let mut records = asker.read(changed).await?.into_iter();
         for (key, gone) in found {
             let record = if gone { None } else { records.next().flatten() };
-            to.push(Entry { key: Blob(record::storage_key(asker.namespace, &key)), record })?;
+            to.push(Entry { key: Blob(record::namespaced_key(asker.namespace, &key)), record })?;
         }
         Ok(())
     }

@@ -276,7 +276,7 @@ impl Saving<'_> {
             None => {
                 for (key, fetched) in items {
                     let Fetched::Record(record) = fetched else { continue };
-                    let key = Blob(record::storage_key(namespace, &key));
+                    let key = Blob(record::namespaced_key(namespace, &key));
                     self.target.push(Entry { key, record: Some(record) })?;
                 }
             }

@@ -5,7 +5,7 @@ use crate::record;
 use crate::replica::hint_record;
 use crate::replica::places::Owners;
 use crate::replica::places::Places;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::Namespace;
 use crate::version::Version;
 use crate::wire::examine::{HeldVersion, KeyContent, KeyState};
@@ -18,16 +18,16 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
     let view = base.view();
     let copies =
         view.copies(namespace).ok_or_else(|| ServeError::Invalid(format!("there is no namespace {namespace}")))?;
-    let slot = base.places.of(namespace, key).slot;
+    let storage_key = base.places.of(namespace, key).storage_key;
     let (_, partition) = view.place(namespace, key);
     let owners = Owners::of(&view, TreeId { partition, copies }).all();
 
     // A hint is for this key, or stands for all that its bucket holds.
-    let mut slots = vec![slot.clone()];
+    let mut storage_keys = vec![storage_key.clone()];
     for owner in &owners {
-        slots.extend(hint_record::either(*owner, &slot));
+        storage_keys.extend(hint_record::either(*owner, &storage_key));
     }
-    let mut stored = base.replica.fetch(slots).await?.into_iter();
+    let mut stored = base.replica.fetch(storage_keys).await?.into_iter();
 
     let record = stored.next().flatten();
     let hints: Vec<bool> = stored.map(|hint| hint.is_some()).collect();
@@ -38,12 +38,12 @@ pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Res
         None => Vec::new(),
     };
 
-    Ok(KeyState { held: held(&base.places, &slot, record), hints, wall_ms: base.env.wall_ms() })
+    Ok(KeyState { held: held(&base.places, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
 }
 
-fn held(places: &Places, slot: &Slot, record: Option<bytes::Bytes>) -> KeyContent {
+fn held(places: &Places, storage_key: &StorageKey, record: Option<bytes::Bytes>) -> KeyContent {
     let Some(record) = record else { return KeyContent::Nothing };
-    match record::decode(places.hash(), &slot.key, &record) {
+    match record::decode(places.hash(), &storage_key.key, &record) {
         Err(error) => KeyContent::Unreadable(error.to_string()),
         Ok(state) => KeyContent::Record {
             digest: record::digest(&record).unwrap_or(0),

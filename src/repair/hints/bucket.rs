@@ -46,7 +46,8 @@ pub(super) async fn deliver(
     }
 
     let hint_digest = bucket_hint.map_or(0, |bucket_hint| bucket_hint.digest);
-    let done = RemoveHint { slot: hint_record::all_of(bucket), target, hint_digest, delivered: None, drop_with: None };
+    let done =
+        RemoveHint { storage_key: hint_record::all_of(bucket), target, hint_digest, delivered: None, drop_with: None };
     repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
 }
 
@@ -72,9 +73,9 @@ async fn deliver_kept(
 
         let as_hint = |(key, stored): (Bytes, Bytes)| {
             copies_of(&copies, &key).filter(|number| *number == tree.copies)?;
-            let slot = repairer.places.slot_in(tree.partition, key)?;
+            let storage_key = repairer.places.storage_key_in(tree.partition, key)?;
             let hint = HintRecord { digest: record::digest(&stored).unwrap_or_default(), made_ms: 0 };
-            Some((hint_record::slot(target, &slot).key, hint.encode()))
+            Some((hint_record::storage_key(target, &storage_key).key, hint.encode()))
         };
         let items: Vec<(Bytes, Bytes)> = records.into_iter().filter_map(as_hint).collect();
 

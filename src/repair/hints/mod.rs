@@ -22,7 +22,7 @@ use crate::repair::hints::page::Page;
 use crate::repair::hints::page::deliver_page;
 use crate::replica::hint_record::{self, HintRecord};
 use crate::replica::hints::HintCounts;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::view::ClusterView;
 
@@ -104,7 +104,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
             delivering = Some(repairer.replica.hint_budget().begin_delivery(target));
         }
 
-        let is_bucket_hint = |key: &Bytes| hint_record::record_slot(key).is_some_and(|of| hint_record::is_all(&of));
+        let is_bucket_hint = |key: &Bytes| hint_record::record_key(key).is_some_and(|of| hint_record::is_all(&of));
         let (bucket_hints, hints): (Vec<_>, Vec<_>) = page.into_iter().partition(|(key, _)| is_bucket_hint(key));
         for (key, value) in bucket_hints {
             took &= deliver_bucket_hint(repairer, target, &key, &value, &mut left).await;
@@ -134,7 +134,7 @@ async fn deliver_bucket_hint(
     value: &Bytes,
     left: &mut HintCounts,
 ) -> bool {
-    let Some(Slot { bucket, .. }) = hint_record::record_slot(key) else { return true };
+    let Some(StorageKey { bucket, .. }) = hint_record::record_key(key) else { return true };
     let bucket_hint = HintRecord::decode(value);
     let made_ms = bucket_hint.map_or(0, |bucket_hint| bucket_hint.made_ms);
     if !takes_hints(repairer, target) {

@@ -17,8 +17,8 @@ use crate::repair::Repairer;
 use crate::repair::packing::pack;
 use crate::replica::RemoveHint;
 use crate::replica::hint_record::{self, HintRecord};
-use crate::replica::places::{Owners, slot_ref};
-use crate::store::Slot;
+use crate::replica::places::{Owners, key_ref};
+use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
@@ -36,7 +36,7 @@ pub(super) struct Page {
 
 /// A hint and the record that it speaks of.
 struct Delivery {
-    slot: Slot,
+    storage_key: StorageKey,
     hint_digest: u64,
     record: Option<Bytes>,
     /// The owners, where the record may go with its last hint, since this node is none of them.
@@ -94,32 +94,33 @@ async fn hints(
     items: Vec<(Bytes, Bytes)>,
     drops: bool,
 ) -> Result<Vec<Delivery>, ServeError> {
-    let places: Vec<(Slot, Option<HintRecord>)> = items
+    let places: Vec<(StorageKey, Option<HintRecord>)> = items
         .into_iter()
-        .filter_map(|(key, value)| Some((hint_record::record_slot(&key)?, HintRecord::decode(&value))))
+        .filter_map(|(key, value)| Some((hint_record::record_key(&key)?, HintRecord::decode(&value))))
         .collect();
-    let records = base.replica.fetch_to_give(places.iter().map(|(slot, _)| slot.clone()).collect()).await?;
+    let records =
+        base.replica.fetch_to_give(places.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
 
     let mut hints = Vec::with_capacity(places.len());
-    for ((slot, hint), record) in places.into_iter().zip(records) {
+    for ((storage_key, hint), record) in places.into_iter().zip(records) {
         let hint_digest = hint.map_or(0, |hint| hint.digest);
-        let owners = drop_with(base, &slot);
+        let owners = drop_with(base, &storage_key);
         let stands_in = owners.is_some();
         let drop_with = owners.filter(|_| drops);
 
-        if record.as_ref().is_some_and(|record| base.replica.verify(&slot.key, record).is_err()) {
+        if record.as_ref().is_some_and(|record| base.replica.verify(&storage_key.key, record).is_err()) {
             if stands_in {
                 // Nobody compares what a stand-in holds, so what it cannot read would lie here for ever.
-                tracing::warn!(%target, bucket = %slot.bucket, "what was kept for an owner cannot be read and is dropped");
-                hints.push(Delivery { slot, hint_digest, record: None, drop_with });
+                tracing::warn!(%target, bucket = %storage_key.bucket, "what was kept for an owner cannot be read and is dropped");
+                hints.push(Delivery { storage_key, hint_digest, record: None, drop_with });
             }
         } else if hint.is_none() && record.is_some() {
             // Its place says all that is needed to make it anew; without a record it has nothing to hand over, and goes.
-            tracing::warn!(%target, bucket = %slot.bucket, "a damaged hint is made anew");
-            let place = hint_record::slot(target, &slot);
-            base.replica.hint(slot, vec![place]).await?;
+            tracing::warn!(%target, bucket = %storage_key.bucket, "a damaged hint is made anew");
+            let place = hint_record::storage_key(target, &storage_key);
+            base.replica.hint(storage_key, vec![place]).await?;
         } else {
-            hints.push(Delivery { slot, hint_digest, record, drop_with });
+            hints.push(Delivery { storage_key, hint_digest, record, drop_with });
         }
     }
     Ok(hints)
@@ -133,14 +134,15 @@ async fn deliver_message(
 ) -> Vec<Result<(), ServeError>> {
     let held = if large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
     let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
-    let to_send = |hint: &&Delivery| hint.record.is_some() && held.get(&hint.slot).copied().flatten() != digest(hint);
+    let to_send =
+        |hint: &&Delivery| hint.record.is_some() && held.get(&hint.storage_key).copied().flatten() != digest(hint);
     let sent: Vec<&Delivery> = hints.iter().filter(to_send).collect();
 
-    let mut refused: BTreeMap<Slot, ServeError> = BTreeMap::new();
+    let mut refused: BTreeMap<StorageKey, ServeError> = BTreeMap::new();
     if !sent.is_empty() {
         let write = |hint: &&Delivery| {
             let record = Blob(hint.record.clone().unwrap_or_default());
-            ReplicaWrite { slot: slot_ref(&hint.slot), record, hints: Vec::new(), reservation: None }
+            ReplicaWrite { slot: key_ref(&hint.storage_key), record, hints: Vec::new(), reservation: None }
         };
         let writes = Request::Apply(sent.iter().map(write).collect());
 
@@ -149,19 +151,20 @@ async fn deliver_message(
             Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).why)); sent.len()],
             Err(error) => vec![Err(ServeError::Unavailable(error.why)); sent.len()],
         };
-        let failed = sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.slot.clone(), outcome.err()?)));
+        let failed =
+            sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.storage_key.clone(), outcome.err()?)));
         refused.extend(failed);
     }
 
     let forgotten = hints.into_iter().map(|hint| {
         let delivered = hint.record.as_deref().and_then(record::digest);
-        let refused = refused.remove(&hint.slot);
+        let refused = refused.remove(&hint.storage_key);
         async move {
             if let Some(error) = refused {
                 return Err(error);
             }
-            let Delivery { slot, hint_digest, drop_with, .. } = hint;
-            repairer.replica.remove_hint(RemoveHint { slot, target, hint_digest, delivered, drop_with }).await
+            let Delivery { storage_key, hint_digest, drop_with, .. } = hint;
+            repairer.replica.remove_hint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }).await
         }
     });
     join_all(forgotten).await
@@ -173,17 +176,17 @@ fn large(hints: &[Delivery]) -> bool {
 }
 
 /// The digests of what the target holds of these records, as far as it says.
-async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<Slot, Option<u64>> {
-    let slots = hints.iter().map(|hint| slot_ref(&hint.slot)).collect();
-    let asked = repairer.peers.fetch(target, slots, true, CallOptions::itself(repairer.patience)).await;
+async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<StorageKey, Option<u64>> {
+    let storage_keys = hints.iter().map(|hint| key_ref(&hint.storage_key)).collect();
+    let asked = repairer.peers.fetch(target, storage_keys, true, CallOptions::itself(repairer.patience)).await;
     let digest = |fetched| if let Ok(Fetched::Digest(digest)) = fetched { Some(digest) } else { None };
     let digests = asked.unwrap_or_default().into_iter().map(digest);
-    hints.iter().map(|hint| hint.slot.clone()).zip(digests).collect()
+    hints.iter().map(|hint| hint.storage_key.clone()).zip(digests).collect()
 }
 
 /// The owners of a record, when this node is none of them.
-fn drop_with(base: &Base, slot: &Slot) -> Option<Vec<NodeId>> {
+fn drop_with(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
     let view = base.view();
-    let owners = Owners::of(&view, base.places.tree_of(&view, slot)?).all();
+    let owners = Owners::of(&view, base.places.tree_of(&view, storage_key)?).all();
     (!owners.contains(&base.id)).then_some(owners)
 }

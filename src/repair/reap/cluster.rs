@@ -12,7 +12,7 @@ use crate::repair::Repairer;
 use crate::repair::reap::obey::obey;
 use crate::repair::reap::round::{Members, propose};
 use crate::replica::places::Owners;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
@@ -62,8 +62,8 @@ impl Members for Cluster<'_> {
     }
 
     fn owners(&self, key: &DeadRecord) -> Vec<NodeId> {
-        let slot = Slot { bucket: key.slot.bucket, key: key.slot.key.0.clone() };
-        let tree = self.repairer.places.tree_of(&self.view, &slot);
+        let storage_key = StorageKey { bucket: key.slot.bucket, key: key.slot.key.0.clone() };
+        let tree = self.repairer.places.tree_of(&self.view, &storage_key);
         tree.map(|tree| Owners::of(&self.view, tree).read.to_vec()).unwrap_or_default()
     }
 

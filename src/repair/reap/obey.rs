@@ -12,7 +12,7 @@ use crate::repair::Repairer;
 use crate::repair::recovery;
 use crate::replica::places::Owners;
 use crate::replica::{Reap, Step, storage_error};
-use crate::store::{Health, Slot};
+use crate::store::{Health, StorageKey};
 use crate::version::Context;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::rpc::ServeError;
@@ -24,9 +24,9 @@ pub(crate) struct Dead {
 }
 
 /// What is dead here for long enough to be dropped.
-pub(crate) fn dead(base: &Base, slot: &Slot, record: &bytes::Bytes) -> Option<Dead> {
+pub(crate) fn dead(base: &Base, storage_key: &StorageKey, record: &bytes::Bytes) -> Option<Dead> {
     let since = base.env.wall_ms().checked_sub(millis(base.reap_after?))?;
-    let state = record::decode(base.places.hash(), &slot.key, record).ok()?;
+    let state = record::decode(base.places.hash(), &storage_key.key, record).ok()?;
     state
         .is_dead(since)
         .then(|| record::digest(record))
@@ -82,10 +82,10 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
 }
 
 async fn step(base: &Base, key: DeadRecord, dropping: bool) -> Result<bool, ServeError> {
-    let slot = base.places.slot_of(key.slot)?;
+    let storage_key = base.places.storage_key_of(key.slot)?;
     let view = base.view();
-    let tree = base.places.tree_of(&view, &slot);
-    let Some(tree) = tree.filter(|_| key.seen.is_valid() && base.places.is_in_place(&slot)) else {
+    let tree = base.places.tree_of(&view, &storage_key);
+    let Some(tree) = tree.filter(|_| key.seen.is_valid() && base.places.is_in_place(&storage_key)) else {
         return Ok(false);
     };
 
@@ -101,7 +101,7 @@ async fn step(base: &Base, key: DeadRecord, dropping: bool) -> Result<bool, Serv
         (false, false) => Step::RememberDropped,
         (false, true) => return Ok(false),
     };
-    base.replica.reap(Reap { slot, partition: tree.partition, owners, step, seen: key.seen }).await
+    base.replica.reap(Reap { storage_key, partition: tree.partition, owners, step, seen: key.seen }).await
 }
 
 /// Whether the storage is well. It need not keep what it has flushed, as Redis does not, which syncs by rules of its own: one

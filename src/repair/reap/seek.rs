@@ -9,7 +9,7 @@ use crate::limits;
 use crate::repair::Repairer;
 use crate::repair::reap::cluster::round;
 use crate::repair::reap::obey::{Dead, dead};
-use crate::replica::places::{Owners, slot_ref};
+use crate::replica::places::{Owners, key_ref};
 use crate::store::StoreError;
 use crate::types::PartitionId;
 use crate::view::ClusterView;
@@ -26,11 +26,11 @@ pub(crate) async fn seek(repairer: &Arc<Repairer>) -> Result<(), StoreError> {
             let Some(records) = walk.next().await? else { break };
             let view = repairer.view();
             for (key, record) in records {
-                let Some(slot) = repairer.places.slot_in(partition, key) else { continue };
-                let Some(Dead { digest, seen }) = dead(repairer, &slot, &record) else { continue };
-                let tree = repairer.places.tree_of(&view, &slot);
+                let Some(storage_key) = repairer.places.storage_key_in(partition, key) else { continue };
+                let Some(Dead { digest, seen }) = dead(repairer, &storage_key, &record) else { continue };
+                let tree = repairer.places.tree_of(&view, &storage_key);
                 if tree.is_some_and(|tree| is_first(repairer, &view, tree) && agree(repairer, tree)) {
-                    found.push(DeadRecord { slot: slot_ref(&slot), digest, seen });
+                    found.push(DeadRecord { slot: key_ref(&storage_key), digest, seen });
                 }
 
                 if found.len() >= limits::REAP_KEYS_MAX {

@@ -22,13 +22,13 @@ use crate::replica::op::{Forget, Op, Reap, RemoveHint, Step};
 use crate::replica::system;
 use crate::replica::tests::reap::PARTITION;
 use crate::replica::tests::{Bench, alone, key};
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::types::{Epoch, NodeId};
 use crate::version::{Dot, Version};
 use crate::wire::blob::Blob;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer};
 use crate::wire::recovery::Checkpoint;
-use crate::wire::rpc::SlotRef;
+use crate::wire::rpc::StorageKeyRef;
 
 /// The owners, by place; the last node owns nothing, and stands in for them.
 const OWNERS: std::ops::Range<usize> = 0..3;
@@ -136,11 +136,11 @@ fn id(at: usize) -> NodeId {
     NodeId(at as u64 + 1)
 }
 
-fn slot() -> Slot {
+fn storage_key() -> StorageKey {
     key("a")
 }
 
-fn other_slot() -> Slot {
+fn other_key() -> StorageKey {
     key("b")
 }
 
@@ -178,7 +178,7 @@ impl World {
     }
 
     fn stored(&self, at: usize) -> Option<Bytes> {
-        self.nodes[at].stored.get(&slot()).cloned()
+        self.nodes[at].stored.get(&storage_key()).cloned()
     }
 
     /// A millisecond passes.
@@ -209,13 +209,13 @@ impl World {
     /// A client that has read what is here puts or deletes, and some of the others are to get it.
     fn write(&mut self, at: usize, delete: bool) {
         self.tick();
-        let state = self.nodes[at].found(&slot());
+        let state = self.nodes[at].found(&storage_key());
         if delete && state.as_ref().is_none_or(|state| state.live(1).next().is_none()) {
             return;
         }
         let seen = state.map(|state| state.context().clone()).unwrap_or_default();
         self.superseded.extend(self.named.keys().filter(|dot| seen.covers(**dot)));
-        let mut mint = self.nodes[at].version(&slot(), Some(seen), &[]);
+        let mut mint = self.nodes[at].version(&storage_key(), Some(seen), &[]);
         if delete {
             mint.value = None;
         }
@@ -254,7 +254,7 @@ impl World {
         match self.stored(at) {
             // All hear of the delete, and not of what was written beside it.
             Some(record) if self.kind == Kind::Beside => {
-                OWNERS.for_each(|to| self.nodes[to].apply(&slot(), &record, &[]).unwrap());
+                OWNERS.for_each(|to| self.nodes[to].apply(&storage_key(), &record, &[]).unwrap());
             }
             _ if self.rng.random_bool(0.6) => self.bring_together(),
             _ => {}
@@ -265,7 +265,7 @@ impl World {
     fn write_beside(&mut self, at: usize) {
         if self.beside.is_none() {
             self.tick();
-            let mint = self.nodes[at].version(&other_slot(), None, &[]);
+            let mint = self.nodes[at].version(&other_key(), None, &[]);
             self.beside = mint.value.clone();
             self.nodes[at].run(&[alone(mint)]).pop().unwrap().unwrap();
         }
@@ -314,11 +314,11 @@ impl World {
     fn arrive(&mut self, which: usize) {
         let piece = self.pieces.swap_remove(which);
         let hints: Vec<NodeId> = piece.hint.map(id).into_iter().collect();
-        self.nodes[piece.to].apply(&slot(), &piece.record, &hints).unwrap();
+        self.nodes[piece.to].apply(&storage_key(), &piece.record, &hints).unwrap();
         if !(piece.delivers && piece.open) {
             return;
         }
-        let place = self.nodes[STRANGER].places(&slot(), &[id(piece.to)]).remove(0);
+        let place = self.nodes[STRANGER].places(&storage_key(), &[id(piece.to)]).remove(0);
         let Some(hint) =
             self.nodes[STRANGER].stored.get(&place).map(|hint| hint_record::HintRecord::decode(hint).unwrap())
         else {
@@ -326,31 +326,32 @@ impl World {
         };
         let delivered = record::digest(&piece.record);
         let of_record = if self.nodes[STRANGER].bucket_hints { delivered.unwrap() } else { hint.digest };
-        let done = |slot, hint_digest, delivered| {
+        let done = |storage_key, hint_digest, delivered| {
             let target = id(piece.to);
             let drop_with = Some(OWNERS.map(id).collect());
-            Op::RemoveHint(RemoveHint { slot, target, hint_digest, delivered, drop_with }, oneshot::channel().0)
+            Op::RemoveHint(RemoveHint { storage_key, target, hint_digest, delivered, drop_with }, oneshot::channel().0)
         };
-        self.nodes[STRANGER].run(&[done(slot(), of_record, delivered)]);
+        self.nodes[STRANGER].run(&[done(storage_key(), of_record, delivered)]);
         if self.nodes[STRANGER].bucket_hints && delivered == self.stored(STRANGER).as_deref().and_then(record::digest) {
             // Kept for another owner still; of this bucket this one has all.
-            self.nodes[STRANGER].run(&[done(hint_record::all_of(slot().bucket), hint.digest, None)]);
+            self.nodes[STRANGER].run(&[done(hint_record::all_of(storage_key().bucket), hint.digest, None)]);
         }
     }
 
     /// Whether who owns nothing keeps in mind that an owner lacks the record.
     fn is_hinted(&self, target: usize) -> bool {
         let stranger = &self.nodes[STRANGER];
-        stranger.places(&slot(), &[id(target)]).iter().all(|place| stranger.stored.contains_key(place))
+        stranger.places(&storage_key(), &[id(target)]).iter().all(|place| stranger.stored.contains_key(place))
     }
 
     /// Two owners are brought together.
     fn compare(&mut self, one: usize, other: usize) {
-        for (from, to, slot) in
-            [slot(), other_slot()].into_iter().flat_map(|slot| [(one, other, slot.clone()), (other, one, slot)])
+        for (from, to, storage_key) in [storage_key(), other_key()]
+            .into_iter()
+            .flat_map(|storage_key| [(one, other, storage_key.clone()), (other, one, storage_key)])
         {
-            if let Some(record) = self.nodes[from].stored.get(&slot).cloned() {
-                self.nodes[to].apply(&slot, &record, &[]).unwrap();
+            if let Some(record) = self.nodes[from].stored.get(&storage_key).cloned() {
+                self.nodes[to].apply(&storage_key, &record, &[]).unwrap();
             }
         }
         self.equal.extend([(one, other), (other, one)]);
@@ -374,20 +375,22 @@ impl World {
     /// of them that has not seen it.
     fn catch_up(&mut self, at: usize) {
         self.restart(at);
-        let of = slot();
+        let of = storage_key();
         let namespace = record::namespace_of(&of.key).unwrap_or_default();
         for other in OWNERS.filter(|other| *other != at) {
             let there = &self.nodes[other];
-            let frontier = there.stored.get(&system::frontier_slot(id(other), PARTITION, namespace));
+            let frontier = there.stored.get(&system::frontier_key(id(other), PARTITION, namespace));
             let frontier = system::decode_frontier(&there.hash, frontier);
             let mut gone = Vec::new();
-            for slot in [slot(), other_slot()] {
-                let (Some(here), held) = (self.nodes[at].found(&slot), there.found(&slot).unwrap_or_default()) else {
+            for storage_key in [storage_key(), other_key()] {
+                let (Some(here), held) =
+                    (self.nodes[at].found(&storage_key), there.found(&storage_key).unwrap_or_default())
+                else {
                     continue;
                 };
                 let dropped = |version: &&Version| version.stamp <= frontier && !held.context().covers(version.dot);
                 let dots = here.versions().iter().filter(dropped).map(|version| version.dot).collect();
-                gone.push(Op::Forget(Forget { slot, dots }, oneshot::channel().0));
+                gone.push(Op::Forget(Forget { storage_key, dots }, oneshot::channel().0));
             }
             self.nodes[at].run(&gone);
         }
@@ -423,8 +426,13 @@ impl World {
             (true, None) => Step::Confirm { digest, dead_ms: 0 },
             (false, _) => Step::RememberDropped,
         };
-        let reap =
-            Reap { slot: slot(), owners: OWNERS.map(id).collect(), partition: PARTITION, step, seen: key.seen.clone() };
+        let reap = Reap {
+            storage_key: storage_key(),
+            owners: OWNERS.map(id).collect(),
+            partition: PARTITION,
+            step,
+            seen: key.seen.clone(),
+        };
         let leaves_out = process_epoch.is_none()
             && match self.plant {
                 Plant::FirstQuestion => self.questions <= STRANGER,
@@ -462,7 +470,7 @@ impl World {
             self.lapse();
         }
         let hash = &self.nodes[0].hash;
-        let shows = |record| record::decode(hash, &slot().key, record).unwrap().live(1).next().is_some();
+        let shows = |record| record::decode(hash, &storage_key().key, record).unwrap().live(1).next().is_some();
         if let Some(last) = self.pieces.iter().position(|piece| shows(&piece.record)) {
             self.arrive(last);
         }
@@ -471,7 +479,7 @@ impl World {
         for to in OWNERS {
             let hinted = self.is_hinted(to);
             if let Some(record) = self.stored(STRANGER).filter(|_| hinted) {
-                self.nodes[to].apply(&slot(), &record, &[]).unwrap();
+                self.nodes[to].apply(&storage_key(), &record, &[]).unwrap();
             }
         }
         self.bring_together();
@@ -479,7 +487,7 @@ impl World {
         let mut expected: Vec<Bytes> = expected.filter_map(|(_, value)| value.clone()).collect();
         expected.sort_unstable();
         let beside: Vec<Bytes> = self.beside.iter().cloned().collect();
-        let shows = |at: usize| [slot(), other_slot()].map(|slot| self.nodes[at].values(&slot));
+        let shows = |at: usize| [storage_key(), other_key()].map(|storage_key| self.nodes[at].values(&storage_key));
         OWNERS.into_iter().all(|at| shows(at) == [expected.clone(), beside.clone()])
     }
 }
@@ -534,7 +542,7 @@ impl Model {
         let mut world = self.0.borrow_mut();
         let leader = world.rng.random_range(OWNERS);
         let Some(record) = world.stored(leader) else { return };
-        let state = world.nodes[leader].state(&slot());
+        let state = world.nodes[leader].state(&storage_key());
         let agree = OWNERS.filter(|other| *other != leader).all(|other| world.equal.contains(&(leader, other)));
         let begins = agree || world.kind != Kind::Beside || world.plant == Plant::EqualTrees;
         if !begins || !state.is_dead(world.nodes[leader].wall_ms) {
@@ -543,7 +551,7 @@ impl Model {
         world.questions = 0;
         drop(world);
         let key = DeadRecord {
-            slot: SlotRef { bucket: slot().bucket, key: Blob(slot().key) },
+            slot: StorageKeyRef { bucket: storage_key().bucket, key: Blob(storage_key().key) },
             digest: record::digest(&record).unwrap(),
             seen: state.context().clone(),
         };

@@ -283,8 +283,8 @@ async fn forget(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>)
         if dots.is_empty() {
             continue;
         }
-        let Some(slot) = base.places.slot_in(tree.partition, key.0) else { continue };
-        let forgotten = base.replica.forget(slot, dots).await.map_err(|error| error.to_string())?;
+        let Some(storage_key) = base.places.storage_key_in(tree.partition, key.0) else { continue };
+        let forgotten = base.replica.forget(storage_key, dots).await.map_err(|error| error.to_string())?;
         base.meters.went_back_dropped.count(usize::from(forgotten));
     }
     Ok(())

@@ -6,7 +6,7 @@
 
 use crate::base::Base;
 use crate::replica::last_seen_writes::Seen;
-use crate::replica::places::{Owners, slot_ref};
+use crate::replica::places::{Owners, key_ref};
 use crate::store::StoreError;
 use crate::types::NodeId;
 use crate::version::Dot;
@@ -16,14 +16,14 @@ use crate::wire::recovery::SeenWrite;
 pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
     let Seen { took, wrote } = base.replica.last_seen_writes().seen(node);
     let mut held: Vec<SeenWrite> =
-        took.into_iter().map(|(slot, dot)| SeenWrite { slot: slot_ref(&slot), dots: vec![dot] }).collect();
+        took.into_iter().map(|(storage_key, dot)| SeenWrite { slot: key_ref(&storage_key), dots: vec![dot] }).collect();
 
-    if let Some(slot) = wrote {
+    if let Some(storage_key) = wrote {
         // What the node named, it had. What others named it need not have heard of.
-        let seen = base.replica.context(&slot).await?.unwrap_or_default();
+        let seen = base.replica.context(&storage_key).await?.unwrap_or_default();
         let own = seen.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = own.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();
-        held.push(SeenWrite { slot: slot_ref(&slot), dots });
+        held.push(SeenWrite { slot: key_ref(&storage_key), dots });
     }
     Ok(held)
 }
@@ -31,16 +31,16 @@ pub(super) async fn held_by(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>,
 /// Whether this storage lacks any of what others saw in it.
 pub(super) async fn lacks(base: &Base, held: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
-    for SeenWrite { slot, dots } in held {
-        let Ok(slot) = base.places.slot_of(slot.clone()) else { continue };
-        let tree = base.places.tree_of(&view, &slot);
+    for SeenWrite { slot: storage_key, dots } in held {
+        let Ok(storage_key) = base.places.storage_key_of(storage_key.clone()) else { continue };
+        let tree = base.places.tree_of(&view, &storage_key);
         // What is not this node's to keep may have left it.
         if !tree.is_some_and(|tree| Owners::of(&view, tree).read.contains(&base.id)) {
             continue;
         }
 
         // One that is damaged says nothing about the others.
-        let Some(seen) = base.replica.context(&slot).await? else { continue };
+        let Some(seen) = base.replica.context(&storage_key).await? else { continue };
         if dots.iter().any(|dot| !seen.covers(*dot)) {
             return Ok(true);
         }

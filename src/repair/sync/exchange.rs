@@ -20,8 +20,8 @@ use crate::repair::packing::pack;
 use crate::repair::sync::records::{Range, walk};
 use crate::replica::Apply;
 use crate::replica::pace::Haste;
-use crate::replica::places::slot_ref;
-use crate::store::{Slot, StoreError};
+use crate::replica::places::key_ref;
+use crate::store::{StorageKey, StoreError};
 use crate::types::NodeId;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};
@@ -251,8 +251,10 @@ impl Exchange<'_> {
         for piece in page.records.chunks(limits::PIECE_RECORDS) {
             let mut applies = Vec::with_capacity(piece.len());
             for (key, record) in piece {
-                match repairer.places.slot_in(tree.partition, key.0.clone()) {
-                    Some(slot) => applies.push(Apply { slot, record: record.0.clone(), hints: Vec::new(), unsynced }),
+                match repairer.places.storage_key_in(tree.partition, key.0.clone()) {
+                    Some(storage_key) => {
+                        applies.push(Apply { storage_key, record: record.0.clone(), hints: Vec::new(), unsynced })
+                    }
                     None => failed.note(&"it does not belong to its partition"),
                 }
             }
@@ -276,16 +278,16 @@ impl Exchange<'_> {
 
         let own = own.into_iter().filter(|own| wanted.contains(&own.tree_key));
         let own = own.filter(|own| covered.as_ref().is_none_or(|covered| own.key <= *covered));
-        let own = own.filter_map(|own| Some((self.repairer.places.slot_in(tree.partition, own.key)?, own.size)));
+        let own = own.filter_map(|own| Some((self.repairer.places.storage_key_in(tree.partition, own.key)?, own.size)));
 
         let mut sent = 0;
         // By the sizes with which they were found, so that no more is read at once than goes into one message.
         for found in pack(own, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
-            let slots: Vec<Slot> = found.into_iter().map(|(slot, _)| slot).collect();
+            let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
             let not_offered = || SyncError::Here("this node may hold what others have dropped".to_owned());
             let offered = self.repairer.replica.offers(tree).ok_or_else(not_offered)?;
 
-            let records = self.repairer.replica.fetch(slots.clone()).await;
+            let records = self.repairer.replica.fetch(storage_keys.clone()).await;
             let records = records.map_err(|error| SyncError::Here(error.to_string()))?;
             if self.repairer.replica.offers(tree) != Some(offered) {
                 return Err(not_offered());
@@ -293,19 +295,19 @@ impl Exchange<'_> {
 
             let mut writes = Vec::new();
             let mut bytes = 0;
-            for (slot, record) in slots.iter().zip(records) {
+            for (storage_key, record) in storage_keys.iter().zip(records) {
                 let Some(record) = record else { continue };
                 // What came from there and superseded all that was here need not go back.
-                let known = theirs.get(&*slot.key).copied().flatten();
-                let verify = || self.repairer.replica.verify(&slot.key, &record);
+                let known = theirs.get(&*storage_key.key).copied().flatten();
+                let verify = || self.repairer.replica.verify(&storage_key.key, &record);
                 if known == record::digest(&record) || verify().is_err() {
                     continue;
                 }
 
-                bytes += slot.key.len() + record.len();
-                let slot = slot_ref(slot);
+                bytes += storage_key.key.len() + record.len();
+                let storage_key = key_ref(storage_key);
                 let record = Blob(record);
-                writes.push(ReplicaWrite { slot, record, hints: Vec::new(), reservation: None });
+                writes.push(ReplicaWrite { slot: storage_key, record, hints: Vec::new(), reservation: None });
                 if bytes >= limits::SYNC_BYTES {
                     sent += self.apply(std::mem::take(&mut writes), failed).await?;
                     bytes = 0;

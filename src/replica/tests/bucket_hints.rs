@@ -10,8 +10,8 @@ const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const STAND_IN: u64 = 9;
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-fn bucket_hint(target: NodeId) -> Slot {
-    hint_record::slot(target, &hint_record::all_of(key("a").bucket))
+fn bucket_hint(target: NodeId) -> StorageKey {
+    hint_record::storage_key(target, &hint_record::all_of(key("a").bucket))
 }
 
 impl Bench {
@@ -23,22 +23,22 @@ impl Bench {
 
     /// All that a bucket hint speaks of was delivered when it was this one.
     fn mark_done(&mut self, target: NodeId, hint_digest: u64) {
-        let slot = hint_record::all_of(key("a").bucket);
-        let done = RemoveHint { slot, target, hint_digest, delivered: None, drop_with: None };
+        let storage_key = hint_record::all_of(key("a").bucket);
+        let done = RemoveHint { storage_key, target, hint_digest, delivered: None, drop_with: None };
         self.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
     }
 
     /// The records that are here.
-    fn keys(&self) -> Vec<Slot> {
-        self.stored.keys().filter(|slot| slot.bucket != Bucket::SYSTEM).cloned().collect()
+    fn keys(&self) -> Vec<StorageKey> {
+        self.stored.keys().filter(|storage_key| storage_key.bucket != Bucket::SYSTEM).cloned().collect()
     }
 }
 
 /// A record was delivered, as its hint or as the bucket hint of its bucket has it.
-fn done(slot: &Slot, target: NodeId, hint_digest: u64, record: &Bytes) -> Op {
-    let slot = slot.clone();
+fn done(storage_key: &StorageKey, target: NodeId, hint_digest: u64, record: &Bytes) -> Op {
+    let storage_key = storage_key.clone();
     let delivered = record::digest(record);
-    let done = RemoveHint { slot, target, hint_digest, delivered, drop_with: Some(OWNERS.to_vec()) };
+    let done = RemoveHint { storage_key, target, hint_digest, delivered, drop_with: Some(OWNERS.to_vec()) };
     Op::RemoveHint(done, oneshot::channel().0)
 }
 
@@ -61,26 +61,26 @@ fn one_mark_stands_for_all_records_of_a_bucket_and_stays_when_it_was_renewed() {
 fn a_record_stays_while_another_owner_s_hint_or_bucket_hint_speaks_of_it() {
     for bucket_hints in [true, false] {
         let mut bench = Bench { bucket_hints: true, ..Bench::new(STAND_IN) };
-        let slot = key("a");
-        let record = bench.mint(&slot, &OWNERS[..1]).record;
+        let storage_key = key("a");
+        let record = bench.mint(&storage_key, &OWNERS[..1]).record;
         bench.bucket_hints = bucket_hints;
-        bench.apply(&slot, &record, &OWNERS[1..]).unwrap();
+        bench.apply(&storage_key, &record, &OWNERS[1..]).unwrap();
         let digest = record::digest(&record).unwrap();
-        bench.run(&[done(&slot, OWNERS[0], digest, &record)]);
-        assert!(bench.stored.contains_key(&slot), "the other owner lacks it");
+        bench.run(&[done(&storage_key, OWNERS[0], digest, &record)]);
+        assert!(bench.stored.contains_key(&storage_key), "the other owner lacks it");
         bench.mark_done(OWNERS[0], bench.mark_of(OWNERS[0]).unwrap());
-        bench.run(&[done(&slot, OWNERS[1], digest, &record)]);
-        assert!(!bench.stored.contains_key(&slot));
+        bench.run(&[done(&storage_key, OWNERS[1], digest, &record)]);
+        assert!(!bench.stored.contains_key(&storage_key));
     }
 }
 
 #[test]
 fn nobody_s_record_goes_because_it_was_delivered_without_a_hint() {
     let mut bench = Bench::new(STAND_IN);
-    let slot = key("a");
-    let record = bench.mint(&slot, &[]).record;
-    bench.run(&[done(&slot, OWNERS[0], record::digest(&record).unwrap(), &record)]);
-    assert!(bench.stored.contains_key(&slot));
+    let storage_key = key("a");
+    let record = bench.mint(&storage_key, &[]).record;
+    bench.run(&[done(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record)]);
+    assert!(bench.stored.contains_key(&storage_key));
 }
 
 /// A hint that is made in the batch in which the one before it is done.
@@ -88,13 +88,13 @@ fn nobody_s_record_goes_because_it_was_delivered_without_a_hint() {
 fn a_new_hint_keeps_what_was_to_go_with_the_old_one() {
     for (bucket_hints, first) in [(true, true), (true, false), (false, true), (false, false)] {
         let mut bench = Bench::new(STAND_IN);
-        let slot = key("a");
-        let record = bench.mint(&slot, &OWNERS[..1]).record;
+        let storage_key = key("a");
+        let record = bench.mint(&storage_key, &OWNERS[..1]).record;
         bench.bucket_hints = bucket_hints;
-        let hint = Op::Hint(slot.clone(), bench.places(&slot, &OWNERS[1..]), oneshot::channel().0);
-        let done = done(&slot, OWNERS[0], record::digest(&record).unwrap(), &record);
+        let hint = Op::Hint(storage_key.clone(), bench.places(&storage_key, &OWNERS[1..]), oneshot::channel().0);
+        let done = done(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
         bench.run(&if first { [hint, done] } else { [done, hint] });
-        assert_eq!(bench.stored.get(&slot), Some(&record), "the second owner's hint leads to nothing");
+        assert_eq!(bench.stored.get(&storage_key), Some(&record), "the second owner's hint leads to nothing");
     }
 }
 
@@ -103,13 +103,13 @@ fn a_new_hint_keeps_what_was_to_go_with_the_old_one() {
 fn a_repeated_write_keeps_what_was_to_go_with_its_first_hint() {
     for first in [true, false] {
         let mut bench = Bench::new(STAND_IN);
-        let slot = key("a");
-        let record = bench.mint(&slot, &OWNERS[..1]).record;
+        let storage_key = key("a");
+        let record = bench.mint(&storage_key, &OWNERS[..1]).record;
         bench.sequence -= 1;
-        let again = bench.mint_op(&slot, Some(Context::new()), &OWNERS);
-        let done = done(&slot, OWNERS[0], record::digest(&record).unwrap(), &record);
+        let again = bench.mint_op(&storage_key, Some(Context::new()), &OWNERS);
+        let done = done(&storage_key, OWNERS[0], record::digest(&record).unwrap(), &record);
         bench.run(&if first { [again, done] } else { [done, again] });
-        assert_eq!(bench.stored.get(&slot), Some(&record), "what was acknowledged is gone");
+        assert_eq!(bench.stored.get(&storage_key), Some(&record), "what was acknowledged is gone");
     }
 }
 
@@ -118,14 +118,14 @@ fn a_repeated_write_keeps_what_was_to_go_with_its_first_hint() {
 fn a_stand_in_whose_storage_went_back_to_an_older_copy_names_no_dot_again() {
     for bucket_hints in [true, false] {
         let mut bench = Bench { bucket_hints, ..Bench::new(STAND_IN) };
-        let slot = key("a");
-        let mut named = vec![bench.mint(&slot, &OWNERS).dot];
+        let storage_key = key("a");
+        let mut named = vec![bench.mint(&storage_key, &OWNERS).dot];
         let copy = bench.stored.clone();
-        named.extend((0..3).map(|_| bench.mint(&slot, &OWNERS).dot));
+        named.extend((0..3).map(|_| bench.mint(&storage_key, &OWNERS).dot));
         bench.stored = copy;
         bench.restart();
         (bench.epoch, bench.since_start) = (Epoch(2), 1 << limits::COUNTS_PER_START_BITS);
-        named.extend((0..3).map(|_| bench.mint(&slot, &OWNERS).dot));
+        named.extend((0..3).map(|_| bench.mint(&storage_key, &OWNERS).dot));
         let distinct: BTreeSet<Dot> = named.iter().copied().collect();
         assert_eq!(distinct.len(), named.len(), "{named:?}");
     }
@@ -160,7 +160,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
 struct Walk {
     to: usize,
     hint_digest: u64,
-    left: Vec<Slot>,
+    left: Vec<StorageKey>,
 }
 
 struct World {
@@ -170,8 +170,8 @@ struct World {
     walk: Option<Walk>,
     turn: usize,
     /// What each owner must have in the end, by key.
-    owed: Vec<(usize, Slot, Dot)>,
-    named: BTreeSet<(Slot, Dot)>,
+    owed: Vec<(usize, StorageKey, Dot)>,
+    named: BTreeSet<(StorageKey, Dot)>,
 }
 
 impl World {
@@ -181,26 +181,26 @@ impl World {
         Self { stand_in, owners, writer, walk: None, turn: 0, owed: Vec::new(), named: BTreeSet::new() }
     }
 
-    fn write(&mut self, slot: &Slot, named: bool, for_both: bool, bucket_hints: bool) {
+    fn write(&mut self, storage_key: &StorageKey, named: bool, for_both: bool, bucket_hints: bool) {
         let targets = if for_both { &OWNERS[..] } else { &OWNERS[1..] };
         self.stand_in.bucket_hints = bucket_hints;
         let dot = if named {
-            let op = self.stand_in.mint_op(slot, None, targets);
+            let op = self.stand_in.mint_op(storage_key, None, targets);
             self.stand_in.run(&[op]).pop().unwrap().unwrap().unwrap().dot
         } else {
-            let op = self.writer.mint_op(slot, None, &[]);
+            let op = self.writer.mint_op(storage_key, None, &[]);
             let minted = self.writer.run(&[op]).pop().unwrap().unwrap().unwrap();
-            self.stand_in.apply(slot, &minted.record, targets).unwrap();
+            self.stand_in.apply(storage_key, &minted.record, targets).unwrap();
             minted.dot
         };
-        assert!(self.named.insert((slot.clone(), dot)), "{dot:?} was given twice");
-        self.owed.extend(targets.iter().map(|target| (usize::from(*target == OWNERS[1]), slot.clone(), dot)));
+        assert!(self.named.insert((storage_key.clone(), dot)), "{dot:?} was given twice");
+        self.owed.extend(targets.iter().map(|target| (usize::from(*target == OWNERS[1]), storage_key.clone(), dot)));
     }
 
-    fn hand_over(&mut self, slot: &Slot, to: usize, hint_digest: u64) {
-        let Some(record) = self.stand_in.stored.get(slot).cloned() else { return };
-        self.owners[to].apply(slot, &record, &[]).unwrap();
-        self.stand_in.run(&[done(slot, OWNERS[to], hint_digest, &record)]);
+    fn hand_over(&mut self, storage_key: &StorageKey, to: usize, hint_digest: u64) {
+        let Some(record) = self.stand_in.stored.get(storage_key).cloned() else { return };
+        self.owners[to].apply(storage_key, &record, &[]).unwrap();
+        self.stand_in.run(&[done(storage_key, OWNERS[to], hint_digest, &record)]);
     }
 
     fn walk(&mut self) {
@@ -210,29 +210,33 @@ impl World {
             self.walk = hint_digest.map(|hint_digest| Walk { to: self.turn, hint_digest, left: self.stand_in.keys() });
             return;
         };
-        let Some(slot) = walk.left.pop() else { return self.stand_in.mark_done(OWNERS[walk.to], walk.hint_digest) };
-        if let Some(digest) = self.stand_in.stored.get(&slot).and_then(|record| record::digest(record)) {
-            self.hand_over(&slot, walk.to, digest);
+        let Some(storage_key) = walk.left.pop() else {
+            return self.stand_in.mark_done(OWNERS[walk.to], walk.hint_digest);
+        };
+        if let Some(digest) = self.stand_in.stored.get(&storage_key).and_then(|record| record::digest(record)) {
+            self.hand_over(&storage_key, walk.to, digest);
         }
         self.walk = Some(walk);
     }
 
-    fn deliver(&mut self, slot: &Slot, to: usize) {
-        let Some(hint) = self.stand_in.stored.get(&hint_record::slot(OWNERS[to], slot)) else { return };
+    fn deliver(&mut self, storage_key: &StorageKey, to: usize) {
+        let Some(hint) = self.stand_in.stored.get(&hint_record::storage_key(OWNERS[to], storage_key)) else { return };
         let hint_digest = hint_record::HintRecord::decode(hint).unwrap().digest;
         // Deliveries to several owners take turns.
         if self.walk.as_ref().is_none_or(|walk| walk.to == to) {
-            self.hand_over(slot, to, hint_digest);
+            self.hand_over(storage_key, to, hint_digest);
         }
     }
 
     /// What is owed was handed over, or is here and will be.
     fn check(&self) {
-        for (to, slot, dot) in &self.owed {
-            let has = |bench: &Bench| bench.stored.contains_key(slot) && bench.state(slot).context().covers(*dot);
-            let hinted = [slot, &hint_record::all_of(slot.bucket)]
+        for (to, storage_key, dot) in &self.owed {
+            let has = |bench: &Bench| {
+                bench.stored.contains_key(storage_key) && bench.state(storage_key).context().covers(*dot)
+            };
+            let hinted = [storage_key, &hint_record::all_of(storage_key.bucket)]
                 .iter()
-                .any(|of| self.stand_in.stored.contains_key(&hint_record::slot(OWNERS[*to], of)));
+                .any(|of| self.stand_in.stored.contains_key(&hint_record::storage_key(OWNERS[*to], of)));
             assert!(has(&self.owners[*to]) || (has(&self.stand_in) && hinted), "{dot:?} is forgotten");
         }
     }
@@ -266,7 +270,7 @@ proptest! {
             world.deliver(&key(KEYS[at]), to);
         }
         world.check();
-        let floor = system::floor_slot(NodeId(STAND_IN));
-        prop_assert!(world.stand_in.stored.keys().all(|slot| *slot == floor), "{:?}", world.stand_in.stored.keys());
+        let floor = system::floor_key(NodeId(STAND_IN));
+        prop_assert!(world.stand_in.stored.keys().all(|storage_key| *storage_key == floor), "{:?}", world.stand_in.stored.keys());
     }
 }

@@ -7,37 +7,40 @@ use crate::replica::Replica;
 use crate::store::Disk;
 
 /// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing record.
-async fn is_named_after(harm: impl FnOnce(&Disk, &Slot)) -> bool {
+async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     let disk = Disk::new([1; 32]);
-    let slot = key("a");
+    let storage_key = key("a");
     let mut other = Bench::new(2);
-    let first = other.mint(&slot, &[]).record;
-    let request = record::decode(&other.hash, &slot.key, &first).unwrap().last().unwrap().request;
-    let overwrite = other.mint_op(&slot, None, &[]);
+    let first = other.mint(&storage_key, &[]).record;
+    let request = record::decode(&other.hash, &storage_key.key, &first).unwrap().last().unwrap().request;
+    let overwrite = other.mint_op(&storage_key, None, &[]);
     let second = other.run(&[overwrite]).pop().unwrap().unwrap().unwrap().record;
 
-    let apply = async |replica: &Replica, slot: &Slot, record: Bytes| {
-        replica.apply(Apply { slot: slot.clone(), record, hints: Vec::new(), unsynced: false }).await.unwrap();
+    let apply = async |replica: &Replica, storage_key: &StorageKey, record: Bytes| {
+        replica
+            .apply(Apply { storage_key: storage_key.clone(), record, hints: Vec::new(), unsynced: false })
+            .await
+            .unwrap();
     };
     let mut write_another = async |replica: &Replica| {
-        let slot = key("another");
-        apply(replica, &slot, other.mint(&slot, &[]).record).await;
+        let storage_key = key("another");
+        apply(replica, &storage_key, other.mint(&storage_key, &[]).record).await;
     };
 
     let env = Env::real().child();
     let before = replica(&disk, &env);
-    apply(&before, &slot, first).await;
-    apply(&before, &slot, second).await;
-    assert!(before.was_replaced(&slot, request.sent_twice()).unwrap());
+    apply(&before, &storage_key, first).await;
+    apply(&before, &storage_key, second).await;
+    assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
 
     disk.kill();
-    harm(&disk, &slot);
+    harm(&disk, &storage_key);
     let after = replica(&disk, &env);
     write_another(&after).await;
     env.stop();
 
-    let is_named = after.was_replaced(&slot, request).unwrap();
+    let is_named = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.replaced().lock().sent_twice.entries() > 0;
     assert_eq!(is_stored, is_named, "it would count again once the gap is cleaned away");
     is_named

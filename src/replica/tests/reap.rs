@@ -10,23 +10,23 @@ pub(crate) const PARTITION: PartitionId = PartitionId(17);
 const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
 impl Bench {
-    fn delete(&mut self, slot: &Slot, seen: Option<Context>) -> Bytes {
-        let mut mint = self.version(slot, seen, &[]);
+    fn delete(&mut self, storage_key: &StorageKey, seen: Option<Context>) -> Bytes {
+        let mut mint = self.version(storage_key, seen, &[]);
         mint.value = None;
         self.run(&[alone(mint)]).pop().unwrap().unwrap().unwrap().record
     }
 
-    fn reap(&mut self, slot: &Slot, step: Step, seen: Context) -> bool {
-        let reap = Reap { slot: slot.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
+    fn reap(&mut self, storage_key: &StorageKey, step: Step, seen: Context) -> bool {
+        let reap = Reap { storage_key: storage_key.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
         self.run(&[Op::Reap(reap, oneshot::channel().0)]).pop().unwrap().unwrap();
         self.agreed
     }
 
-    fn drop_dead(&mut self, slot: &Slot) -> bool {
-        let Some(record) = self.stored.get(slot) else { return false };
+    fn drop_dead(&mut self, storage_key: &StorageKey) -> bool {
+        let Some(record) = self.stored.get(storage_key) else { return false };
         let digest = record::digest(record).unwrap();
-        let seen = self.state(slot).context().clone();
-        self.reap(slot, Step::Drop { digest, dead_ms: 0 }, seen)
+        let seen = self.state(storage_key).context().clone();
+        self.reap(storage_key, Step::Drop { digest, dead_ms: 0 }, seen)
     }
 
     /// As after a restart.
@@ -34,17 +34,17 @@ impl Bench {
         self.forgotten = Forgotten::default();
         self.replaced = Replaced::new(self.epoch);
         let names = system::sent_twice_prefix(self.node);
-        for (slot, name) in self.stored.iter().filter(|(slot, _)| slot.key.starts_with(&names)) {
-            self.replaced.sent_twice.load(&self.hash, &slot.key, name);
+        for (storage_key, name) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&names)) {
+            self.replaced.sent_twice.load(&self.hash, &storage_key.key, name);
         }
-        if let Some(floor) = self.stored.get(&system::floor_slot(self.node)) {
+        if let Some(floor) = self.stored.get(&system::floor_key(self.node)) {
             self.forgotten.raise(system::decode_floor(&self.hash, floor).unwrap());
         }
     }
 
-    pub(crate) fn values(&self, slot: &Slot) -> Vec<Bytes> {
-        let Some(record) = self.stored.get(slot) else { return Vec::new() };
-        let state = record::decode(&self.hash, &slot.key, record).unwrap();
+    pub(crate) fn values(&self, storage_key: &StorageKey) -> Vec<Bytes> {
+        let Some(record) = self.stored.get(storage_key) else { return Vec::new() };
+        let state = record::decode(&self.hash, &storage_key.key, record).unwrap();
         let mut values: Vec<Bytes> = state.live(1).filter_map(|version| version.value.clone()).collect();
         values.sort_unstable();
         values
@@ -54,52 +54,52 @@ impl Bench {
 #[test]
 fn only_a_record_that_is_dead_for_long_just_as_told_and_without_hints_is_dropped() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    bench.mint(&slot, &[]);
-    assert!(!bench.drop_dead(&slot), "it is live");
-    let record = bench.delete(&slot, None);
+    let storage_key = key("a");
+    bench.mint(&storage_key, &[]);
+    assert!(!bench.drop_dead(&storage_key), "it is live");
+    let record = bench.delete(&storage_key, None);
     let digest = record::digest(&record).unwrap();
-    let seen = bench.state(&slot).context().clone();
-    assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 1 }, seen.clone()), "it died just now");
-    assert!(!bench.reap(&slot, Step::Drop { digest: digest + 1, dead_ms: 0 }, seen.clone()), "it is another");
-    assert!(!bench.reap(&slot, Step::Drop { digest, dead_ms: 0 }, Context::new()), "it has seen something else");
-    assert!(!bench.reap(&slot, Step::RememberDropped, seen.clone()), "it is here");
-    bench.run(&[Op::Hint(slot.clone(), bench.places(&slot, &OWNERS[1..]), oneshot::channel().0)]);
-    assert!(!bench.drop_dead(&slot), "an owner is to be given it");
-    bench.stored.remove(&hint_record::slot(OWNERS[1], &slot));
-    assert!(bench.reap(&slot, Step::Confirm { digest, dead_ms: 0 }, seen));
-    assert!(bench.stored.contains_key(&slot), "to agree is not to drop");
-    assert!(bench.drop_dead(&slot) && !bench.stored.contains_key(&slot));
+    let seen = bench.state(&storage_key).context().clone();
+    assert!(!bench.reap(&storage_key, Step::Drop { digest, dead_ms: 1 }, seen.clone()), "it died just now");
+    assert!(!bench.reap(&storage_key, Step::Drop { digest: digest + 1, dead_ms: 0 }, seen.clone()), "it is another");
+    assert!(!bench.reap(&storage_key, Step::Drop { digest, dead_ms: 0 }, Context::new()), "it has seen something else");
+    assert!(!bench.reap(&storage_key, Step::RememberDropped, seen.clone()), "it is here");
+    bench.run(&[Op::Hint(storage_key.clone(), bench.places(&storage_key, &OWNERS[1..]), oneshot::channel().0)]);
+    assert!(!bench.drop_dead(&storage_key), "an owner is to be given it");
+    bench.stored.remove(&hint_record::storage_key(OWNERS[1], &storage_key));
+    assert!(bench.reap(&storage_key, Step::Confirm { digest, dead_ms: 0 }, seen));
+    assert!(bench.stored.contains_key(&storage_key), "to agree is not to drop");
+    assert!(bench.drop_dead(&storage_key) && !bench.stored.contains_key(&storage_key));
 }
 
 #[test]
 fn a_put_or_a_hint_in_the_same_batch_keeps_a_dead_record() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
-    let digest = record::digest(&bench.delete(&slot, None)).unwrap();
-    let seen = bench.state(&slot).context().clone();
-    let put = bench.mint_op(&slot, Some(Context::new()), &[]);
+    let storage_key = key("a");
+    let digest = record::digest(&bench.delete(&storage_key, None)).unwrap();
+    let seen = bench.state(&storage_key).context().clone();
+    let put = bench.mint_op(&storage_key, Some(Context::new()), &[]);
     let step = Step::Drop { digest, dead_ms: 0 };
-    let reap = Reap { slot: slot.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
+    let reap = Reap { storage_key: storage_key.clone(), owners: OWNERS.to_vec(), partition: PARTITION, step, seen };
     bench.run(&[put, Op::Reap(reap, oneshot::channel().0)]);
-    assert!(!bench.agreed && bench.values(&slot).len() == 1);
+    assert!(!bench.agreed && bench.values(&storage_key).len() == 1);
 }
 
 /// Both the counter and what others remember of it are gone, and still no name is given twice.
 #[test]
 fn a_dropped_record_leaves_no_name_to_be_given_again_not_even_after_a_restart() {
     let (mut one, mut two) = (Bench::new(1), Bench::new(2));
-    let slot = key("a");
-    let mut named: Vec<Dot> = (0..4).map(|_| one.mint(&slot, &[]).dot).collect();
+    let storage_key = key("a");
+    let mut named: Vec<Dot> = (0..4).map(|_| one.mint(&storage_key, &[]).dot).collect();
     let stale = Context::from_entries(vec![(named[0].actor, 2)]).unwrap();
-    one.delete(&slot, None);
-    assert!(one.drop_dead(&slot));
+    one.delete(&storage_key, None);
+    assert!(one.drop_dead(&storage_key));
     one.restart();
     // A client that read before the delete writes at the other owner, which brings a smaller count back.
-    let op = two.mint_op(&slot, Some(stale), &[]);
+    let op = two.mint_op(&storage_key, Some(stale), &[]);
     let record = two.run(&[op]).pop().unwrap().unwrap().unwrap().record;
-    one.apply(&slot, &record, &[]).unwrap();
-    named.extend((0..3).map(|_| one.mint(&slot, &[]).dot));
+    one.apply(&storage_key, &record, &[]).unwrap();
+    named.extend((0..3).map(|_| one.mint(&storage_key, &[]).dot));
     named.push(one.mint(&key("b"), &[]).dot);
     assert!(named[4..].iter().all(|dot| dot.counter > 5), "{named:?}");
 }
@@ -107,30 +107,30 @@ fn a_dropped_record_leaves_no_name_to_be_given_again_not_even_after_a_restart() 
 #[test]
 fn what_is_on_its_way_when_a_record_is_dropped_comes_back_dead() {
     let (mut owner, mut stranger) = (Bench::new(1), Bench::new(9));
-    let slot = key("a");
-    let old = owner.mint(&slot, &[]).record;
-    owner.delete(&slot, None);
-    let seen = owner.state(&slot).context().clone();
-    assert!(stranger.reap(&slot, Step::RememberDropped, seen));
-    assert!(owner.drop_dead(&slot));
-    stranger.apply(&slot, &old, &[OWNERS[0]]).unwrap();
-    let handed_over = stranger.stored[&slot].clone();
+    let storage_key = key("a");
+    let old = owner.mint(&storage_key, &[]).record;
+    owner.delete(&storage_key, None);
+    let seen = owner.state(&storage_key).context().clone();
+    assert!(stranger.reap(&storage_key, Step::RememberDropped, seen));
+    assert!(owner.drop_dead(&storage_key));
+    stranger.apply(&storage_key, &old, &[OWNERS[0]]).unwrap();
+    let handed_over = stranger.stored[&storage_key].clone();
     owner.restart();
-    owner.apply(&slot, &handed_over, &[]).unwrap();
-    assert!(owner.values(&slot).is_empty() && stranger.values(&slot).is_empty());
-    owner.apply(&slot, &old, &[]).unwrap();
-    assert!(owner.values(&slot).is_empty(), "what came back dead holds off the rest");
+    owner.apply(&storage_key, &handed_over, &[]).unwrap();
+    assert!(owner.values(&storage_key).is_empty() && stranger.values(&storage_key).is_empty());
+    owner.apply(&storage_key, &old, &[]).unwrap();
+    assert!(owner.values(&storage_key).is_empty(), "what came back dead holds off the rest");
 }
 
 /// A client may name any count in a context; the floor of all keys must not follow it.
 #[test]
 fn a_record_with_an_absurd_count_is_kept() {
     let mut bench = Bench::new(1);
-    let slot = key("a");
+    let storage_key = key("a");
     let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
     let absurd = Context::from_entries(vec![(actor, limits::REAP_COUNT_MAX + 1)]).unwrap();
-    bench.delete(&slot, Some(absurd));
-    assert!(!bench.drop_dead(&slot));
+    bench.delete(&storage_key, Some(absurd));
+    assert!(!bench.drop_dead(&storage_key));
     assert_eq!(bench.mint(&key("b"), &[]).dot.counter, 1);
 }
 
@@ -193,25 +193,26 @@ impl World {
     }
 
     fn act(&mut self, act: &Act) {
-        let slot = key("a");
+        let storage_key = key("a");
         match act {
             Act::Write { at, delete, seen } => {
                 let earlier = seen.and_then(|seen| (!self.sent.is_empty()).then(|| seen.get(&self.sent)));
-                let seen = earlier.or_else(|| self.owners[*at].stored.get(&slot)).map(|record| self.context(record));
+                let seen =
+                    earlier.or_else(|| self.owners[*at].stored.get(&storage_key)).map(|record| self.context(record));
                 self.write(*at, *delete, seen.unwrap_or_default());
             }
             Act::Blind { at, delete } => self.write(*at, *delete, Context::new()),
             Act::Send { to } => self.send(*to),
             Act::Late { to, which } if !self.sent.is_empty() => {
                 let late = which.get(&self.sent).clone();
-                self.owners[*to].apply(&slot, &late, &[]).unwrap();
+                self.owners[*to].apply(&storage_key, &late, &[]).unwrap();
             }
             Act::Late { .. } => {}
             Act::Reap { both } if self.reaps => {
                 let [one, two] = &mut self.owners;
-                if one.stored.get(&slot) == two.stored.get(&slot) && one.drop_dead(&slot) {
+                if one.stored.get(&storage_key) == two.stored.get(&storage_key) && one.drop_dead(&storage_key) {
                     self.reaped += 1;
-                    assert!(!both || two.drop_dead(&slot), "they were equal");
+                    assert!(!both || two.drop_dead(&storage_key), "they were equal");
                 }
             }
             Act::Reap { .. } => {}
@@ -228,9 +229,9 @@ impl World {
     }
 
     fn send(&mut self, to: usize) {
-        let slot = key("a");
-        if let Some(record) = self.owners[1 - to].stored.get(&slot).cloned() {
-            self.owners[to].apply(&slot, &record, &[]).unwrap();
+        let storage_key = key("a");
+        if let Some(record) = self.owners[1 - to].stored.get(&storage_key).cloned() {
+            self.owners[to].apply(&storage_key, &record, &[]).unwrap();
         }
     }
 

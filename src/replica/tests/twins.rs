@@ -96,7 +96,7 @@ struct World {
     log: Vec<String>,
 }
 
-fn slot() -> Slot {
+fn storage_key() -> StorageKey {
     key("a")
 }
 
@@ -132,8 +132,8 @@ impl World {
     fn read(&mut self) -> Siblings {
         let at = self.rng.random_range(0..NODES);
         let [other, _] = self.others(at);
-        let mut state = self.nodes[at].found(&slot()).unwrap_or_default();
-        state.merge(&self.nodes[other].found(&slot()).unwrap_or_default());
+        let mut state = self.nodes[at].found(&storage_key()).unwrap_or_default();
+        state.merge(&self.nodes[other].found(&storage_key()).unwrap_or_default());
         self.went_back |= shown(&state).iter().any(|write| self.gone.contains(write));
         self.went_wrong |= !shown(&state).is_superset(&self.live);
         state
@@ -199,7 +199,7 @@ impl World {
         let [first, second] = self.others(at);
         if asked.again && self.plant != Plant::Notes {
             // Only those who acknowledge it are sure to hear.
-            let name = sent_twice::name(&self.nodes[at].hash, &slot(), asked.request);
+            let name = sent_twice::name(&self.nodes[at].hash, &storage_key(), asked.request);
             [at, first].into_iter().for_each(|node| self.nodes[node].replaced.give_notice(name).unwrap());
         }
 
@@ -215,23 +215,24 @@ impl World {
         let Ok(Some(minted)) = minted else { return };
         let write = asked.request.sequence;
         self.went_wrong |=
-            asked.again && self.gone.contains(&write) && shown(&self.nodes[at].state(&slot())).contains(&write);
+            asked.again && self.gone.contains(&write) && shown(&self.nodes[at].state(&storage_key())).contains(&write);
 
         let missed = self.apply(first, &minted.record);
         let mut record = minted.record.clone();
         if let Some(missed) = missed.filter(|_| asked.how == How::OverAll && minted.may_replace) {
             // The names of what is replaced: a copy of it may come here.
-            if let Some(theirs) = self.nodes[first].stored.get(&slot()).cloned().filter(|_| self.plant != Plant::Missed)
+            if let Some(theirs) =
+                self.nodes[first].stored.get(&storage_key()).cloned().filter(|_| self.plant != Plant::Missed)
             {
                 self.apply(at, &theirs);
             }
             let hash = self.nodes[at].hash;
-            let state = record::decode(&hash, &slot().key, &record).unwrap().superseding(&missed);
-            record = record::encode(&hash, &slot().key, &state);
+            let state = record::decode(&hash, &storage_key().key, &record).unwrap().superseding(&missed);
+            record = record::encode(&hash, &storage_key().key, &state);
             self.apply(at, &record);
             self.apply(first, &record);
         }
-        let there: Vec<_> = self.nodes.iter().map(|node| node.found(&slot()).as_ref().map(shown)).collect();
+        let there: Vec<_> = self.nodes.iter().map(|node| node.found(&storage_key()).as_ref().map(shown)).collect();
         self.log.push(format!(
             "n{at} took {}{}{}, which {}: now there are {there:?}",
             asked.request.sequence,
@@ -251,11 +252,11 @@ impl World {
         let hash = self.nodes[at].hash;
         let mut was_replaced = false;
         for other in self.others(at) {
-            if let Some(record) = self.nodes[other].stored.get(&slot()).cloned() {
+            if let Some(record) = self.nodes[other].stored.get(&storage_key()).cloned() {
                 self.apply(at, &record);
             }
-            was_replaced |=
-                self.plant != Plant::Question && self.nodes[other].replaced.vouches(&hash, &slot(), asked.request);
+            was_replaced |= self.plant != Plant::Question
+                && self.nodes[other].replaced.vouches(&hash, &storage_key(), asked.request);
         }
         was_replaced
     }
@@ -270,7 +271,7 @@ impl World {
     ) -> Result<Option<Minted>, ServeError> {
         let notes = asked.again && self.plant != Plant::Notes;
         let mint = Mint {
-            slot: slot(),
+            storage_key: storage_key(),
             seen: asked.seen.clone(),
             replaces_all: asked.how == How::OverAll,
             request: if notes { asked.request.sent_twice() } else { asked.request },
@@ -288,10 +289,10 @@ impl World {
 
     /// A replica merges a record; what it finds to be late it tells the others.
     fn apply(&mut self, at: usize, record: &Bytes) -> Option<Context> {
-        self.nodes[at].apply(&slot(), record, &[]).unwrap();
+        self.nodes[at].apply(&storage_key(), record, &[]).unwrap();
         let Merged { unseen, corrected } = std::mem::take(&mut self.nodes[at].merged);
         if corrected {
-            let own = self.nodes[at].stored[&slot()].clone();
+            let own = self.nodes[at].stored[&storage_key()].clone();
             let others = self.others(at);
             self.under_way.extend(others.map(|other| (other, own.clone())));
         }
@@ -334,7 +335,7 @@ impl World {
     fn ends_well(&mut self) -> bool {
         let went_back = self.went_back && self.restarts && self.few;
         self.bring_all_back();
-        !went_back && !self.went_wrong && self.nodes.iter().all(|node| shown(&node.state(&slot())) == self.live)
+        !went_back && !self.went_wrong && self.nodes.iter().all(|node| shown(&node.state(&storage_key())) == self.live)
     }
 
     /// What `repair::names` does.
@@ -359,7 +360,7 @@ impl World {
         }
         for _ in 0..2 {
             for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 2), (2, 1), (1, 0)] {
-                if let Some(record) = self.nodes[from].stored.get(&slot()).cloned() {
+                if let Some(record) = self.nodes[from].stored.get(&storage_key()).cloned() {
                     self.apply(to, &record);
                 }
             }
@@ -413,17 +414,17 @@ fn a_name_takes_nothing_away_once_the_record_that_replaced_its_write_is_damaged(
     world.execute(0, &asked(1, true), false);
     world.bring_all_back();
     world.mint(0, &asked(2, false), Some(false), Extent::ALL).unwrap();
-    let record = world.nodes[0].stored.get_mut(&slot()).unwrap();
+    let record = world.nodes[0].stored.get_mut(&storage_key()).unwrap();
     record.truncate(record.len() - 1);
 
-    let acknowledged = world.nodes[1].stored[&slot()].clone();
+    let acknowledged = world.nodes[1].stored[&storage_key()].clone();
     world.apply(0, &acknowledged);
-    assert_eq!(shown(&world.nodes[0].state(&slot())), [1].into());
+    assert_eq!(shown(&world.nodes[0].state(&storage_key())), [1].into());
 
     world.nodes[0].restart();
     world.execute(1, &Asked { how: How::Beside, ..asked(3, false) }, false);
     world.bring_all_back();
     for node in &world.nodes {
-        assert_eq!(shown(&node.state(&slot())), [1, 3].into());
+        assert_eq!(shown(&node.state(&storage_key())), [1, 3].into());
     }
 }

@@ -41,10 +41,10 @@ async fn what_came_unsynced_is_on_disk_once_somebody_else_is_told_that_it_is_her
     let disk = Disk::new([1; 32]);
     let env = Env::real().child();
     let replica = replica(&disk, &env);
-    let slot = key("a");
-    let record = Bench::new(2).mint(&slot, &[]).record;
+    let storage_key = key("a");
+    let record = Bench::new(2).mint(&storage_key, &[]).record;
     let apply = async |unsynced: bool| {
-        let apply = Apply { slot: slot.clone(), record: record.clone(), hints: Vec::new(), unsynced };
+        let apply = Apply { storage_key: storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced };
         replica.apply(apply).await.unwrap();
         disk.unsynced()
     };

@@ -37,8 +37,8 @@ async fn each_record_is_on_one_page_and_a_walk_may_begin_in_the_middle() {
     let names = ["a", "b", "c", "d", "e"];
     for name in names {
         let record = Bench::new(2).mint(&key(name), &[]).record;
-        let hints = vec![hint_record::slot(NodeId(7), &key(name))];
-        replica.apply(Apply { slot: key(name), record, hints, unsynced: false }).await.unwrap();
+        let hints = vec![hint_record::storage_key(NodeId(7), &key(name))];
+        replica.apply(Apply { storage_key: key(name), record, hints, unsynced: false }).await.unwrap();
     }
     assert_eq!(pages(walk()).await, [vec!["a", "b"], vec!["c", "d"], vec!["e"]]);
     assert_eq!(pages(walk().behind(Some("c".into()))).await, [["d", "e"]]);

@@ -26,7 +26,7 @@ use crate::store::Held;
 use crate::store::Mutation;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::StoreSize;
 use crate::store::Terms;
@@ -86,29 +86,29 @@ impl EngineCore {
     }
 
     /// The records, in order, if memory alone can tell all of them.
-    pub(super) fn recall<T: From<Held>>(&self, slots: &[Slot]) -> Option<Vec<T>> {
+    pub(super) fn recall<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Option<Vec<T>> {
         if self.closed.load(Ordering::Acquire) {
             return None;
         }
         let index = self.shared.read();
-        let known = |slot: &Slot| match index.find(slot.bucket, &slot.key) {
+        let known = |storage_key: &StorageKey| match index.find(storage_key.bucket, &storage_key.key) {
             Found::Nothing => Some(Held::default()),
             Found::Value(value, is_checked) => Some(Held { value: Some(value), is_checked }),
             Found::Lost => Some(Some(UNREADABLE).into()),
             Found::Stored(..) => None,
         };
-        slots.iter().map(|slot| known(slot).map(T::from)).collect()
+        storage_keys.iter().map(|storage_key| known(storage_key).map(T::from)).collect()
     }
 
     /// Reads the records, in order.
-    pub(super) fn get_many<T: From<Held>>(&self, slots: &[Slot]) -> Result<Vec<T>, StoreError> {
+    pub(super) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
         let _beat = self.pulse.begin();
         self.check_open()?;
-        let read = |slot: &Slot| {
-            let found = self.shared.read().find(slot.bucket, &slot.key);
-            self.fetch(slot.bucket, &slot.key, found, true).map(T::from)
+        let read = |storage_key: &StorageKey| {
+            let found = self.shared.read().find(storage_key.bucket, &storage_key.key);
+            self.fetch(storage_key.bucket, &storage_key.key, found, true).map(T::from)
         };
-        slots.iter().map(read).collect::<io::Result<_>>().map_err(|error| unavailable(&error))
+        storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| unavailable(&error))
     }
 
     /// Reads a page of a bucket from the disk, whatever memory knows: that is how damage is found.
@@ -174,7 +174,7 @@ impl EngineCore {
         let limit = limits::STORE_DELETE_STEP;
         let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX };
         let (listed, _) = self.shared.read().page(&range);
-        let gone = |(key, _)| Mutation::Delete { slot: Slot { bucket, key } };
+        let gone = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = listed.into_iter().map(gone).collect();
 
         if !deletions.is_empty() {
@@ -387,7 +387,7 @@ impl EngineCore {
 }
 
 fn entry(mutation: &Mutation) -> Entry<'_> {
-    let Slot { bucket, key } = mutation.slot();
+    let StorageKey { bucket, key } = mutation.storage_key();
     let content = match mutation {
         Mutation::Put { value, .. } => Content::Value(value),
         Mutation::Delete { .. } => Content::Deleted,

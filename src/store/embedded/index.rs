@@ -29,7 +29,7 @@ use crate::store::prefix_end;
 use crate::types::Bucket;
 use crate::types::Partitions;
 
-/// A storage key. Most have room in the index itself, so that looking for one does not lead all over the memory.
+/// A namespaced key. Most have room in the index itself, so that looking for one does not lead all over the memory.
 pub(super) type Key = SmallVec<[u8; 24]>;
 
 /// Where a record's value is, and what it must be.
@@ -132,7 +132,7 @@ impl Index {
         let offset = u32::try_from(at + entry.offset).unwrap_or(u32::MAX);
         let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
         let place = Place { file, offset, length, checksum: entry.checksum };
-        let Some(bucket) = slot_of(&self.buckets, entry.bucket) else { return };
+        let Some(bucket) = storage_key_of(&self.buckets, entry.bucket) else { return };
         let old = self.buckets[bucket].get_mut(entry.key);
         let same = old.as_ref().is_some_and(|old| (old.length, old.checksum) == (length, place.checksum));
 
@@ -167,7 +167,7 @@ impl Index {
 
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
         self.cache.forget(bucket, key);
-        let Some(bucket) = slot_of(&self.buckets, bucket) else { return };
+        let Some(bucket) = storage_key_of(&self.buckets, bucket) else { return };
         let Some(old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
         drop_live(&mut self.files, &mut self.live, &old, key);
@@ -243,12 +243,12 @@ impl Index {
 
     /// Where a record lies.
     pub(super) fn place(&self, bucket: Bucket, key: &[u8]) -> Option<Place> {
-        slot_of(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get(key).copied())
+        storage_key_of(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get(key).copied())
     }
 
     /// The records of a page, and whether there are more behind it.
     pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Place)>, bool) {
-        let Some(bucket) = slot_of(&self.buckets, range.bucket) else { return (Vec::new(), false) };
+        let Some(bucket) = storage_key_of(&self.buckets, range.bucket) else { return (Vec::new(), false) };
         let lower = match &range.after {
             Some(after) => Bound::Excluded(&after[..]),
             None => Bound::Included(&range.prefix[..]),
@@ -340,7 +340,7 @@ fn drop_live(files: &mut BTreeMap<u32, Stored>, live: &mut u64, old: &Place, key
 }
 
 /// Where a bucket is in the list. No cluster has the others.
-fn slot_of<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
+fn storage_key_of<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
     let hints = buckets.len() - 1;
     if bucket == Bucket::SYSTEM { Some(hints) } else { Some(bucket.0 as usize).filter(|at| *at < hints) }
 }

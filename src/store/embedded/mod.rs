@@ -51,7 +51,7 @@ use crate::store::Mutation;
 use crate::store::OpenError;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::StoreIdentity;
 use crate::store::StoreSize;
@@ -142,19 +142,19 @@ impl Embedded {
         self.run(move |core| core.renew_epoch(from)).await
     }
 
-    pub(super) fn recall(&self, slots: &[Slot]) -> Option<Vec<Held>> {
-        self.core.recall(slots)
+    pub(super) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+        self.core.recall(storage_keys)
     }
 
-    pub(super) async fn get_many<T>(&self, slots: &[Slot]) -> Result<Vec<T>, StoreError>
+    pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>
     where
         T: From<Held> + Send + 'static,
     {
-        if let Some(found) = self.core.recall(slots) {
+        if let Some(found) = self.core.recall(storage_keys) {
             return Ok(found);
         }
-        let slots = slots.to_vec();
-        self.run(move |core| core.get_many(&slots)).await
+        let storage_keys = storage_keys.to_vec();
+        self.run(move |core| core.get_many(&storage_keys)).await
     }
 
     pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {

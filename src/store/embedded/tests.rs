@@ -20,7 +20,7 @@ use crate::store::contract::copy_all;
 use crate::store::contract::get;
 use crate::store::contract::identity;
 use crate::store::contract::put;
-use crate::store::contract::slot;
+use crate::store::contract::storage_key;
 
 const OFTEN: Durability = Durability::Interval(Duration::from_millis(20));
 
@@ -59,14 +59,14 @@ async fn the_contract_is_kept_where_memory_holds_every_value_and_where_it_holds_
         contract::check(&engine).await;
         // Scans ask the files alone.
         let all = contract::contents(&engine).await;
-        let slots: Vec<_> = all.keys().map(|(bucket, key)| contract::slot(*bucket, key)).collect();
+        let storage_keys: Vec<_> = all.keys().map(|(bucket, key)| contract::storage_key(*bucket, key)).collect();
         let held: Vec<_> = all.into_values().map(Some).collect();
-        for asked in slots.chunks(limits::STORE_CALL_MAX).zip(held.chunks(limits::STORE_CALL_MAX)) {
+        for asked in storage_keys.chunks(limits::STORE_CALL_MAX).zip(held.chunks(limits::STORE_CALL_MAX)) {
             assert_eq!(engine.get_many(asked.0).await.unwrap(), asked.1, "memory and files differ");
         }
         let clone = engine.clone();
         engine.close().await.unwrap();
-        for asked in [&slots[..1], &[]] {
+        for asked in [&storage_keys[..1], &[]] {
             assert!(matches!(clone.get_many(asked).await, Err(StoreError::Unavailable(_))), "answered after closing");
         }
     }
@@ -75,7 +75,7 @@ async fn the_contract_is_kept_where_memory_holds_every_value_and_where_it_holds_
 #[tokio::test]
 async fn a_value_counts_as_checked_until_it_comes_from_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let held = async |engine: &Engine| engine.get_to_write(&[slot(1, "a")]).await.unwrap().0;
+    let held = async |engine: &Engine| engine.get_to_write(&[storage_key(1, "a")]).await.unwrap().0;
     let engine = open(dir.path(), OFTEN).await;
     engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], false).await.unwrap();
     let mut expected = Held { value: Some(Bytes::from("x")), is_checked: true };

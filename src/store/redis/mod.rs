@@ -38,7 +38,7 @@ use crate::store::OpenError;
 use crate::store::RedisConfig;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::StoreIdentity;
 use crate::store::StoreSize;
@@ -111,15 +111,15 @@ impl Redis {
         self.link.renew(from).await
     }
 
-    pub(super) async fn get_many<T: From<Held>>(&self, slots: &[Slot]) -> Result<Vec<T>, StoreError> {
-        let values = self.link.get_many(slots).await?;
+    pub(super) async fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+        let values = self.link.get_many(storage_keys).await?;
         Ok(values.into_iter().map(|value| Held::from(value).into()).collect())
     }
 
     /// The records, if this engine knows them without asking the server. It is the next write, or [`Redis::get_many`] of
     /// nothing, that says whether they are still there.
-    pub(super) fn remember(&self, slots: &[Slot]) -> Option<Vec<Held>> {
-        self.link.remember(slots)
+    pub(super) fn remember(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+        self.link.remember(storage_keys)
     }
 
     pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
@@ -178,7 +178,7 @@ impl Redis {
 }
 
 impl Link {
-    async fn get_many(&self, slots: &[Slot]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let _beat = self.pulse.begin();
         let before = self.epoch();
         for _ in 0..SESSIONS_PER_CALL {
@@ -190,9 +190,13 @@ impl Link {
             let seen = session.seen();
             let known = {
                 let written = session.written();
-                slots.iter().map(|slot| written.find(slot)?.value).collect::<Vec<_>>()
+                storage_keys.iter().map(|storage_key| written.find(storage_key)?.value).collect::<Vec<_>>()
             };
-            let unknown = slots.iter().zip(&known).filter(|(_, known)| known.is_none()).map(|(slot, _)| slot);
+            let unknown = storage_keys
+                .iter()
+                .zip(&known)
+                .filter(|(_, known)| known.is_none())
+                .map(|(storage_key, _)| storage_key);
 
             let pipeline = self.scripts.get_many(unknown);
             let answer: Result<Vec<redis::Value>, _> = pipeline.query_async(&mut session.connection).await;

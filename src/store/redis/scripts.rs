@@ -15,7 +15,7 @@ use redis::Value;
 use crate::store::Mutation;
 use crate::store::ScanPage;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::prefix_end;
 use crate::types::Bucket;
 
@@ -133,7 +133,7 @@ impl Scripts {
         let mut places = BTreeMap::new();
         let mut buckets = Vec::new();
         for mutation in batch {
-            let bucket = mutation.slot().bucket;
+            let bucket = mutation.storage_key().bucket;
             places.entry(bucket).or_insert_with(|| {
                 buckets.push(bucket);
                 buckets.len() * 2
@@ -148,10 +148,10 @@ impl Scripts {
         cmd.arg(guard.sentinel).arg(guard.seen);
 
         for mutation in batch {
-            let at = places.get(&mutation.slot().bucket).copied().unwrap_or_default();
+            let at = places.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
             match mutation {
-                Mutation::Put { slot, value } => cmd.arg(at).arg(&slot.key[..]).arg(&value[..]),
-                Mutation::Delete { slot } => cmd.arg(format!("-{at}")).arg(&slot.key[..]),
+                Mutation::Put { slot: storage_key, value } => cmd.arg(at).arg(&storage_key.key[..]).arg(&value[..]),
+                Mutation::Delete { slot: storage_key } => cmd.arg(format!("-{at}")).arg(&storage_key.key[..]),
             };
         }
         cmd
@@ -185,10 +185,10 @@ impl Scripts {
     }
 
     /// Reads the records, and after them the sentinel: so what was read was there under that sentinel.
-    pub(super) fn get_many<'a>(&self, slots: impl Iterator<Item = &'a Slot>) -> Pipeline {
+    pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
         let mut pipeline = redis::pipe();
-        for slot in slots {
-            pipeline.cmd("HGET").arg(self.hash(slot.bucket)).arg(&slot.key[..]);
+        for storage_key in storage_keys {
+            pipeline.cmd("HGET").arg(self.hash(storage_key.bucket)).arg(&storage_key.key[..]);
         }
         pipeline.add_command(self.meta());
         pipeline
@@ -202,9 +202,9 @@ impl Scripts {
     }
 
     /// Puts a record in the place of another.
-    pub(super) fn replace(&self, slot: &Slot, value: &[u8]) -> Cmd {
-        let mut cmd = Cmd::with_capacity(4, self.prefix.len() + slot.key.len() + value.len() + 16);
-        cmd.arg("HSET").arg(self.hash(slot.bucket)).arg(&slot.key[..]).arg(value);
+    pub(super) fn replace(&self, storage_key: &StorageKey, value: &[u8]) -> Cmd {
+        let mut cmd = Cmd::with_capacity(4, self.prefix.len() + storage_key.key.len() + value.len() + 16);
+        cmd.arg("HSET").arg(self.hash(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
         cmd
     }
 

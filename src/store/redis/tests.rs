@@ -16,7 +16,7 @@ use crate::store::contract::eventually;
 use crate::store::contract::get;
 use crate::store::contract::identity;
 use crate::store::contract::put;
-use crate::store::contract::slot;
+use crate::store::contract::storage_key;
 use crate::store::redis::Redis;
 use crate::store::redis::scripts::Reply;
 use crate::store::redis::scripts::read_reply;
@@ -73,7 +73,7 @@ async fn a_flush_is_never_read_as_missing_and_is_noticed_without_traffic() {
     let engine = server.open().await;
     engine.write(engine.epoch(), vec![put(1, "a", "x")]).await.unwrap();
     server.say("FLUSHALL").await.unwrap();
-    assert_eq!(engine.get_many(&[slot(1, "a")]).await, Err(StoreError::EpochChanged));
+    assert_eq!(engine.get_many(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
     server.say("FLUSHDB").await.unwrap();
@@ -147,7 +147,7 @@ async fn a_rollback_under_a_living_connection_is_noticed_by_reads_and_writes() {
         // The sentinel is the same; only the count of writes went back.
         server.say("HINCRBY dm:meta seq -1").await.unwrap();
         if reads {
-            assert_eq!(engine.get_many(&[slot(1, "a")]).await, Err(StoreError::EpochChanged));
+            assert_eq!(engine.get_many(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
         } else {
             assert_eq!(engine.write(epoch, vec![put(1, "d", "x")]).await, Err(StoreError::EpochChanged));
             assert_eq!(get(&engine, 1, "d").await, None);
@@ -280,11 +280,11 @@ async fn open_replacing(server: &TestServer) -> (Engine, Epoch) {
 async fn what_is_remembered_is_written_over_only_while_the_database_has_it() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let (engine, mut epoch) = open_replacing(&server).await;
-    let remembered = || inner(&engine).remember(&[slot(1, "a")]);
+    let remembered = || inner(&engine).remember(&[storage_key(1, "a")]);
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
             let known = remembered().expect("it was written last");
-            assert_eq!(engine.get_to_write(&[slot(1, "a")]).await.unwrap(), (known, true));
+            assert_eq!(engine.get_to_write(&[storage_key(1, "a")]).await.unwrap(), (known, true));
             engine.confirm(epoch).await.unwrap();
             server.say(loss).await.unwrap();
             let answer = match confirms {
@@ -314,7 +314,7 @@ async fn what_another_writer_did_is_not_written_over_by_who_remembers_what_was_b
     second.write(second.epoch(), vec![put(1, "a", "theirs")]).await.unwrap();
     let late = first.write(epoch, vec![put(1, "a", "late")]).await;
     assert!(matches!(late, Err(StoreError::Unavailable(_))), "{late:?}");
-    assert!(first.get_to_write(&[slot(1, "a")]).await.is_err(), "it went on with what it remembers");
+    assert!(first.get_to_write(&[storage_key(1, "a")]).await.is_err(), "it went on with what it remembers");
     assert_eq!(get(&second, 1, "a").await.as_deref(), Some(&b"theirs"[..]));
 }
 
@@ -324,7 +324,7 @@ async fn a_replacement_that_was_given_up_cannot_land_after_its_successors_and_is
     let (engine, epoch) = open_replacing(&server).await;
     let link = &inner(&engine).link;
     let mut old = link.session().await.unwrap();
-    let late = link.scripts.transaction(vec![link.scripts.replace(&slot(1, "a"), b"late")]);
+    let late = link.scripts.transaction(vec![link.scripts.replace(&storage_key(1, "a"), b"late")]);
     link.end(&old);
     engine.write(epoch, vec![put(1, "a", "newer")]).await.unwrap();
     let answer = late.query_async(&mut old.connection).await.unwrap();
@@ -337,7 +337,7 @@ async fn a_replacement_that_was_given_up_cannot_land_after_its_successors_and_is
     }
     assert!(link.replaces());
     assert!(engine.write(epoch, vec![put(1, "a", "dropped")]).now_or_never().is_none());
-    assert!(!link.replaces() && inner(&engine).remember(&[slot(1, "a")]).is_none());
+    assert!(!link.replaces() && inner(&engine).remember(&[storage_key(1, "a")]).is_none());
     server.say("FLUSHALL").await.unwrap();
     assert_eq!(engine.write(epoch, vec![put(1, "b", "late")]).await, Err(StoreError::EpochChanged));
     assert_eq!(get(&engine, 1, "b").await, None);
@@ -376,7 +376,7 @@ async fn a_full_server_reads_on_and_takes_writes_when_it_has_room() {
         if reconnects {
             // A session that begins on a full server can only read.
             server.say("CLIENT KILL TYPE normal").await.ok();
-            eventually("reads work", async || engine.get_many(&[slot(1, "a")]).await.is_ok()).await;
+            eventually("reads work", async || engine.get_many(&[storage_key(1, "a")]).await.is_ok()).await;
         }
         let result = engine.write(epoch, vec![put(1, "b", "x"), put(2, "b", "x")]).await;
         assert!(matches!(result, Err(StoreError::Full(_))), "{result:?}");
@@ -385,7 +385,7 @@ async fn a_full_server_reads_on_and_takes_writes_when_it_has_room() {
     }
     server.say("CONFIG SET maxmemory 0").await.unwrap();
     eventually("the storage is well", async || looks_well(&engine).await).await;
-    assert_eq!(engine.get_many(&[slot(1, "b"), slot(2, "b")]).await.unwrap(), vec![None, None]);
+    assert_eq!(engine.get_many(&[storage_key(1, "b"), storage_key(2, "b")]).await.unwrap(), vec![None, None]);
     assert!(writes(&engine, "b").await);
     assert_eq!(engine.epoch(), epoch);
 }

@@ -13,7 +13,7 @@ use redis::Value;
 
 use crate::store::Held;
 use crate::store::Mutation;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreError;
 use crate::store::redis::failure::Failure;
 use crate::store::redis::link::Link;
@@ -49,10 +49,10 @@ impl Session {
 
 impl Link {
     /// The records, if all of them were written in this session and are known.
-    pub(super) fn remember(&self, slots: &[Slot]) -> Option<Vec<Held>> {
+    pub(super) fn remember(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         let session = self.current().filter(|session| session.epoch == self.epoch())?;
         let written = session.written();
-        slots.iter().map(|slot| written.find(slot)).collect()
+        storage_keys.iter().map(|storage_key| written.find(storage_key)).collect()
     }
 
     /// Whether it last wrote without a script.
@@ -94,17 +94,18 @@ impl Link {
 
         let _beat = self.pulse.begin();
         let puts = batch.iter().filter_map(|mutation| match mutation {
-            Mutation::Put { slot, value } => Some((slot, value)),
+            Mutation::Put { slot: storage_key, value } => Some((storage_key, value)),
             Mutation::Delete { .. } => None,
         });
 
         session.begin(batch);
-        let replacing = puts.clone().map(|(slot, value)| self.scripts.replace(slot, value)).collect();
+        let replacing = puts.clone().map(|(storage_key, value)| self.scripts.replace(storage_key, value)).collect();
         let added = self.transact(&mut session, replacing).await.map_err(|failure| self.failed(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
         // Somebody has removed these, perhaps from the order of keys, too.
-        let missed: Vec<(&Slot, &Bytes)> = puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
+        let missed: Vec<(&StorageKey, &Bytes)> =
+            puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
         if !missed.is_empty() {
             self.put_anew(epoch, &missed).await?;
         }
@@ -113,10 +114,13 @@ impl Link {
     }
 
     /// Puts records that are in no order of keys by a script, which brings there what is new to it.
-    async fn put_anew(&self, epoch: Option<Epoch>, records: &[(&Slot, &Bytes)]) -> Result<(), StoreError> {
-        let anew = records.iter().flat_map(|(slot, value)| {
-            let slot = (*slot).clone();
-            [Mutation::Delete { slot: slot.clone() }, Mutation::Put { slot, value: (*value).clone() }]
+    async fn put_anew(&self, epoch: Option<Epoch>, records: &[(&StorageKey, &Bytes)]) -> Result<(), StoreError> {
+        let anew = records.iter().flat_map(|(storage_key, value)| {
+            let storage_key = (*storage_key).clone();
+            [
+                Mutation::Delete { slot: storage_key.clone() },
+                Mutation::Put { slot: storage_key, value: (*value).clone() },
+            ]
         });
         let anew: Vec<Mutation> = anew.collect();
         let command = |session: &Session| {

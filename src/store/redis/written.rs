@@ -5,7 +5,7 @@
 
 use crate::store::Held;
 use crate::store::Mutation;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::cache::Cache;
 
 /// The records of one session.
@@ -19,21 +19,20 @@ impl Written {
     }
 
     /// What is stored there, if that is known.
-    pub(super) fn find(&self, slot: &Slot) -> Option<Held> {
-        self.0.get(slot.bucket, &slot.key)
+    pub(super) fn find(&self, storage_key: &StorageKey) -> Option<Held> {
+        self.0.get(storage_key.bucket, &storage_key.key)
     }
 
     /// Whether a batch does nothing but replace records that are known to be there.
     pub(super) fn is_replaced_by(&self, batch: &[Mutation]) -> bool {
-        let replaces =
-            |mutation: &Mutation| matches!(mutation, Mutation::Put { slot, .. } if self.find(slot).is_some());
+        let replaces = |mutation: &Mutation| matches!(mutation, Mutation::Put { slot: storage_key, .. } if self.find(storage_key).is_some());
         !batch.is_empty() && batch.iter().all(replaces)
     }
 
     /// A batch is about to be written, and may be or not.
     pub(super) fn forget(&mut self, batch: &[Mutation]) {
-        for slot in batch.iter().map(Mutation::slot) {
-            self.0.forget(slot.bucket, &slot.key);
+        for storage_key in batch.iter().map(Mutation::storage_key) {
+            self.0.forget(storage_key.bucket, &storage_key.key);
         }
     }
 
@@ -41,8 +40,10 @@ impl Written {
     pub(super) fn keep(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
             match mutation {
-                Mutation::Put { slot, value } => self.0.put(slot.bucket, &slot.key, value, is_checked),
-                Mutation::Delete { slot } => self.0.forget(slot.bucket, &slot.key),
+                Mutation::Put { slot: storage_key, value } => {
+                    self.0.put(storage_key.bucket, &storage_key.key, value, is_checked)
+                }
+                Mutation::Delete { slot: storage_key } => self.0.forget(storage_key.bucket, &storage_key.key),
             }
         }
     }
@@ -60,22 +61,22 @@ mod tests {
     use super::*;
     use crate::store::contract::delete;
     use crate::store::contract::put;
-    use crate::store::contract::slot;
+    use crate::store::contract::storage_key;
 
     #[test]
     fn a_record_is_known_from_its_write_until_the_next_begins() {
         let mut written = Written::new(1 << 20);
         written.keep(&[put(1, "a", "x"), put(1, "a", "y"), put(2, "a", "z"), put(1, "b", "x"), delete(1, "b")], true);
         let held = |value| Some(Held { value: Some(Bytes::from(value)), is_checked: true });
-        assert_eq!(written.find(&slot(1, "a")), held("y"));
-        assert_eq!(written.find(&slot(2, "a")), held("z"));
-        assert_eq!(written.find(&slot(1, "b")), None);
+        assert_eq!(written.find(&storage_key(1, "a")), held("y"));
+        assert_eq!(written.find(&storage_key(2, "a")), held("z"));
+        assert_eq!(written.find(&storage_key(1, "b")), None);
         assert!(written.is_replaced_by(&[put(1, "a", "1"), put(2, "a", "1")]));
         for more in [vec![], vec![put(1, "a", "1"), put(1, "b", "1")], vec![delete(1, "a")]] {
             assert!(!written.is_replaced_by(&more), "{more:?}");
         }
         written.forget(&[put(1, "a", "1")]);
-        assert_eq!(written.find(&slot(1, "a")), None);
-        assert!(written.find(&slot(2, "a")).is_some());
+        assert_eq!(written.find(&storage_key(1, "a")), None);
+        assert!(written.find(&storage_key(2, "a")).is_some());
     }
 }

@@ -25,7 +25,7 @@ use crate::store::Embedded;
 use crate::store::EmbeddedOptions;
 use crate::store::OpenError;
 use crate::store::ScanRange;
-use crate::store::Slot;
+use crate::store::StorageKey;
 use crate::store::StoreIdentity;
 use crate::store::Warning;
 use crate::store::embedded::index::Place;
@@ -76,7 +76,7 @@ pub struct Disk(Arc<Mutex<Platter>>);
 
 /// Where a record lies.
 struct Placed {
-    slot: Slot,
+    storage_key: StorageKey,
     file: String,
     offset: u64,
     length: usize,
@@ -198,13 +198,15 @@ impl Disk {
     }
 
     /// All places that hold something, in order.
-    pub fn slots(&self) -> Vec<Slot> {
-        self.placed().into_iter().map(|placed| placed.slot).collect()
+    pub fn storage_keys(&self) -> Vec<StorageKey> {
+        self.placed().into_iter().map(|placed| placed.storage_key).collect()
     }
 
     /// Damages a record where it lies, unless it is of the last batch. Returns whether there was one.
-    pub fn damage(&self, slot: &Slot, damage: Damage) -> bool {
-        let Some(placed) = self.placed().into_iter().find(|placed| placed.slot == *slot) else { return false };
+    pub fn damage(&self, storage_key: &StorageKey, damage: Damage) -> bool {
+        let Some(placed) = self.placed().into_iter().find(|placed| placed.storage_key == *storage_key) else {
+            return false;
+        };
         let platter = &mut *self.lock();
 
         if placed.length > 0 {
@@ -220,8 +222,8 @@ impl Disk {
 
     /// Damages the list of keys in the batch that holds this record alone, so that no trace of it is left.
     #[cfg(test)]
-    pub(crate) fn damage_key(&self, slot: &Slot) {
-        for placed in self.placed().into_iter().filter(|placed| placed.slot == *slot) {
+    pub(crate) fn damage_key(&self, storage_key: &StorageKey) {
+        for placed in self.placed().into_iter().filter(|placed| placed.storage_key == *storage_key) {
             // The keys of a frame end where its first value begins.
             self.lock().files.change(&placed.file, placed.offset - 1, 1, |last| last[0] ^= 1);
         }
@@ -246,7 +248,7 @@ impl Disk {
         let whole = |bucket| ScanRange { bucket, prefix: prefix.clone(), after: None, limit, bytes: usize::MAX };
 
         let place = |bucket, (key, place): (Bytes, Place)| Placed {
-            slot: Slot { bucket, key },
+            storage_key: StorageKey { bucket, key },
             file: index.files.get(&place.file).map(|stored| stored.name.clone()).unwrap_or_default(),
             offset: u64::from(place.offset),
             // What lies in the last frame would be taken for a batch that was on its way.

@@ -19,7 +19,7 @@ use crate::store::contract::eventually;
 use crate::store::contract::get;
 use crate::store::contract::identity;
 use crate::store::contract::put;
-use crate::store::contract::slot;
+use crate::store::contract::storage_key;
 use crate::types::Epoch;
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(100));
@@ -247,8 +247,10 @@ async fn damage_is_told_until_it_is_overwritten_also_when_its_file_is_used_again
     let keys = ["a", "b"];
     engine.write(engine.epoch(), keys.map(|key| put(1, key, "value")).to_vec()).await.unwrap();
     engine.write(engine.epoch(), vec![put(3, "later", "value")]).await.unwrap();
-    assert!(disk.damage(&slot(1, "a"), Damage::Flipped) && disk.damage(&slot(1, "b"), Damage::Unreadable));
-    assert!(!disk.damage(&slot(1, "c"), Damage::Flipped));
+    assert!(
+        disk.damage(&storage_key(1, "a"), Damage::Flipped) && disk.damage(&storage_key(1, "b"), Damage::Unreadable)
+    );
+    assert!(!disk.damage(&storage_key(1, "c"), Damage::Flipped));
     for round in 0..2 {
         for key in keys {
             assert_eq!(get(&engine, 1, key).await, Some(UNREADABLE), "{key}, round {round}");
@@ -361,10 +363,10 @@ impl Model {
         let batch = self.batch();
         let mut next = self.now.clone();
         for mutation in &batch {
-            let slot = (mutation.slot().bucket.0, mutation.slot().key.clone());
+            let storage_key = (mutation.storage_key().bucket.0, mutation.storage_key().key.clone());
             match mutation {
-                Mutation::Put { value, .. } => drop(next.insert(slot, value.clone())),
-                Mutation::Delete { .. } => drop(next.remove(&slot)),
+                Mutation::Put { value, .. } => drop(next.insert(storage_key, value.clone())),
+                Mutation::Delete { .. } => drop(next.remove(&storage_key)),
             }
         }
         // Nobody may see a refused batch now, but it may turn up after a sudden end.
@@ -463,15 +465,18 @@ async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
         if engine.epoch() == epoch {
             kept += 1;
             assert!(found.keys().eq(model.now.keys()), "seed {seed}: a record is missing, or back, and nobody is told");
-            for (slot, value) in &found {
-                assert!(*value == UNREADABLE || *value == model.now[slot], "seed {seed}: {slot:?} is wrong");
+            for (storage_key, value) in &found {
+                assert!(
+                    *value == UNREADABLE || *value == model.now[storage_key],
+                    "seed {seed}: {storage_key:?} is wrong"
+                );
             }
         } else {
             renewed += 1;
-            for (slot, value) in &found {
+            for (storage_key, value) in &found {
                 assert!(
-                    *value == UNREADABLE || model.ever[slot].contains(value),
-                    "seed {seed}: {slot:?} never was that"
+                    *value == UNREADABLE || model.ever[storage_key].contains(value),
+                    "seed {seed}: {storage_key:?} never was that"
                 );
             }
         }

@@ -32,7 +32,11 @@ pub use data::{
     UntilRequest, WriteMode,
 };
 pub use error::{QuorumError, ServeError, Verb, check_key, check_value};
-pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, SlotRef};
+pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
+
+/// The earlier name of [`StorageKeyRef`].
+#[deprecated(note = "use `StorageKeyRef`")]
+pub type SlotRef = StorageKeyRef;
 
 /// A request as it travels: with the number under which every node concerned logs it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -70,7 +74,7 @@ pub enum Request {
     /// Peers only: the records of these keys as this replica holds them.
     Fetch {
         /// The keys.
-        slots: Vec<SlotRef>,
+        slots: Vec<StorageKeyRef>,
         /// Whether only the digests are wanted.
         digest_only: bool,
     },
@@ -81,7 +85,7 @@ pub enum Request {
     /// Peers only: a reservation is not needed any more.
     Release {
         /// The key.
-        slot: SlotRef,
+        slot: StorageKeyRef,
         /// Whose reservation.
         token: u64,
     },
@@ -128,7 +132,7 @@ pub enum Request {
     /// Protocol 2, peers only: whether this write of a key was replaced here of late.
     WasReplaced {
         /// The key.
-        slot: SlotRef,
+        slot: StorageKeyRef,
         /// The write.
         request: RequestId,
     },
@@ -145,7 +149,7 @@ pub enum Request {
     Changes(ChangesRequest),
     /// Protocol 2, peers only: digests of records that are asked for at the same time for several requests, each with the number
     /// of its own. [`Reply::Fetch`] answers it.
-    Digests(Vec<(TraceId, SlotRef)>),
+    Digests(Vec<(TraceId, StorageKeyRef)>),
 }
 
 /// What a node answers.
@@ -165,7 +169,7 @@ pub enum Reply {
     Apply(Vec<Result<(), ServeError>>),
     /// One outcome for each key, in order.
     Fetch(Vec<Result<Fetched, ServeError>>),
-    /// A page of a partition: storage keys and records in order, and whether more follow.
+    /// A page of a partition: namespaced keys and records in order, and whether more follow.
     FetchPage {
         /// The records.
         items: Vec<(Blob, Blob)>,
@@ -278,9 +282,9 @@ mod tests {
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
         assert_eq!(hex(&Reply::Checkpoint(Sight::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
-        let slot = SlotRef { bucket: Bucket(1), key: Blob::copy(b"k") };
+        let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
-        assert_eq!(hex(&Request::WasReplaced { slot, request }), "1b01016b0102");
+        assert_eq!(hex(&Request::WasReplaced { slot: storage_key, request }), "1b01016b0102");
         assert_eq!(hex(&Reply::WasReplaced(true)), "1a01");
         assert_eq!(hex(&Reply::Replaced(vec![Ok(None)])), "19010000");
         let Request::Put(put) = put() else { panic!("not a put") };
@@ -289,9 +293,9 @@ mod tests {
         assert_eq!(hex(&Request::Until(until)), "1c0764656661756c7400010100000101ac02");
         assert_eq!(hex(&Request::Backup(BackupRequest::Lineage(None))), "1e0000");
         assert_eq!(hex(&Reply::Backup(BackupReply::Lineage(None))), "1c0000");
-        let slot = SlotRef { bucket: Bucket(1), key: Blob::copy(b"k") };
-        assert_eq!(hex(&Request::Digests(vec![(TraceId(300), slot.clone())])), "2101ac0201016b");
-        let write = ReplicaWrite { slot, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
+        let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
+        assert_eq!(hex(&Request::Digests(vec![(TraceId(300), storage_key.clone())])), "2101ac0201016b");
+        let write = ReplicaWrite { slot: storage_key, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
         assert_eq!(hex(&Request::Together(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");

@@ -8,10 +8,10 @@ use crate::wire::blob::Blob;
 
 /// The place of a record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SlotRef {
+pub struct StorageKeyRef {
     /// The part of the storage.
     pub bucket: Bucket,
-    /// The storage key within it.
+    /// The namespaced key within it.
     pub key: Blob,
 }
 
@@ -19,7 +19,7 @@ pub struct SlotRef {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaWrite {
     /// Its place.
-    pub slot: SlotRef,
+    pub slot: StorageKeyRef,
     /// The encoded record (see [`crate::record`]).
     pub record: Blob,
     /// The owners for whom the receiver stands in; it keeps a hint for each.
@@ -32,7 +32,7 @@ pub struct ReplicaWrite {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The key.
-    pub slot: SlotRef,
+    pub slot: StorageKeyRef,
     /// What must hold here.
     pub condition: Condition,
     /// What the writer has seen.
@@ -51,9 +51,9 @@ pub struct ReserveRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PageRequest {
     pub partition: PartitionId,
-    /// Storage keys that begin with this.
+    /// Namespaced keys that begin with this.
     pub prefix: Blob,
-    /// Storage keys after this one.
+    /// Namespaced keys after this one.
     pub after: Option<Blob>,
     /// Most records wanted.
     pub limit: u32,

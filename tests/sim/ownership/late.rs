@@ -9,12 +9,12 @@ use dynamomini::hash::ClusterHash;
 use dynamomini::layout::{Change, Stage};
 use dynamomini::limits;
 use dynamomini::record;
-use dynamomini::store::{Engine, Mutation, Slot};
+use dynamomini::store::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Copies, Epoch, Namespace};
 use dynamomini::version::{Actor, Context, Dot, Siblings, Version};
 use dynamomini::view::ClusterView;
 use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, SlotRef};
+use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
@@ -95,7 +95,7 @@ async fn removed_and_back(simulation: Simulation) {
         cluster.crash(number);
     }
     for number in 1..=3 {
-        let delete = |(bucket, key): (Bucket, Bytes)| Mutation::Delete { slot: Slot { bucket, key } };
+        let delete = |(bucket, key): (Bucket, Bytes)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let engine = &engines[&number];
         engine.write(engine.epoch(), only.iter().cloned().map(delete).collect()).await.unwrap();
         cluster.restart_node(number).await;
@@ -172,10 +172,10 @@ async fn copy_of_a_replaced_write(simulation: Simulation) {
         |key: &String| view.other_owners(Copies::settled(3), place(key).1).contains(&ClusterHash::node_id(&node(4)));
     let key = (0..KEYS).map(|number| format!("key {number}")).find(is_next).unwrap();
     let bucket = cluster.info.partitions.bucket_of(place(&key).0);
-    let slot = Slot { bucket, key: record::storage_key(&Namespace::default(), key.as_bytes()) };
+    let storage_key = StorageKey { bucket, key: record::namespaced_key(&Namespace::default(), key.as_bytes()) };
     let held = async |cluster: &Cluster, number: usize| {
-        let stored = cluster.engines()[&number].get_many(std::slice::from_ref(&slot)).await.unwrap().remove(0);
-        record::decode(view.hash(), &slot.key, &stored.unwrap()).unwrap()
+        let stored = cluster.engines()[&number].get_many(std::slice::from_ref(&storage_key)).await.unwrap().remove(0);
+        record::decode(view.hash(), &storage_key.key, &stored.unwrap()).unwrap()
     };
 
     let mut written = client.put(key.clone(), "first", PutOptions::default()).await.unwrap();
@@ -195,10 +195,11 @@ async fn copy_of_a_replaced_write(simulation: Simulation) {
     let mut seen = Context::new();
     seen.add(dot);
     let copy = Siblings::from_parts(seen, vec![Version { dot, ..replaced }]).unwrap();
-    let copy = record::encode(view.hash(), &slot.key, &copy);
+    let copy = record::encode(view.hash(), &storage_key.key, &copy);
     for (number, left) in [(1, 2), (4, 1)] {
-        let slot = SlotRef { bucket, key: Blob(slot.key.clone()) };
-        let write = ReplicaWrite { slot, record: Blob(copy.clone()), hints: Vec::new(), reservation: None };
+        let storage_key = StorageKeyRef { bucket, key: Blob(storage_key.key.clone()) };
+        let write =
+            ReplicaWrite { slot: storage_key, record: Blob(copy.clone()), hints: Vec::new(), reservation: None };
         let answer = cluster.ask_as("node/n2", number, Request::Apply(vec![write])).await.unwrap();
         assert_eq!(answer, Reply::Apply(vec![Ok(())]));
         sleep(Duration::from_millis(500)).await;

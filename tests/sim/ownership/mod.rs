@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dynamomini::hash::ClusterHash;
 use dynamomini::layout::{Change, Stage};
-use dynamomini::store::{Engine, Mutation, Slot};
+use dynamomini::store::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Copies, Namespace, NodeName};
 use dynamomini::view::ClusterView;
 use rand::RngExt;
@@ -549,7 +549,7 @@ async fn sparse(simulation: Simulation, to_one: bool) {
         let missed = all
             .into_keys()
             .filter(|(_, key)| key.iter().map(|byte| usize::from(*byte)).sum::<usize>() % 3 + 1 == number);
-        let delete = |(bucket, key)| Mutation::Delete { slot: Slot { bucket, key } };
+        let delete = |(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } };
         engine.write(engine.epoch(), missed.map(delete).collect()).await.unwrap();
     }
     for number in 1..=3 {
