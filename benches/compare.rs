@@ -1,11 +1,12 @@
-//! What it costs two owners to find the few records in which they differ and to make them equal again: by anti-entropy, and by
-//! comparing everything.
+//! What it costs two owners to find the few records in which they differ and to make them equal again: by anti-entropy,
+//! and by comparing everything.
 //!
-//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded storages with the same records, but for some
-//! that one of them lacks or has in an older form. Then it has (1) all records of both read and checked and their digests
-//! compared, as owners without hash trees would; (2) two nodes read their storages once to make their trees; (3) both
-//! nodes started again, with the trees that they kept, which compare and mend, their start not counted; (4) the same once more, with nothing to mend. Told are
-//! the processor time of this process, and bytes: of (1) those of the message with the digests of one side.
+//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded storages with the same records, but for
+//! some that one of them lacks or has in an older form. Then it has (1) all records of both read and checked and their
+//! digests compared, as owners without hash trees would; (2) two nodes read their storages once to make their trees;
+//! (3) both nodes started again, with the trees that they kept, which compare and mend, their start not counted; (4)
+//! the same once more, with nothing to mend. Told are the processor time of this process, and bytes: of (1) those of
+//! the message with the digests of one side.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

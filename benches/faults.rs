@@ -1,8 +1,8 @@
-//! The client under faults and under pressure, on a cluster of real processes: the longest operation while nodes are killed,
-//! restarted and paused; many requests in flight from one task.
+//! The client under faults and under pressure, on a cluster of real processes: the longest operation while nodes are
+//! killed, restarted and paused; many requests in flight from one task.
 //!
-//! `cargo bench --bench faults -- DIR`, where DIR is the folder of a `dynamomini dev` cluster, whose processes are killed and
-//! started again. What it starts it ends.
+//! `cargo bench --bench faults -- DIR`, where DIR is the folder of a `dynamomini dev` cluster, whose processes are
+//! killed and started again. What it starts it ends.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,9 +1,9 @@
-//! What requests take while data moves: a steady load on a cluster of real processes before, during and after a change of
-//! owners, which the program itself is asked for.
+//! What requests take while data moves: a steady load on a cluster of real processes before, during and after a change
+//! of owners, which the program itself is asked for.
 //!
-//! `DYNAMOMINI=PROGRAM cargo bench --bench moving -- DIR RATE CHANGE…`, where DIR is the folder of a `dynamomini dev` cluster,
-//! filled beforehand (`dynamomini bench load`), RATE the requests a second (0 for none), and CHANGE as `dynamomini cluster`
-//! takes it, such as `leave n2`; `add` is `dynamomini dev add`.
+//! `DYNAMOMINI=PROGRAM cargo bench --bench moving -- DIR RATE CHANGE…`, where DIR is the folder of a `dynamomini dev`
+//! cluster, filled beforehand (`dynamomini bench load`), RATE the requests a second (0 for none), and CHANGE as
+//! `dynamomini cluster` takes it, such as `leave n2`; `add` is `dynamomini dev add`.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 

@@ -1,12 +1,14 @@
 //! CPU time of the nodes per put and per get: three nodes in this process, on a thread of their own.
 //!
-//! `cargo bench --bench ops -- [put|get] [OPERATIONS] [IN_FLIGHT]` does so many operations on 1 KiB values of 1000 keys. What is
-//! counted is the time of the nodes' thread; the client has another. The nodes have the memory engine, or with `--cache-mib=N`
-//! the embedded one with so much room for recent values: with 0, each put reads its old record from a file.
+//! `cargo bench --bench ops -- [put|get] [OPERATIONS] [IN_FLIGHT]` does so many operations on 1 KiB values of 1000
+//! keys. What is counted is the time of the nodes' thread; the client has another. The nodes have the memory engine, or
+//! with `--cache-mib=N` the embedded one with so much room for recent values: with 0, each put reads its old record
+//! from a file.
 //!
-//! With `--wait` it says when it is ready and waits for a line, so that an instrument can be started that counts instructions:
-//! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then `callgrind_control --instr=on`. Where that makes
-//! overwrites wait for more than 0.1 s they count as late, and take a fifth more: `coordinate::learn` is in the profile then.
+//! With `--wait` it says when it is ready and waits for a line, so that an instrument can be started that counts
+//! instructions: `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then
+//! `callgrind_control --instr=on`. Where that makes overwrites wait for more than 0.1 s they count as late, and take a
+//! fifth more: `coordinate::learn` is in the profile then.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

@@ -1,9 +1,9 @@
 //! CPU and wall time per record of the storage engines: `cargo bench --bench store [-- CACHE_MIB [RECORDS]]`.
 //!
-//! 16-byte keys, 1 KiB values, 64 partitions, one caller at a time: batches of 32, 8 and 1 in order, and of 17 at random, as
-//! a node's write loop makes them under load, with the time that a batch takes. CPU is that of this process (user and system, all
-//! threads, until the embedded engine has come to rest after writes); for Redis the server's own is reported apart. At the
-//! end, the space on disk and the time to open after a sudden end.
+//! 16-byte keys, 1 KiB values, 64 partitions, one caller at a time: batches of 32, 8 and 1 in order, and of 17 at
+//! random, as a node's write loop makes them under load, with the time that a batch takes. CPU is that of this process
+//! (user and system, all threads, until the embedded engine has come to rest after writes); for Redis the server's own
+//! is reported apart. At the end, the space on disk and the time to open after a sudden end.
 
 use std::process::Child;
 use std::process::Command;

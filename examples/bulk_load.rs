@@ -1,5 +1,5 @@
-//! Loads many keys fast and reads them back: batches go to the owners of their keys, several at a time, from one task; the
-//! client waits by itself when too much is under way.
+//! Loads many keys fast and reads them back: batches go to the owners of their keys, several at a time, from one task;
+//! the client waits by itself when too much is under way.
 //!
 //! Needs the `client` feature only. With a cluster of `dynamomini dev` running:
 //!

@@ -1,5 +1,6 @@
-//! The shopping cart of the Dynamo paper: carts are sets, two devices change one cart without knowing of each other, and the
-//! reader gets the union. Nothing that was put into a cart is lost; what one device took out while the other wrote comes back.
+//! The shopping cart of the Dynamo paper: carts are sets, two devices change one cart without knowing of each other,
+//! and the reader gets the union. Nothing that was put into a cart is lost; what one device took out while the other
+//! wrote comes back.
 //!
 //! Needs the `client` feature only. With a cluster of `dynamomini dev` running:
 //!

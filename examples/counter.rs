@@ -1,5 +1,5 @@
-//! A counter that several writers raise at once and that loses nothing: each writer counts for itself, in a line of its own,
-//! and a resolver of this program's own joins what concurrent writers left.
+//! A counter that several writers raise at once and that loses nothing: each writer counts for itself, in a line of its
+//! own, and a resolver of this program's own joins what concurrent writers left.
 //!
 //! Needs the `client` feature only. With a cluster of `dynamomini dev` running:
 //!

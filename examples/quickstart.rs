@@ -1,4 +1,5 @@
-//! The client library in one page: connect, write, read, and settle what two writers left who did not know of each other.
+//! The client library in one page: connect, write, read, and settle what two writers left who did not know of each
+//! other.
 //!
 //! Needs the `client` feature only. With a cluster of `dynamomini dev` running in this folder:
 //!
@@ -26,8 +27,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let value = client.get(KEY).await?.value()?.ok_or("somebody else deletes the same key")?;
     say(&format!("read: {}", String::from_utf8_lossy(&value)))?;
 
-    // Two writers who have read the same go on without knowing of each other. The context of a read makes a write replace
-    // what was read and nothing else, so that neither is lost.
+    // Two writers who have read the same go on without knowing of each other. The context of a read makes a write
+    // replace what was read and nothing else, so that neither is lost.
     let seen = client.get(KEY).await?;
     client.put(KEY, "milk,apples", PutOptions::after(&seen.context)).await?;
     client.put(KEY, "milk,pears", PutOptions::after(&seen.context)).await?;

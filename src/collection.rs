@@ -1,9 +1,9 @@
-//! Values with members: hashes, sets, lists and sorted sets, as clients of the Redis protocol write them, in the one form in
-//! which they are stored under a key.
+//! Values with members: hashes, sets, lists and sorted sets, as clients of the Redis protocol write them, in the one
+//! form in which they are stored under a key.
 //!
-//! A string is stored as it is, so that every client reads the same bytes. A collection begins with [`MAGIC`], the version of
-//! the form and what it is; then come the number of its members and each of them with its length in front. A string that
-//! happens to read as such a form is stored in it, too. This knows nothing of keys, expiry or commands.
+//! A string is stored as it is, so that every client reads the same bytes. A collection begins with [`MAGIC`], the
+//! version of the form and what it is; then come the number of its members and each of them with its length in front. A
+//! string that happens to read as such a form is stored in it, too. This knows nothing of keys, expiry or commands.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -216,8 +216,8 @@ impl Kind {
     }
 }
 
-/// A value whose members are looked at where they are stored: most questions about a large collection concern few of them, and
-/// to make a [`Value`] of it takes far longer than to pass over the others.
+/// A value whose members are looked at where they are stored: most questions about a large collection concern few of
+/// them, and to make a [`Value`] of it takes far longer than to pass over the others.
 #[derive(Debug, Clone)]
 pub struct Stored {
     kind: Kind,

@@ -41,8 +41,8 @@ pub(crate) fn millis(span: Duration) -> u64 {
 /// A boxed task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 
-/// The world outside, real unless somebody says otherwise: tokio's scheduler and blocking threads, the system's clock and
-/// entropy.
+/// The world outside, real unless somebody says otherwise: tokio's scheduler and blocking threads, the system's clock
+/// and entropy.
 pub trait World: Send + Sync + 'static {
     /// Runs a task until it ends.
     #[expect(clippy::disallowed_methods, reason = "the one place where tasks are started")]
@@ -164,9 +164,9 @@ impl Env {
         result.await.ok()
     }
 
-    /// Waits for its turn: each [`Env::wake_idle`] is for the one that waits longest. For looks at what nobody tells of, about once
-    /// in each `pause`: in an idle process they ride on what has woken it anyway, and one at a time needs no second thread.
-    /// Where nobody is awake for far longer, it ends by itself.
+    /// Waits for its turn: each [`Env::wake_idle`] is for the one that waits longest. For looks at what nobody tells
+    /// of, about once in each `pause`: in an idle process they ride on what has woken it anyway, and one at a time
+    /// needs no second thread. Where nobody is awake for far longer, it ends by itself.
     pub async fn idle_tick(&self, pause: Duration) {
         let overdue = self.next_tick(pause) + 2 * pause;
         let woken = async {
@@ -184,8 +184,8 @@ impl Env {
         self.awake.notify_one();
     }
 
-    /// Waits for the next whole multiple of `pause` since this world began, which is at most `pause` away. Whatever happens
-    /// now and then does so at the same moments: an idle process is woken once for all of it.
+    /// Waits for the next whole multiple of `pause` since this world began, which is at most `pause` away. Whatever
+    /// happens now and then does so at the same moments: an idle process is woken once for all of it.
     pub async fn tick(&self, pause: Duration) {
         resting(sleep_until(self.next_tick(pause))).await;
     }
@@ -195,8 +195,8 @@ impl Env {
         self.tick_after(Instant::now(), pause)
     }
 
-    /// The moment at which to wait for something that is due then, or a little later: the runtime keeps distant timers by
-    /// slots of 64 ms, and is woken at the beginning of the slot and again at the moment itself unless that is one.
+    /// The moment at which to wait for something that is due then, or a little later: the runtime keeps distant timers
+    /// by slots of 64 ms, and is woken at the beginning of the slot and again at the moment itself unless that is one.
     pub fn align_timer(&self, due: Instant) -> Instant {
         let is_distant = due > Instant::now() + 2 * TIMER_SLOT;
         if is_distant { self.tick_after(due, TIMER_SLOT) } else { due }

@@ -1,8 +1,8 @@
 //! The one place where SipHash keys live: positions in the hash space, record checksums, node identifiers, hash trees.
 //!
-//! All hashes of a cluster are keyed by its name, so that a client can compute positions from the start and nobody who does
-//! not know the name can prepare colliding keys. Each use has a domain of its own, so that equal bytes in two uses give
-//! unrelated hashes.
+//! All hashes of a cluster are keyed by its name, so that a client can compute positions from the start and nobody who
+//! does not know the name can prepare colliding keys. Each use has a domain of its own, so that equal bytes in two uses
+//! give unrelated hashes.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -89,8 +89,8 @@ impl ClusterHash {
         self.parts(Domain::TreeKey, &[namespaced_key])
     }
 
-    /// What a record with this digest, under the key with this [`ClusterHash::tree_key`], adds to its leaf. Sums of such
-    /// numbers are equal, but for an accident of 1 in 2^128, only for equal sets of records.
+    /// What a record with this digest, under the key with this [`ClusterHash::tree_key`], adds to its leaf. Sums of
+    /// such numbers are equal, but for an accident of 1 in 2^128, only for equal sets of records.
     pub fn tree_item(&self, tree_key: u64, digest: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::TreeItem as u64), self.key.1);
         write_number(&mut hasher, tree_key);

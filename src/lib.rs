@@ -1,5 +1,5 @@
-//! DynamoMini is a leaderless, replicated key-value store in the Dynamo family. This is its client library: feature `client`,
-//! which brings no server, no storage engine and no command line.
+//! DynamoMini is a leaderless, replicated key-value store in the Dynamo family. This is its client library: feature
+//! `client`, which brings no server, no storage engine and no command line.
 //!
 //! ```no_run
 //! use dynamomini::client::{Client, PutOptions};
@@ -29,7 +29,8 @@
 //! | see what the client does | [`Client::metrics`](client::Client::metrics), and [spans](client#watching-it) of `tracing` |
 //! | watch and administer the cluster | what [`cluster`] has, by functions of [`Client`](client::Client) |
 //!
-//! What these pages show works in all later versions. Other modules can be reached, but belong to the store, and change with it.
+//! What these pages show works in all later versions. Other modules can be reached, but belong to the store, and change
+//! with it.
 
 #[doc(hidden)]
 pub mod limits;

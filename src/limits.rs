@@ -74,8 +74,8 @@ pub const LANE_BUFFER_MAX: usize = 1024 * 1024;
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 8 * 1024;
 /// Bytes of unanswered requests one connection may hold before its reader waits.
 pub const REQUEST_BYTES_PER_CONNECTION_MAX: usize = 128 * 1024 * 1024;
-/// Bytes of requests on bulk streams that one endpoint reads or works on at once, of nodes, and as many of all others. With
-/// more, streams wait unread.
+/// Bytes of requests on bulk streams that one endpoint reads or works on at once, of nodes, and as many of all others.
+/// With more, streams wait unread.
 pub const BULK_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Bytes asked of the system for each of a UDP socket's two buffers.
 pub const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
@@ -89,7 +89,8 @@ pub const WATCHERS_MAX: usize = CONNECTIONS_MAX;
 pub const WATCH_MAX: Duration = Duration::from_secs(30);
 /// Requests for changes of keys that wait at one node. Each client has one there for each prefix that it watches.
 pub const KEY_WATCHERS_MAX: usize = 256;
-/// Bytes that a node takes to remember its latest changes while keys are watched. Whoever is further behind has records read.
+/// Bytes that a node takes to remember its latest changes while keys are watched. Whoever is further behind has records
+/// read.
 pub const JOURNAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Changes that one answer tells.
 pub const CHANGES_MAX: usize = 256;
@@ -121,8 +122,9 @@ pub const CENSUS_MAX: usize = 2 * MEMBERS_MAX;
 pub const REFUSALS_REMEMBERED_MAX: usize = 1024;
 /// Longest time a handshake may take.
 pub const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
-/// Time between signs of life on a connection on which nothing is awaited. Firewalls remember UDP for two minutes as a rule; an
-/// address translator that forgets sooner does no harm, since a connection survives another address of its client.
+/// Time between signs of life on a connection on which nothing is awaited. Firewalls remember UDP for two minutes as a
+/// rule; an address translator that forgets sooner does no harm, since a connection survives another address of its
+/// client.
 pub const QUIET_KEEP_ALIVE: Duration = Duration::from_secs(100);
 /// Silence after which such a connection is lost.
 pub const QUIET_IDLE: Duration = Duration::from_secs(330);
@@ -138,7 +140,8 @@ pub const RECEIVE_WINDOW: u32 = 32 * 1024 * 1024;
 pub const STREAM_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
 /// Bytes one connection keeps sent but not yet acknowledged: the largest frame, and room for the lanes beside it.
 pub const SEND_WINDOW: usize = FRAME_MAX + 8 * 1024 * 1024;
-/// Bytes that a new connection sends before the first acknowledgement: as many packets as some twenty small requests to begin with take.
+/// Bytes that a new connection sends before the first acknowledgement: as many packets as some twenty small requests to
+/// begin with take.
 pub const INITIAL_WINDOW: u64 = 48 * 1024;
 /// Grants one client certificate may carry.
 pub const GRANTS_MAX: usize = 64;
@@ -151,8 +154,8 @@ pub const ADDRESSES_MAX: usize = 16;
 pub const BATCH_KEYS_MAX: usize = 1_000;
 /// Bytes of keys and values of one multi-put.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Longest line of a file of writes: a key with as many siblings as it may have, each byte as the six of a JSON escape and once
-/// more in base64, and a bit.
+/// Longest line of a file of writes: a key with as many siblings as it may have, each byte as the six of a JSON escape
+/// and once more in base64, and a bit.
 pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OVERHEAD_MAX;
 /// Keys one page of a scan holds at most.
 pub const SCAN_PAGE_MAX: usize = 1_000;
@@ -184,11 +187,11 @@ pub const STORE_CALL_MAX: usize = 4 * STORE_BATCH_MAX;
 pub const STORE_SLOW: Duration = Duration::from_millis(250);
 /// Time without any storage call finishing, while some are under way, after which the storage counts as down.
 pub const STORE_STALLED: Duration = Duration::from_secs(10);
-/// How often a storage engine looks after itself: retries what failed, checks its server. Whole slots of the runtime's timers, as
-/// `Env::align_timer` has it: a process at rest is woken once for it, not twice.
+/// How often a storage engine looks after itself: retries what failed, checks its server. Whole slots of the runtime's
+/// timers, as `Env::align_timer` has it: a process at rest is woken once for it, not twice.
 pub const STORE_UPKEEP: Duration = Duration::from_millis(16 * 64);
-/// How often the node writes down how far its storage has come, to notice later that it was rolled back. Each time it syncs two files,
-/// which is a good part of what an idle node does.
+/// How often the node writes down how far its storage has come, to notice later that it was rolled back. Each time it
+/// syncs two files, which is a good part of what an idle node does.
 pub const STORE_POSITION_FILE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often a Redis server is asked for its settings and how far it has come.
 pub const REDIS_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
@@ -198,13 +201,15 @@ pub const STORE_UNSYNCED_MAX: Duration = Duration::from_secs(60);
 pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Keys the embedded engine deletes of a partition before it lets other writes through.
 pub const STORE_DELETE_STEP: usize = 1_000;
-/// Shortest file of the embedded engine's log, and the longest that it makes by itself; a batch that is longer gets one that fits.
+/// Shortest file of the embedded engine's log, and the longest that it makes by itself; a batch that is longer gets one
+/// that fits.
 pub const STORE_FILE_MIN: u64 = 1024 * 1024;
 /// See [`STORE_FILE_MIN`].
 pub const STORE_FILE_MAX: u64 = 512 * 1024 * 1024;
 /// About how many files there are, between these lengths.
 pub const STORE_FILES_SHARE: u64 = 16;
-/// Files' worth of records that do not count any more, beside half as much as there is that does, before files are cleaned.
+/// Files' worth of records that do not count any more, beside half as much as there is that does, before files are
+/// cleaned.
 pub const STORE_FILES_SLACK: u64 = 4;
 /// Files that new records leave to deletions and cleaning, so that these go on when the disk is full.
 pub const STORE_FILES_RESERVED: usize = 1;
@@ -284,7 +289,8 @@ pub const BACKGROUND_MAX: usize = 4 * 1024;
 pub const RESERVATIONS_MAX: usize = 16 * 1024;
 /// Longest time for which a key is reserved before its write begins.
 pub const RESERVATION_LEASE_MAX: Duration = Duration::from_secs(10);
-/// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by then.
+/// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by
+/// then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());
 /// Longest wait for the work that a node had begun.
 pub const REAP_DRAIN_MAX: Duration = Duration::from_secs(60);
@@ -297,8 +303,8 @@ pub const REAP_MESSAGE_KEYS_MAX: usize = 128;
 /// Largest count of a node's own dots in a record that is dropped: it becomes the least for all keys, and clients name
 /// counts, too.
 pub const REAP_COUNT_MAX: u64 = 1 << 60;
-/// Counts, as a power of two, that a start of a node keeps apart from those of other starts: as many versions as it may name
-/// of one key before it is started again.
+/// Counts, as a power of two, that a start of a node keeps apart from those of other starts: as many versions as it may
+/// name of one key before it is started again.
 pub const COUNTS_PER_START_BITS: u32 = 32;
 /// Starts on one storage whose counts are kept apart.
 pub const STARTS_MAX: u64 = (1 << 26) - 1;
@@ -370,7 +376,8 @@ pub const REDIS_WORDS_UNKNOWN_MAX: usize = 10;
 pub const REDIS_WORD_UNKNOWN_MAX: usize = 16 * 1024;
 /// Bytes that one connection to it holds of commands and answers, but for a single one that is larger.
 pub const REDIS_CONNECTION_BYTES: usize = 16 * 1024 * 1024;
-/// Bytes that all connections to it hold together; beyond, large values are refused, and a connection that sends more is closed.
+/// Bytes that all connections to it hold together; beyond, large values are refused, and a connection that sends more
+/// is closed.
 pub const REDIS_HELD_MAX: usize = 256 * 1024 * 1024;
 /// Bytes of answers that are collected before they are sent.
 pub const REDIS_ANSWERS_BYTES: usize = 64 * 1024;
@@ -392,8 +399,8 @@ pub const TREE_PAGE_BYTES: usize = 256 * 1024;
 pub const TREE_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Largest file of kept trees.
 pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
-/// About how often a node at rest looks at what nobody tells it of: its storage, its connections, what is due. Looks ride on what
-/// wakes it up anyway (`Env::idle_tick`), since waking up is most of what they cost.
+/// About how often a node at rest looks at what nobody tells it of: its storage, its connections, what is due. Looks
+/// ride on what wakes it up anyway (`Env::idle_tick`), since waking up is most of what they cost.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Shortest time between two looks, which are five kinds.
 pub const LOOK_TURN: Duration = Duration::from_millis(200);
@@ -428,8 +435,8 @@ pub const CERTIFICATE_HOSTS_MAX: usize = 64;
 /// Longest certificate or key file that is read.
 pub const PEM_FILE_MAX: u64 = 1024 * 1024;
 
-/// Bytes of one gossip datagram as it leaves, sealing included: what passes every usual network in one piece. WireGuard's 1420
-/// bytes are the fewest of those, and IPv6 and UDP take 48 of them.
+/// Bytes of one gossip datagram as it leaves, sealing included: what passes every usual network in one piece.
+/// WireGuard's 1420 bytes are the fewest of those, and IPv6 and UDP take 48 of them.
 pub const GOSSIP_DATAGRAM_SENT_MAX: usize = 1_372;
 /// Longest gossip datagram that is read: earlier versions send longer ones.
 pub const GOSSIP_DATAGRAM_MAX: usize = 1_400;

@@ -1,9 +1,9 @@
 //! The stored form of one key: format version, checksum, causal context, versions, values.
 //!
 //! Layout: `[format: u8][checksum: u64 LE][body]`, where the body is a postcard header followed by the values one after
-//! another. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so a damaged or misplaced
-//! record is recognised on every read. The encoding is canonical: equal states are equal bytes, so the checksum is also the digest
-//! by which replicas compare what they hold.
+//! another. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so a damaged or
+//! misplaced record is recognised on every read. The encoding is canonical: equal states are equal bytes, so the
+//! checksum is also the digest by which replicas compare what they hold.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};

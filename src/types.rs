@@ -199,8 +199,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The number of one request of a client, drawn by it and carried to every node that takes part, so that their logs can be
-/// laid side by side. It decides nothing.
+/// The number of one request of a client, drawn by it and carried to every node that takes part, so that their logs can
+/// be laid side by side. It decides nothing.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TraceId(pub u64);
@@ -290,8 +290,8 @@ impl fmt::Display for Consistency {
     }
 }
 
-/// What must hold of a key for a write of it to happen. Writes with conditions exclude each other; writes without one are
-/// not held up by them.
+/// What must hold of a key for a write of it to happen. Writes with conditions exclude each other; writes without one
+/// are not held up by them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The key has no value.

@@ -72,8 +72,8 @@ impl ClusterView {
         Self::with(info, &[])
     }
 
-    /// The same cluster by another description. Rings that are as they were are not computed again, so that the stages of a
-    /// change, and a member's new address, cost little.
+    /// The same cluster by another description. Rings that are as they were are not computed again, so that the stages
+    /// of a change, and a member's new address, cost little.
     ///
     /// # Errors
     /// As [`ClusterView::new`].
@@ -229,8 +229,8 @@ impl ClusterView {
         Ok(())
     }
 
-    /// The ring for keys of which there are so many copies: whom reads ask, and who coordinates. `None` when no namespace
-    /// has so many.
+    /// The ring for keys of which there are so many copies: whom reads ask, and who coordinates. `None` when no
+    /// namespace has so many.
     pub fn ring(&self, copies: Copies) -> Option<&Ring> {
         self.of(&self.rings, copies, read_number)
     }
@@ -260,8 +260,8 @@ impl ClusterView {
         self.rings.values()
     }
 
-    /// The owners of a partition that are written to beside those of [`ClusterView::ring`], which a write has to reach a
-    /// quorum of, too. Empty where there are no others.
+    /// The owners of a partition that are written to beside those of [`ClusterView::ring`], which a write has to reach
+    /// a quorum of, too. Empty where there are no others.
     pub fn other_owners(&self, copies: Copies, partition: PartitionId) -> &[NodeId] {
         let Some(other) = self.other_ring(copies).map(|ring| ring.preference_list(partition)) else { return &[] };
         let same = self.ring(copies).is_some_and(|ring| same_set(ring.preference_list(partition), other));

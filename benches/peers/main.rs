@@ -1,8 +1,8 @@
 //! What a put and a get cost here, and at Redis Clusters that wait for one replica, side by side on one machine.
 //!
-//! `cargo bench --bench peers -- [ROUNDS] [STORAGE]` needs `redis-server` and `redis-cli`; the storage is one of those of `dev`.
-//! They take turns, each on fresh data: 100 000 keys, values of 1 KiB, 64 operations in flight. What is compared is the
-//! processor time of all servers for an operation, since it is steady on busy machines.
+//! `cargo bench --bench peers -- [ROUNDS] [STORAGE]` needs `redis-server` and `redis-cli`; the storage is one of those
+//! of `dev`. They take turns, each on fresh data: 100 000 keys, values of 1 KiB, 64 operations in flight. What is
+//! compared is the processor time of all servers for an operation, since it is steady on busy machines.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 

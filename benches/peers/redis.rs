@@ -26,7 +26,8 @@ const MASTERS: usize = 3;
 pub(crate) enum Cluster {
     /// One replica of each master, all in memory, nothing encrypted.
     Light,
-    /// As the nodes here: three copies, each synced to disk before it counts, and TLS between all, with certificates of both sides.
+    /// As the nodes here: three copies, each synced to disk before it counts, and TLS between all, with certificates of
+    /// both sides.
     Safe,
 }
 

@@ -1,7 +1,8 @@
 //! Membership of real processes on bad networks: each member in a network namespace of its own, all on one bridge.
 //!
-//! Without arguments, as a test: six nodes, one killed and restarted, one fallen silent, everybody losing 30 %. With `run`, the
-//! scenarios that are named, with figures; the folder's README shows how. It measures membership alone: no data is written.
+//! Without arguments, as a test: six nodes, one killed and restarted, one fallen silent, everybody losing 30 %. With
+//! `run`, the scenarios that are named, with figures; the folder's README shows how. It measures membership alone: no
+//! data is written.
 //!
 //! Everything happens inside namespaces (network, processes, mounts) that end with this process, however it ends, and
 //! take all that was made in them along: nothing is left to clean up.

@@ -1,7 +1,7 @@
 //! Namespaces on one bridge, and what is done to the paths between them.
 //!
-//! Loss happens at the input of a namespace, unseen by the sender. Neighbours are permanent entries: the kernel's table of
-//! learnt ones is shared by all namespaces, and would overflow and lose packets on its own account.
+//! Loss happens at the input of a namespace, unseen by the sender. Neighbours are permanent entries: the kernel's table
+//! of learnt ones is shared by all namespaces, and would overflow and lose packets on its own account.
 
 use std::fmt::Write as _;
 use std::io::Write as _;

@@ -16,7 +16,8 @@ pub(crate) const NAMES: [&str; 9] = ["join", "kill", "silent", "restart", "loss"
 const DETECTED: Duration = Duration::from_secs(3);
 const TAIL: Duration = Duration::from_secs(5);
 const ALL_AGAIN: Duration = Duration::from_secs(10);
-/// Before an idle cluster is measured: one minute after its start, each member tells all others once how far its storage has come.
+/// Before an idle cluster is measured: one minute after its start, each member tells all others once how far its
+/// storage has come.
 const SETTLE: Duration = Duration::from_secs(75);
 
 /// Runs one scenario on a fresh network.

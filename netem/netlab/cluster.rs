@@ -178,7 +178,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// A Redis of the node's own, in its namespace, where nobody else has its port. It syncs as the node's acknowledgements need it.
+    /// A Redis of the node's own, in its namespace, where nobody else has its port. It syncs as the node's
+    /// acknowledgements need it.
     fn start_redis(&self, node: usize) -> Result<Child, String> {
         let folder = self.folder.join(groups::name(node)).join("redis");
         std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
@@ -244,7 +245,8 @@ impl Cluster {
         })
     }
 
-    /// Whether a node says on being asked that all are alive: one that remembers the others from before does not log it.
+    /// Whether a node says on being asked that all are alive: one that remembers the others from before does not log
+    /// it.
     fn asked(&self, node: usize) -> bool {
         let mut command = inside(node, &self.plan.program);
         command.args(["status", "--json", "--config"]).arg(self.client_file());

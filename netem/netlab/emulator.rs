@@ -1,8 +1,8 @@
 //! The link emulator at work: devices, the clock, and orders that come as datagrams.
 //!
-//! The thin edge around the fabric, in one thread that waits for packets, orders and due times at once. It makes no namespaces: whoever
-//! started it moves the devices there. What it could not do as it should is counted and told: how late packets were, and what
-//! the kernel took no more.
+//! The thin edge around the fabric, in one thread that waits for packets, orders and due times at once. It makes no
+//! namespaces: whoever started it moves the devices there. What it could not do as it should is counted and told: how
+//! late packets were, and what the kernel took no more.
 
 use std::io::ErrorKind;
 use std::io::Write as _;

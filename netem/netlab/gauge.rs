@@ -1,8 +1,9 @@
 //! What links really do to packets: datagrams with numbers and times, sent from one node to another, and counted.
 //!
-//! The same for both ways of making links, so that the emulator can be compared with the kernel. Sender and receiver are threads of one
-//! process, and so have one clock. A machine that stands still for a while sends late, all at once, and what that does to the order
-//! and to queues is not the link's doing: such a case is tried again, a few times, and it is told how many were late in the calmest try.
+//! The same for both ways of making links, so that the emulator can be compared with the kernel. Sender and receiver
+//! are threads of one process, and so have one clock. A machine that stands still for a while sends late, all at once,
+//! and what that does to the order and to queues is not the link's doing: such a case is tried again, a few times, and
+//! it is told how many were late in the calmest try.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -20,7 +21,8 @@ use crate::groups;
 use crate::lab::Lab;
 use crate::place::say;
 
-/// What is tried unless something else is asked for: each word once, and those whose mixtures the kernel has an opinion on.
+/// What is tried unless something else is asked for: each word once, and those whose mixtures the kernel has an opinion
+/// on.
 const CASES: [&str; 18] = [
     "none",
     "delay 1ms",
@@ -50,7 +52,8 @@ const LAST: Duration = Duration::from_secs(2);
 /// Datagrams of each pair that are to show who hears whom, and how long they may take.
 const TRIES: usize = 10;
 const HEARD: Duration = Duration::from_secs(1);
-/// Bytes of a datagram: packets of 228 bytes at the default rate are below 1 Mbit/s, and with the larger ones are above.
+/// Bytes of a datagram: packets of 228 bytes at the default rate are below 1 Mbit/s, and with the larger ones are
+/// above.
 const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
@@ -120,7 +123,8 @@ impl Args {
         Ok(())
     }
 
-    /// Tries a case until the machine did not stand still meanwhile, or as often as may be: the try with the fewest late datagrams.
+    /// Tries a case until the machine did not stand still meanwhile, or as often as may be: the try with the fewest
+    /// late datagrams.
     fn calmest(&self, lab: &mut Lab, case: &str) -> Result<Gauged, String> {
         let mut calmest = self.gauge(lab, case)?;
         for _ in 1..self.tries {
@@ -172,7 +176,8 @@ fn exchange(lab: &Lab, packets: u32, step: Duration, length: usize) -> Result<(V
     Ok((arrived, late))
 }
 
-/// Who hears whom: a line for each node that listens, a column for each that speaks, `1` where at least one datagram came.
+/// Who hears whom: a line for each node that listens, a column for each that speaks, `1` where at least one datagram
+/// came.
 ///
 /// # Errors
 /// When there can be no sockets.

@@ -1,8 +1,9 @@
-//! Links by the kernel's own netem: cables into one bridge, whose far ends shape what each node receives, sender by sender.
+//! Links by the kernel's own netem: cables into one bridge, whose far ends shape what each node receives, sender by
+//! sender.
 //!
-//! Only text for `ip` and `tc` is made here. Before netem stands a token bucket whose bucket is smaller than two packets, so that the
-//! kernel takes large sends apart and loses single datagrams, not all that one call has sent. A change of a link loses what is
-//! under way on it.
+//! Only text for `ip` and `tc` is made here. Before netem stands a token bucket whose bucket is smaller than two
+//! packets, so that the kernel takes large sends apart and loses single datagrams, not all that one call has sent. A
+//! change of a link loses what is under way on it.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,7 +19,8 @@ fn hardware(node: usize) -> String {
     format!("02:00:00:00:00:{:02x}", node + 1)
 }
 
-/// Makes the bridge and the cables. Neighbours are permanent entries: the kernel's table of learnt ones is shared by all namespaces.
+/// Makes the bridge and the cables. Neighbours are permanent entries: the kernel's table of learnt ones is shared by
+/// all namespaces.
 pub(crate) fn lay(nodes: usize) -> Result<(), String> {
     let mut all = String::from("link add br0 type bridge\nlink set br0 up\n");
     for node in 0..nodes {

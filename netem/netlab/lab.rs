@@ -17,7 +17,8 @@ use crate::net::Net;
 use crate::net::Way;
 use crate::place::say;
 
-/// Time that connections get to get used to a link: only after twenty seconds do they take a path that was near for a far one.
+/// Time that connections get to get used to a link: only after twenty seconds do they take a path that was near for a
+/// far one.
 pub(crate) const SETTLE: Duration = Duration::from_secs(21);
 
 /// What a lab is to be like.

@@ -202,7 +202,8 @@ impl Args {
 /// What became of a death: when the first and when all others said so.
 type Found = Option<(Duration, Duration)>;
 
-/// Kills a node, starts it again: when it was found dead, and how long after its start all saw all; `None` for what did not come about.
+/// Kills a node, starts it again: when it was found dead, and how long after its start all saw all; `None` for what did
+/// not come about.
 fn kill_and_restart(lab: &mut Lab, node: usize) -> Result<(Found, Option<Duration>), String> {
     let cluster = lab.cluster.as_mut().ok_or("there is no cluster")?;
     let killed = Instant::now();

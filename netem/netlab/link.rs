@@ -1,7 +1,7 @@
 //! One direction of one link: when each packet arrives, if at all.
 //!
-//! Pure: the time of each packet and a seed in, fates out. It follows the kernel's netem step by step (duplicate, loss, corruption,
-//! limit, reordering, delay, rate), and holds no packet: that is the fabric's work.
+//! Pure: the time of each packet and a seed in, fates out. It follows the kernel's netem step by step (duplicate, loss,
+//! corruption, limit, reordering, delay, rate), and holds no packet: that is the fabric's work.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A link's statistics from seeds: bounds are five standard deviations of what is drawn, so a seed that passes says something.
+//! A link's statistics from seeds: bounds are five standard deviations of what is drawn, so a seed that passes says
+//! something.
 
 use super::*;
 use crate::table;

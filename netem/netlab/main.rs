@@ -1,4 +1,5 @@
-//! A lab of bad networks on one machine: nodes in network namespaces, links as `tc-netem` words say, scenarios, measured runs.
+//! A lab of bad networks on one machine: nodes in network namespaces, links as `tc-netem` words say, scenarios,
+//! measured runs.
 //!
 //! Here is the command line only. netem/README.md says what can be done with it.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]

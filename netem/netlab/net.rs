@@ -1,7 +1,9 @@
-//! The lab's network: a namespace for each node, and links between them by one of two ways, with the same names and addresses.
+//! The lab's network: a namespace for each node, and links between them by one of two ways, with the same names and
+//! addresses.
 //!
-//! By the emulator, each node's `eth0` is a TUN device whose other end the emulator holds. By the kernel, it is a cable into a bridge,
-//! whose far end shapes what the node receives, sender by sender. Which way is the caller's choice: none is taken instead of the other.
+//! By the emulator, each node's `eth0` is a TUN device whose other end the emulator holds. By the kernel, it is a cable
+//! into a bridge, whose far end shapes what the node receives, sender by sender. Which way is the caller's choice: none
+//! is taken instead of the other.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -273,8 +275,8 @@ impl Net {
         Ok(Account { emulator, unmodelled })
     }
 
-    /// What each node's device has dropped: of what it sent; and of what it received, unless the kernel's netem may have made it
-    /// such that nobody wants it.
+    /// What each node's device has dropped: of what it sent; and of what it received, unless the kernel's netem may
+    /// have made it such that nobody wants it.
     fn all_dropped(&self) -> Result<Vec<u64>, String> {
         let both = matches!(self.links, Links::Emulator { .. });
         (0..self.nodes)

@@ -1,7 +1,7 @@
 //! A load for Redis beside which this store is measured: SET, then WAIT for one replica, at fixed moments over TCP.
 //!
-//! An open loop as `dynamomini bench --rate`: a latency counts from the moment at which the write should have begun. WAIT holds its
-//! connection up, so each write that is under way has a connection of its own.
+//! An open loop as `dynamomini bench --rate`: a latency counts from the moment at which the write should have begun.
+//! WAIT holds its connection up, so each write that is under way has a connection of its own.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Where a lab lives: namespaces that end with its first process however that ends, and a folder that is removed with it.
+//! Where a lab lives: namespaces that end with its first process however that ends, and a folder that is removed with
+//! it.
 //!
-//! The outer process holds a lock in the folder and waits; all else happens in an inner one. Whatever ends the outer process ends the
-//! inner one, and with it all processes, devices and namespaces. What a killed one leaves is the folder, which the next lab there,
-//! or `down`, takes away.
+//! The outer process holds a lock in the folder and waits; all else happens in an inner one. Whatever ends the outer
+//! process ends the inner one, and with it all processes, devices and namespaces. What a killed one leaves is the
+//! folder, which the next lab there, or `down`, takes away.
 
 use std::fs::File;
 use std::io::ErrorKind;

@@ -1,4 +1,5 @@
-//! The ladder as a picture: for each profile and cluster a bar from p50 to p99 on a logarithmic scale, and a mark at p99.9.
+//! The ladder as a picture: for each profile and cluster a bar from p50 to p99 on a logarithmic scale, and a mark at
+//! p99.9.
 //!
 //! Plain SVG, made by hand.
 

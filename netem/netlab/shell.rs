@@ -1,4 +1,5 @@
-//! Other programs: run, fed, asked. Everything that the lab wants of the kernel beyond devices goes through `ip` and `tc`.
+//! Other programs: run, fed, asked. Everything that the lab wants of the kernel beyond devices goes through `ip` and
+//! `tc`.
 
 use std::io::Write as _;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Tables of jitter: the very files that tc reads, so that both mean the same by `distribution normal`.
 //!
-//! Reading text is pure; finding the file is all there is of the world. It makes no table of its own: where tc's are not installed,
-//! the words that name one are refused.
+//! Reading text is pure; finding the file is all there is of the world. It makes no table of its own: where tc's are
+//! not installed, the words that name one are refused.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,8 @@ const FOLDERS: &[&str] = &["/usr/lib/tc", "/usr/lib64/tc", "/lib/tc", "/usr/shar
 /// Deviations from the mean, in standard deviations, in rising order.
 pub(crate) type Table = Arc<[f64]>;
 
-/// Reads a table as tc's files have it: whole numbers, eight thousand and some for one standard deviation; `#` begins a remark.
+/// Reads a table as tc's files have it: whole numbers, eight thousand and some for one standard deviation; `#` begins a
+/// remark.
 ///
 /// # Errors
 /// When it is none.

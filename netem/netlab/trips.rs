@@ -1,5 +1,5 @@
-//! Latencies in multiples of a round trip: quorum puts and gets of a client beside its coordinator over lossy links, and beside
-//! them Redis over TCP, which is given the same links, the same moments and the same number of copies.
+//! Latencies in multiples of a round trip: quorum puts and gets of a client beside its coordinator over lossy links,
+//! and beside them Redis over TCP, which is given the same links, the same moments and the same number of copies.
 
 use std::io::Write as _;
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! What a link does to packets, read from the words that tc-netem(8) takes.
 //!
-//! Pure: text in, a value or a sentence about the first fault out. It takes a part of tc's words, each with tc's meaning, and rejects
-//! the others by name, so that the same line never means two things to the kernel and to the emulator.
+//! Pure: text in, a value or a sentence about the first fault out. It takes a part of tc's words, each with tc's
+//! meaning, and rejects the others by name, so that the same line never means two things to the kernel and to the
+//! emulator.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Metrics, health and status of a node over HTTP: for Prometheus, for what starts and stops nodes, for people with curl.
+//! Metrics, health and status of a node over HTTP: for Prometheus, for what starts and stops nodes, for people with
+//! curl.
 //!
-//! Nothing can be changed here, since nobody is asked who he is; what changes a node goes through the QUIC listener with an
-//! administrator's certificate. It knows neither how metrics come about nor what they mean.
+//! Nothing can be changed here, since nobody is asked who he is; what changes a node goes through the QUIC listener
+//! with an administrator's certificate. It knows neither how metrics come about nor what they mean.
 
 mod answer;
 mod desk;

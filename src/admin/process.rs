@@ -62,7 +62,8 @@ fn read() -> Result<ProcessUsage, String> {
     })
 }
 
-/// The word after a name at the beginning of a line, in a file of the system such as `/proc/meminfo`. `None` where there is none.
+/// The word after a name at the beginning of a line, in a file of the system such as `/proc/meminfo`. `None` where
+/// there is none.
 pub fn said(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next().map(str::to_owned))

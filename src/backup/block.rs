@@ -1,8 +1,8 @@
 //! The bytes of a file: a head, then blocks, each packed and with checksums of its own, and the end as the last.
 //!
-//! A head of 24 bytes stands before each block: what it is, how long it is packed and unpacked, all little endian; the first 8
-//! bytes of the SHA-256 of the block as it lies there; and the first 4 of that of these 20 bytes. So where only a block is
-//! damaged, the next one is found.
+//! A head of 24 bytes stands before each block: what it is, how long it is packed and unpacked, all little endian; the
+//! first 8 bytes of the SHA-256 of the block as it lies there; and the first 4 of that of these 20 bytes. So where only
+//! a block is damaged, the next one is found.
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256, digest};

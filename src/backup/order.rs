@@ -25,8 +25,8 @@ impl Position {
     }
 }
 
-/// Which of several backups, the latest first, have the first key of all that are left; the first of them counts. `heads` are
-/// the next key of each. Empty at the end.
+/// Which of several backups, the latest first, have the first key of all that are left; the first of them counts.
+/// `heads` are the next key of each. Empty at the end.
 pub fn newest(heads: &[Option<&Position>]) -> Vec<usize> {
     let first = heads.iter().flatten().min();
     let has_it = |(at, head): (usize, &Option<&Position>)| (head.is_some() && head.as_ref() == first).then_some(at);

@@ -256,8 +256,8 @@ pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<Requested
     Ok(Requested { csr_pem, key_pem: portable_pem(&key) })
 }
 
-/// A key in the form that every program reads: version 1 of PKCS #8. Version 2, which has the public key beside the private one,
-/// cannot be read by OpenSSL before 3.5.
+/// A key in the form that every program reads: version 1 of PKCS #8. Version 2, which has the public key beside the
+/// private one, cannot be read by OpenSSL before 3.5.
 fn portable_pem(key: &KeyPair) -> String {
     // RFC 8410, section 7: an Ed25519 key of 32 bytes, which follow.
     const V1: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];

@@ -34,9 +34,9 @@ pub fn private(path: &Path) -> Result<String, Unusable> {
     read(path, true)
 }
 
-/// Whether more can get at a secret than should. Its owner alone may, and the group of one that the system provides: secrets of
-/// Kubernetes and credentials of systemd belong to root, their reader's group may read them, and the reader can change neither.
-/// So does a key that root has given to the group of a service, also when root itself looks at it.
+/// Whether more can get at a secret than should. Its owner alone may, and the group of one that the system provides:
+/// secrets of Kubernetes and credentials of systemd belong to root, their reader's group may read them, and the reader
+/// can change neither. So does a key that root has given to the group of a service, also when root itself looks at it.
 fn is_exposed(mode: u32, owner: u32, group: u32, own: bool) -> bool {
     let provided = owner == 0 && (!own || group != 0 || mode & 0o200 == 0);
     mode & if provided { 0o037 } else { 0o077 } != 0

@@ -2,7 +2,8 @@
 //!
 //! An identity is a role in a URI name (see [`crate::net::identity`]). Keys are Ed25519, private from the moment they
 //! exist, and never overwritten unless that is asked for. This room issues and describes; who is let in at run time is
-//! decided by [`crate::net::tls`]. There is no revocation list: certificates are short-lived, or the authority is changed.
+//! decided by [`crate::net::tls`]. There is no revocation list: certificates are short-lived, or the authority is
+//! changed.
 
 pub mod authority;
 

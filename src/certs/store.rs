@@ -40,7 +40,8 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
         return Err(CertsError::Exists(taken.to_owned()));
     }
 
-    // Both have their room before either takes the place of another: a full disk must not part an old key from its certificate.
+    // Both have their room before either takes the place of another: a full disk must not part an old key from its
+    // certificate.
     let key = Draft::write(key.0, key.1, PRIVATE)?;
     let cert = Draft::write(cert.0, cert.1, PUBLIC)?;
 

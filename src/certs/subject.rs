@@ -119,8 +119,8 @@ impl Subject {
         &self.identity
     }
 
-    /// What a request to another authority says. The node's bare name is left out: nothing needs it, and an authority that is
-    /// bound to a domain may not sign it.
+    /// What a request to another authority says. The node's bare name is left out: nothing needs it, and an authority
+    /// that is bound to a domain may not sign it.
     pub(crate) fn request_params(&self) -> Result<CertificateParams, CertsError> {
         let mut asked = self.clone();
         if let Identity::Node(name) = &self.identity {

@@ -205,7 +205,8 @@ fn openssl(dir: &Path, arguments: &[&str]) -> Option<()> {
     Some(())
 }
 
-/// The commands of certs/README.md for an outside authority, with openssl in its part, sign `n1.csr`. False when it is not there.
+/// The commands of certs/README.md for an outside authority, with openssl in its part, sign `n1.csr`. False when it is
+/// not there.
 fn is_signed_outside(dir: &Path) -> bool {
     let root = "req -x509 -newkey ed25519 -noenc -keyout root.key -out ca.crt -days 30 -subj /CN=root \
         -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign,cRLSign";

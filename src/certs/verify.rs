@@ -49,8 +49,8 @@ pub struct Fault {
     pub what: String,
     /// What to do.
     pub fix: String,
-    /// Whether it may become right by itself: the file is not there yet, the clock of this host is not set, or others have not renewed
-    /// the certificate.
+    /// Whether it may become right by itself: the file is not there yet, the clock of this host is not set, or others
+    /// have not renewed the certificate.
     pub transient: bool,
 }
 
@@ -251,7 +251,8 @@ fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKe
     })
 }
 
-/// Checks signatures and usages now, or at the nearest time when all of the chain is valid: dates have texts of their own.
+/// Checks signatures and usages now, or at the nearest time when all of the chain is valid: dates have texts of their
+/// own.
 fn signed(
     tls: &TlsFiles,
     chain: &[CertificateDer<'static>],

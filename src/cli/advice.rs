@@ -56,8 +56,8 @@ impl Cli {
     }
 }
 
-/// Prints help, or what is wrong with the arguments, and ends the process. Who asked for help and gets none is told why; a
-/// reader that has gone away has what it wants.
+/// Prints help, or what is wrong with the arguments, and ends the process. Who asked for help and gets none is told
+/// why; a reader that has gone away has what it wants.
 fn end(error: &Error) -> ! {
     let printed = error.print().and_then(|()| std::io::stdout().flush());
     let unwritten = printed.err().filter(|why| !error.use_stderr() && why.kind() != io::ErrorKind::BrokenPipe);

@@ -260,8 +260,8 @@ impl Way {
                 lines.iter().map(|line| outcomes.by_ref().take(line.values.len()).collect()).collect()
             }
             Self::Set(options) => {
-                // The first value takes the place of whatever there is; its siblings then stand beside it. Of several lines
-                // with one key, the last counts.
+                // The first value takes the place of whatever there is; its siblings then stand beside it. Of several
+                // lines with one key, the last counts.
                 let last: BTreeMap<&Bytes, usize> =
                     lines.iter().enumerate().map(|(at, line)| (&line.key, at)).collect();
                 let firsts = lines.iter().filter_map(|line| {
@@ -326,7 +326,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Writes a chunk, and says what became of each line: its last write, `None` where nothing was left to write, or why it failed.
+/// Writes a chunk, and says what became of each line: its last write, `None` where nothing was left to write, or why it
+/// failed.
 pub(crate) async fn write_chunk(client: &Client, way: &Way, chunk: &[Entry]) -> Vec<Result<Option<Written>, String>> {
     let writes: Vec<&Writes> = chunk.iter().filter_map(|entry| entry.writes.as_ref().ok()).collect();
     let mut outcomes = way.write(client, &writes).await.into_iter();

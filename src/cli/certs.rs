@@ -131,7 +131,8 @@ enum Asked {
 struct NodeArgs {
     /// The node's name, as in node.name.
     name: NodeName,
-    /// A DNS name or IP address of the node; repeat it for more. For people and other tools: nodes know each other by name.
+    /// A DNS name or IP address of the node; repeat it for more. For people and other tools: nodes know each other by
+    /// name.
     #[arg(long = "host", value_name = "DNS|IP")]
     hosts: Vec<String>,
 }

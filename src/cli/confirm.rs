@@ -8,7 +8,8 @@ use anyhow::bail;
 use crate::cli::Context;
 use crate::cli::Usage;
 
-/// Refuses an order that must be confirmed where nobody can be asked, before anything is done for it. `does` says what it does.
+/// Refuses an order that must be confirmed where nobody can be asked, before anything is done for it. `does` says what
+/// it does.
 ///
 /// # Errors
 /// [`Usage`] without `yes` where there is no terminal, or output is for programs.

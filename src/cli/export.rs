@@ -1,4 +1,5 @@
-//! `dynamomini export`: writes keys with their values to a file, for `import`, for Redis, or for whatever reads lines of JSON.
+//! `dynamomini export`: writes keys with their values to a file, for `import`, for Redis, or for whatever reads lines
+//! of JSON.
 
 use std::io;
 use std::io::ErrorKind;
@@ -113,8 +114,8 @@ impl Args {
     }
 }
 
-/// What a reader would have seen of a record. The latest value comes last: written back one after the other, that one counts
-/// where only one does.
+/// What a reader would have seen of a record. The latest value comes last: written back one after the other, that one
+/// counts where only one does.
 fn live(state: &Siblings, now_ms: u64) -> Found {
     let sibling = |version: &Version| {
         let value = version.value.clone().unwrap_or_default();

@@ -40,7 +40,8 @@ impl Failure {
         !self.error.is::<Said>()
     }
 
-    /// Prints it on standard error, if there is something to print and somebody reads; the exit status says it all the same.
+    /// Prints it on standard error, if there is something to print and somebody reads; the exit status says it all the
+    /// same.
     pub fn print(&self) {
         if self.has_text() {
             let text = format!("{self}\n");

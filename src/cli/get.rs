@@ -145,8 +145,8 @@ fn one(context: &Context, key: &str, found: &Found, choice: &Choice) -> anyhow::
     }
 }
 
-/// A value as it is shown: byte for byte, since whoever wrote it wants just that back. Only a terminal gets the members of what
-/// reads as a collection of Redis clients.
+/// A value as it is shown: byte for byte, since whoever wrote it wants just that back. Only a terminal gets the members
+/// of what reads as a collection of Redis clients.
 fn readable(value: &Bytes) -> Bytes {
     if !std::io::stdout().is_terminal() {
         return value.clone();

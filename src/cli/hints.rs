@@ -1,6 +1,7 @@
 //! `dynamomini hints`: what nodes keep for others that missed it, and waiting until that has arrived.
 //!
-//! Nodes deliver hints by themselves; this only looks. When a hint was made is told by the clock of the node that has it.
+//! Nodes deliver hints by themselves; this only looks. When a hint was made is told by the clock of the node that has
+//! it.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -84,7 +85,8 @@ impl Args {
     }
 }
 
-/// Hints and marks among which there are some as old as this; `None` while a node does not answer or has not counted all of its own.
+/// Hints and marks among which there are some as old as this; `None` while a node does not answer or has not counted
+/// all of its own.
 fn left(reports: &[Report], age: Duration) -> Option<u64> {
     let mut left = 0;
     for (_, answer) in reports {

@@ -1,5 +1,5 @@
-//! Standard error where systemd's journal reads it. The journal has a clock of its own, and takes the level of a line from its
-//! beginning, so that `journalctl -p warning` finds what somebody should look at.
+//! Standard error where systemd's journal reads it. The journal has a clock of its own, and takes the level of a line
+//! from its beginning, so that `journalctl -p warning` finds what somebody should look at.
 
 use std::fmt;
 
@@ -12,7 +12,8 @@ use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Whether the journal reads it: systemd names the file that it is then. Processes started from a service may have another.
+/// Whether the journal reads it: systemd names the file that it is then. Processes started from a service may have
+/// another.
 pub(crate) fn reads_stderr() -> bool {
     let Ok(file) = rustix::fs::fstat(std::io::stderr()) else { return false };
     std::env::var("JOURNAL_STREAM").is_ok_and(|named| named == format!("{}:{}", file.st_dev, file.st_ino))

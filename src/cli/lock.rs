@@ -1,5 +1,5 @@
-//! A file whose lock says that a process uses what lies beside it. The system takes the lock away when the process ends,
-//! however it does; the file stays and means nothing by itself.
+//! A file whose lock says that a process uses what lies beside it. The system takes the lock away when the process
+//! ends, however it does; the file stays and means nothing by itself.
 
 use std::fs::File;
 use std::fs::OpenOptions;

@@ -42,7 +42,8 @@ impl ThisProcess {
     }
 }
 
-/// Starts logging as configured, for a process that goes on when nobody reads its log: lines are dropped then, and counted.
+/// Starts logging as configured, for a process that goes on when nobody reads its log: lines are dropped then, and
+/// counted.
 ///
 /// # Errors
 /// When the filters are malformed, or logging was started before.

@@ -1,8 +1,8 @@
 //! The command line: one file per verb, each with an `Args` struct and its `run(self, &Context)`.
 //!
 //! To add a verb: write `src/cli/VERB.rs` with `pub(crate) struct Args` (derive `clap::Args`) and
-//! `impl Args { pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> }`, add it to `Command` and to its `match`.
-//! Results go out through [`Output`], errors are returned; nothing here exits the process or prints by itself.
+//! `impl Args { pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> }`, add it to `Command` and to its
+//! `match`. Results go out through [`Output`], errors are returned; nothing here exits the process or prints by itself.
 
 mod out_file;
 mod output;
@@ -219,12 +219,13 @@ pub struct Context {
     pub verbose: u8,
 }
 
-/// How long a thread for blocking work waits for more: longer than the pause between looks at certificates, for which an
-/// idle node would make one each time.
+/// How long a thread for blocking work waits for more: longer than the pause between looks at certificates, for which
+/// an idle node would make one each time.
 const BLOCKING_THREADS_KEPT: Duration = Duration::from_secs(60);
 
 impl Context {
-    /// Runs a verb's future to its end on a runtime of its own; `threads` as in `runtime.threads`, `None` for one per core.
+    /// Runs a verb's future to its end on a runtime of its own; `threads` as in `runtime.threads`, `None` for one per
+    /// core.
     ///
     /// # Errors
     /// Those of the future, and when the runtime cannot be started.
@@ -309,8 +310,8 @@ impl Cli {
     }
 }
 
-/// Takes as many open files as the system allows this process, which is often far more than it gives unasked. Returns how many
-/// there may be.
+/// Takes as many open files as the system allows this process, which is often far more than it gives unasked. Returns
+/// how many there may be.
 pub(crate) fn raise_open_files() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.unwrap_or(u64::MAX);

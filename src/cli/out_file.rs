@@ -47,7 +47,8 @@ impl OutFile {
         // A link stays a link.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let draft = target.with_added_extension(format!("draft-{}", std::process::id()));
-        // In a container each process has the same number, also one that was killed. Where this fails, so does the next.
+        // In a container each process has the same number, also one that was killed. Where this fails, so does the
+        // next.
         drop(fs::remove_file(&draft));
         let mode = if found.is_some() { 0o600 } else { 0o666 };
         let file = File::options().write(true).create_new(true).mode(mode).open(&draft)?;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a chunk of keys may take. The client goes on with it, ever more slowly, by the same requests: others would leave
-/// siblings where the first ones are stored late.
+/// How long a chunk of keys may take. The client goes on with it, ever more slowly, by the same requests: others would
+/// leave siblings where the first ones are stored late.
 const LONGEST: Duration = Duration::from_secs(60);
 
 /// Ends when a chunk took all of it: where owners are down for good, only the first chunks wait for them.

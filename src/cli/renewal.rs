@@ -1,5 +1,5 @@
-//! Takes up certificates that were replaced while the node runs: when it is told to by SIGHUP, and by looking now and then
-//! whether the files have changed.
+//! Takes up certificates that were replaced while the node runs: when it is told to by SIGHUP, and by looking now and
+//! then whether the files have changed.
 //!
 //! What cannot be used is said once, and the node goes on with what it has.
 
@@ -21,8 +21,9 @@ use crate::node::RenewError;
 /// Pause between looks at the files.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// How a file was when it was looked at: which it was, when it was written, and how long it was. `None` when it was not there.
-/// Some ways of installing files give all of them the same time, and certificates of one authority are often of one length.
+/// How a file was when it was looked at: which it was, when it was written, and how long it was. `None` when it was not
+/// there. Some ways of installing files give all of them the same time, and certificates of one authority are often of
+/// one length.
 type Look = Option<(u64, SystemTime, u64)>;
 
 /// The files of one node, as they were last.

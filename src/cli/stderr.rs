@@ -1,4 +1,5 @@
-//! Standard error for a process that must not stop when nobody reads it: a pager, a terminal held by ^S, a stuck log shipper.
+//! Standard error for a process that must not stop when nobody reads it: a pager, a terminal held by ^S, a stuck log
+//! shipper.
 
 use std::io;
 use std::io::Write;
@@ -42,7 +43,8 @@ impl<W: Write + AsFd> Lines<'_, W> {
     fn has_room(&self) -> bool {
         let patience = if self.0.stalls.load(Ordering::Relaxed) { Timespec::default() } else { PATIENCE };
         let mut fds = [PollFd::new(&self.1, PollFlags::OUT)];
-        // A signal makes no room: whoever is told to end would wait for the reader. What cannot be polled says by itself what is wrong.
+        // A signal makes no room: whoever is told to end would wait for the reader. What cannot be polled says by
+        // itself what is wrong.
         let room = retry_on_intr(|| poll(&mut fds, Some(&patience))).map_or(true, |ready| ready > 0);
         self.0.stalls.store(!room, Ordering::Relaxed);
         room

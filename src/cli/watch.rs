@@ -67,8 +67,8 @@ pub(crate) fn patience(interval: Duration) -> Duration {
     interval.max(PATIENCE_MIN)
 }
 
-/// Shows a frame every `interval` until ^C, until nobody reads on, or until there were `count`. A step that has nothing to
-/// show yet returns `None`.
+/// Shows a frame every `interval` until ^C, until nobody reads on, or until there were `count`. A step that has nothing
+/// to show yet returns `None`.
 pub(crate) async fn run(
     context: &Context,
     interval: Duration,

@@ -77,8 +77,8 @@ impl Client {
         }
     }
 
-    /// Who owns data as a node knows it, how far that node has come with it, and what the change under way waits for if that
-    /// node leads it.
+    /// Who owns data as a node knows it, how far that node has come with it, and what the change under way waits for if
+    /// that node leads it.
     ///
     /// # Errors
     /// When it does not answer, or there is no such node.
@@ -89,13 +89,13 @@ impl Client {
         }
     }
 
-    /// Has a majority of those who own data agree on a change of owners, through the pinned node, or else one that answers. Returns
-    /// the layout with which it begins; [`Client::layout`] says how it gets on. What is not safe is refused, `despite` which it can
-    /// be done. For administrators only.
+    /// Has a majority of those who own data agree on a change of owners, through the pinned node, or else one that
+    /// answers. Returns the layout with which it begins; [`Client::layout`] says how it gets on. What is not safe is
+    /// refused, `despite` which it can be done. For administrators only.
     ///
     /// # Errors
-    /// When it cannot be, is not safe, the certificate does not allow it, or there was no agreement; without an answer it may
-    /// begin nonetheless.
+    /// When it cannot be, is not safe, the certificate does not allow it, or there was no agreement; without an answer
+    /// it may begin nonetheless.
     pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
         let order = Request::Layout(LayoutRequest::Change(ChangeOrder { change, despite }));
         match self.ask_node(&self.one_that_answers().await?, order).await? {
@@ -107,8 +107,8 @@ impl Client {
         }
     }
 
-    /// The tasks of all nodes, as the pinned node, or else one that answers, gathers them; after it has passed on an order, for which
-    /// an administrator's certificate is needed.
+    /// The tasks of all nodes, as the pinned node, or else one that answers, gathers them; after it has passed on an
+    /// order, for which an administrator's certificate is needed.
     ///
     /// # Errors
     /// When it does not answer, or the certificate does not allow it.

@@ -1,4 +1,5 @@
-//! What backups ask of a cluster: one node after the other, since each rests after what it was asked for as long as others need.
+//! What backups ask of a cluster: one node after the other, since each rests after what it was asked for as long as
+//! others need.
 
 use std::time::Duration;
 

@@ -94,7 +94,8 @@ impl Batch for Puts {
         item.key.len() + item.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// Two attempts at a conditional write compete for the key, and the one that loses says that the condition does not hold.
+    /// Two attempts at a conditional write compete for the key, and the one that loses says that the condition does not
+    /// hold.
     fn alone(item: &PutItem) -> bool {
         item.condition.is_some()
     }

@@ -85,8 +85,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Replicas that must have a write before it is acknowledged, unless its options say otherwise. By default as the namespace
-    /// says.
+    /// Replicas that must have a write before it is acknowledged, unless its options say otherwise. By default as the
+    /// namespace says.
     #[must_use]
     pub fn w(mut self, w: Consistency) -> Self {
         self.w = Some(w);

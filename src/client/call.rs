@@ -1,8 +1,8 @@
-//! One request on its way: a node is asked, another beside it when it is slow, others in its place when it fails, until one
-//! answers or the deadline passes.
+//! One request on its way: a node is asked, another beside it when it is slow, others in its place when it fails, until
+//! one answers or the deadline passes.
 //!
-//! What is sent, and when an answer suffices, is the [`Operation`]'s to say. Nothing here knows a ring: the nodes come in order.
-//! Everything under way is dropped with the future, and its replies are then discarded.
+//! What is sent, and when an answer suffices, is the [`Operation`]'s to say. Nothing here knows a ring: the nodes come
+//! in order. Everything under way is dropped with the future, and its replies are then discarded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -207,9 +207,10 @@ impl<'a> OperationDriver<'a> {
         (!put.items.is_empty()).then_some(request)
     }
 
-    /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the name of a
-    /// write for as long as that can be, but only if a copy tells them that there are several. So one that does has to be answered,
-    /// too: the second, or one more, first to the node that has just answered. Returns whether one was.
+    /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the
+    /// name of a write for as long as that can be, but only if a copy tells them that there are several. So one that
+    /// does has to be answered, too: the second, or one more, first to the node that has just answered. Returns whether
+    /// one was.
     async fn give_notice(&mut self, target: Arc<Target>, request: Request) -> bool {
         let mut next = Some(target);
         loop {
@@ -230,8 +231,8 @@ impl<'a> OperationDriver<'a> {
         }
     }
 
-    /// Takes a reply that acknowledges writes once their owners have this notice; true when everything is settled. Without the
-    /// notice nothing would keep the other copy from coming back one day, so the reply counts as lost.
+    /// Takes a reply that acknowledges writes once their owners have this notice; true when everything is settled.
+    /// Without the notice nothing would keep the other copy from coming back one day, so the reply counts as lost.
     async fn answered_after_notice(
         &mut self,
         operation: &mut impl Operation,
@@ -498,7 +499,8 @@ impl<'a> OperationDriver<'a> {
         self.ask(operation, reason)
     }
 
-    /// Whether a node that is not silent has taken longer than answers take. If not, the next look is put off until it has.
+    /// Whether a node that is not silent has taken longer than answers take. If not, the next look is put off until it
+    /// has.
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
         let left = match self.call.calls.patience.with_slow(self.size) {
@@ -513,8 +515,8 @@ impl<'a> OperationDriver<'a> {
         left.is_zero()
     }
 
-    /// How long a second copy of a write takes at least: the way to another owner, its question to the others, and the write.
-    /// The first, which needs one of these round trips itself, is acknowledged no sooner once the second is out.
+    /// How long a second copy of a write takes at least: the way to another owner, its question to the others, and the
+    /// write. The first, which needs one of these round trips itself, is acknowledged no sooner once the second is out.
     fn repeated_write(&self) -> Duration {
         // Looked at again and again: the round trip is known as soon as a handshake ends.
         let unknown = Duration::from_micros(self.routes().now_us().saturating_sub(self.race.latest_us())) + PAUSE;

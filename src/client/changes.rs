@@ -1,8 +1,8 @@
 //! Watching keys: what has changed under a prefix, as it changes.
 //!
-//! Each node is asked for what changed there, all the time and all at once, so that a change is told by whichever of its owners
-//! answers first, and none depends on one node. What was told is known by a few numbers for each node, a [`Resume`], with which a
-//! watch goes on wherever it was broken off.
+//! Each node is asked for what changed there, all the time and all at once, so that a change is told by whichever of
+//! its owners answers first, and none depends on one node. What was told is known by a few numbers for each node, a
+//! [`Resume`], with which a watch goes on wherever it was broken off.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -103,11 +103,12 @@ impl FromStr for Resume {
 
 /// A watch under way: a [`Stream`] of changes, or one by one with [`Watch::next`]. It ends when the client is closed.
 ///
-/// Each key that changes is told at least once with what it holds last. A value that is replaced at once may be left out, and the
-/// same may be told again, most of all after a node or the watch was interrupted. What ends because its time is over is not told.
+/// Each key that changes is told at least once with what it holds last. A value that is replaced at once may be left
+/// out, and the same may be told again, most of all after a node or the watch was interrupted. What ends because its
+/// time is over is not told.
 ///
-/// It goes on whatever becomes of nodes and owners. After an error it may be asked again, and goes on where it was. With
-/// [`Change::resume`] another one goes on after this one, also much later.
+/// It goes on whatever becomes of nodes and owners. After an error it may be asked again, and goes on where it was.
+/// With [`Change::resume`] another one goes on after this one, also much later.
 ///
 /// ```no_run
 /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -279,8 +280,8 @@ impl Watch {
         }
     }
 
-    /// Waits until the watch has begun: what is written from then on is told. Returns where it is, for whoever is interrupted
-    /// before there is any change. [`Watch::next`] does this by itself.
+    /// Waits until the watch has begun: what is written from then on is told. Returns where it is, for whoever is
+    /// interrupted before there is any change. [`Watch::next`] does this by itself.
     ///
     /// # Errors
     /// As [`Watch::next`].
@@ -291,8 +292,8 @@ impl Watch {
     /// The next change; `None` once the client is closed. Cancel-safe: nothing is lost when it is dropped.
     ///
     /// # Errors
-    /// [`ClientError::Unreachable`] when no node has answered for as long as an operation may take; others when a node refuses to
-    /// tell, or is too old to. Asked again, the watch goes on.
+    /// [`ClientError::Unreachable`] when no node has answered for as long as an operation may take; others when a node
+    /// refuses to tell, or is too old to. Asked again, the watch goes on.
     pub async fn next(&mut self) -> Result<Option<Change>, ClientError> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await.transpose()
     }
@@ -302,13 +303,14 @@ impl Watch {
         self.ready.iter().any(|step| matches!(step, Step::Change(..)))
     }
 
-    /// Where to go on after all that was returned; `None` before the watch has begun. It moves on while nothing changes, too.
+    /// Where to go on after all that was returned; `None` before the watch has begun. It moves on while nothing
+    /// changes, too.
     pub fn resume(&self) -> Option<Resume> {
         self.returned.clone().map(Resume)
     }
 
-    /// Whether the watch was resumed from so long ago that nodes may have forgotten which keys were deleted since: those may not
-    /// be told.
+    /// Whether the watch was resumed from so long ago that nodes may have forgotten which keys were deleted since:
+    /// those may not be told.
     pub fn lacks_deletes(&self) -> bool {
         self.lacks_deletes
     }

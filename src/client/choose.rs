@@ -1,8 +1,8 @@
 //! Which of several nodes to ask: a pure choice from how each stands.
 //!
-//! Nodes that stand better come first whatever they cost, then those of the own zone, then those that are not much farther
-//! than the nearest, then the cheaper of two drawn at random: that spreads load without herds, and never takes the most
-//! expensive one.
+//! Nodes that stand better come first whatever they cost, then those of the own zone, then those that are not much
+//! farther than the nearest, then the cheaper of two drawn at random: that spreads load without herds, and never takes
+//! the most expensive one.
 
 /// How a node stands, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,8 @@ pub(crate) struct Candidate {
 pub(crate) enum Pick {
     /// Any will do.
     Cheapest,
-    /// Of the near ones, the first in order, so that writes of one key meet at one coordinator, unless others are far cheaper.
+    /// Of the near ones, the first in order, so that writes of one key meet at one coordinator, unless others are far
+    /// cheaper.
     First,
     /// The first in order that stands best: what is written depends on what the coordinator has.
     Same,
@@ -43,7 +44,8 @@ pub(crate) enum Pick {
 /// By how many times cheaper another node must be to get a write that the first in order would get.
 const FIRST_IS_WORTH: u64 = 4;
 
-/// By how many times, and by how many microseconds beyond that, a node may be farther than the nearest and count as near.
+/// By how many times, and by how many microseconds beyond that, a node may be farther than the nearest and count as
+/// near.
 const NEAR_TIMES: u64 = 2;
 const NEAR_US: u64 = 5_000;
 

@@ -67,8 +67,8 @@ impl Amount {
 }
 
 impl Client {
-    /// Connects as a file of settings says: the `client.toml` that `dynamomini dev` writes, and that the command line reads, too.
-    /// Paths in it are relative to the file.
+    /// Connects as a file of settings says: the `client.toml` that `dynamomini dev` writes, and that the command line
+    /// reads, too. Paths in it are relative to the file.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {

@@ -48,8 +48,8 @@ pub enum ClientError {
     Protocol(String),
 }
 
-/// What an error is about, for programs that do something about it. There may be more kinds one day, while the variants of
-/// [`ClientError`] stay as they are.
+/// What an error is about, for programs that do something about it. There may be more kinds one day, while the variants
+/// of [`ClientError`] stay as they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -162,8 +162,8 @@ impl ClientError {
         }
     }
 
-    /// The same error with the number of its request, where the logs of nodes tell more about it. What is wrong with the
-    /// request itself needs no log.
+    /// The same error with the number of its request, where the logs of nodes tell more about it. What is wrong with
+    /// the request itself needs no log.
     pub(crate) fn of(self, trace: TraceId) -> Self {
         match self {
             Self::Quorum(mut error) => {

@@ -1,8 +1,8 @@
 //! How long an answer is waited for before somebody else is asked too, and who pays for that.
 //!
-//! Two reasons to ask a second node are kept apart. A node that answers others but is slow with this is *hedged*: that is
-//! extra load, and its budget is a share of all operations. A node from which nothing at all has come is *failed over*: the
-//! load moves, and its budget is that of retries.
+//! Two reasons to ask a second node are kept apart. A node that answers others but is slow with this is *hedged*: that
+//! is extra load, and its budget is a share of all operations. A node from which nothing at all has come is *failed
+//! over*: the load moves, and its budget is that of retries.
 
 use std::time::Duration;
 
@@ -18,8 +18,9 @@ const PERCENTILE: f64 = 0.99;
 const ITEM: Duration = Duration::from_micros(500);
 /// What each byte of a request adds, in nanoseconds.
 const BYTE_NS: u64 = 50;
-/// Patience with pages of scans, questions about the cluster, and requests too large for a lane, whose times say nothing
-/// about each other. Those too large for a lane go to a second node only when the first is silent: each copy is costly.
+/// Patience with pages of scans, questions about the cluster, and requests too large for a lane, whose times say
+/// nothing about each other. Those too large for a lane go to a second node only when the first is silent: each copy is
+/// costly.
 const OTHER: Duration = Duration::from_secs(1);
 /// What each byte of a large request adds, in nanoseconds.
 const LARGE_BYTE_NS: u64 = 1_000;
@@ -35,8 +36,8 @@ const RETRIES: Rule = Rule { per_operation: 100, per_second: 50_000, burst: 2_00
 pub struct Hedging {
     /// Shortest wait, however fast answers are as a rule.
     pub min: Duration,
-    /// Longest wait before a silent node is given up, however slow answers are as a rule, unless it is far away: then two
-    /// round trips. One that is merely slow is waited for as long as answers take.
+    /// Longest wait before a silent node is given up, however slow answers are as a rule, unless it is far away: then
+    /// two round trips. One that is merely slow is waited for as long as answers take.
     pub max: Duration,
     /// Extra requests for each hundred operations, beside a small burst. Nodes that have fallen silent do not count.
     pub percent: u8,
@@ -55,7 +56,8 @@ pub(crate) struct Size {
     pub(crate) items: usize,
     /// Keys and values.
     pub(crate) bytes: usize,
-    /// Whether a node that is merely slow is left alone with it, since a second attempt would only get in the way of the first.
+    /// Whether a node that is merely slow is left alone with it, since a second attempt would only get in the way of
+    /// the first.
     pub(crate) alone: bool,
 }
 
@@ -99,8 +101,8 @@ impl Patience {
         }
     }
 
-    /// How long to wait for a node that is not silent before it is hedged; `None` when it is not. Where everything is slow, one
-    /// slow answer says nothing of its node, and extra load would do harm: there is no longest wait here.
+    /// How long to wait for a node that is not silent before it is hedged; `None` when it is not. Where everything is
+    /// slow, one slow answer says nothing of its node, and extra load would do harm: there is no longest wait here.
     pub(crate) fn with_slow(&self, size: Size) -> Option<Duration> {
         let recent = match size.kind {
             _ if size.alone || size.bytes > limits::LANE_FRAME_MAX => return None,
@@ -112,7 +114,8 @@ impl Patience {
         self.with(size).map(|patience| patience.max(usual))
     }
 
-    /// How long to wait for a node before it is judged, and another asked if it is silent; `None` when that is not wanted.
+    /// How long to wait for a node before it is judged, and another asked if it is silent; `None` when that is not
+    /// wanted.
     pub(crate) fn with(&self, size: Size) -> Option<Duration> {
         let hedging = self.hedging.as_ref()?;
         let bytes = u64::try_from(size.bytes).unwrap_or(u64::MAX);

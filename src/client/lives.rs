@@ -1,5 +1,5 @@
-//! The lives of values count from when their write was asked for: whichever attempt is answered, and however long it waited in the
-//! client, they end at the same moment.
+//! The lives of values count from when their write was asked for: whichever attempt is answered, and however long it
+//! waited in the client, they end at the same moment.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! What one node costs: requests under way there, and how long its answers take of late.
 //!
-//! The latency follows a rise at once and a fall slowly, and fades while nothing is asked, so that a node that was slow is
-//! tried again. Time comes in as an argument.
+//! The latency follows a rise at once and a fall slowly, and fades while nothing is asked, so that a node that was slow
+//! is tried again. Time comes in as an argument.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

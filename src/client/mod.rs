@@ -38,13 +38,13 @@
 //!
 //! # Watching it
 //!
-//! [`Client::metrics`] is a snapshot of everything the client counts and times; what grew between two of them is what it did
-//! meanwhile. [`Client::member_events`] tells which nodes come, go, fall silent and answer again.
+//! [`Client::metrics`] is a snapshot of everything the client counts and times; what grew between two of them is what
+//! it did meanwhile. [`Client::member_events`] tells which nodes come, go, fall silent and answer again.
 //!
-//! With any subscriber of `tracing`, at debug level, each operation is a span `operation` with the number of the request, its
-//! verb and its namespace, and each request to a node an `attempt` inside it, with the node and the reason. Events say why there was
-//! more than one. The number is the one under which nodes trace and log the request. Without a subscriber that asks for
-//! them, spans cost nothing.
+//! With any subscriber of `tracing`, at debug level, each operation is a span `operation` with the number of the
+//! request, its verb and its namespace, and each request to a node an `attempt` inside it, with the node and the
+//! reason. Events say why there was more than one. The number is the one under which nodes trace and log the request.
+//! Without a subscriber that asks for them, spans cost nothing.
 //!
 //! ```no_run
 //! # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -337,15 +337,15 @@ impl Client {
         self.routes().learn(info).await
     }
 
-    /// Closes all connections once the operations under way, of all clones, have ended; they have the time of one operation
-    /// left. Operations that begin later fail with [`ClientError::Closed`].
+    /// Closes all connections once the operations under way, of all clones, have ended; they have the time of one
+    /// operation left. Operations that begin later fail with [`ClientError::Closed`].
     pub async fn close(self) {
         let patience = self.inner.timeout;
         self.close_within(patience).await;
     }
 
-    /// Like [`Client::close`], with as much time as is said. Whether all operations ended in it; those that did not are cut
-    /// off, and fail as unanswered.
+    /// Like [`Client::close`], with as much time as is said. Whether all operations ended in it; those that did not are
+    /// cut off, and fail as unanswered.
     pub async fn close_within(self, patience: Duration) -> bool {
         let all = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let room = &self.inner.calls.room;
@@ -374,8 +374,8 @@ impl Client {
         Call { calls: &self.inner.calls, deadline, trace: self.trace(), once: false }
     }
 
-    /// A number for the next request, which no other of this or another client is likely to have: an odd step visits all
-    /// numbers there are, from a random one on.
+    /// A number for the next request, which no other of this or another client is likely to have: an odd step visits
+    /// all numbers there are, from a random one on.
     fn trace(&self) -> TraceId {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         let asked = self.inner.asked.fetch_add(1, Ordering::Relaxed);

@@ -77,8 +77,8 @@ impl<'a> Order<'a> {
         self.rest.as_mut().and_then(Vec::pop)
     }
 
-    /// The round trip to the nearest owner that was not given out; zero where there is none. `None` while all of them are still
-    /// being connected to, which this begins.
+    /// The round trip to the nearest owner that was not given out; zero where there is none. `None` while all of them
+    /// are still being connected to, which this begins.
     pub(crate) fn nearest_trip(&self) -> Option<Duration> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
             return Some(Duration::ZERO);

@@ -61,7 +61,8 @@ impl Attempt {
         Self { target, reason, sent, is_repeated, started_us, looked: (started_us, None) }
     }
 
-    /// Whether the node has answered nothing, to anybody, since it was last looked at, and not even acknowledged anything.
+    /// Whether the node has answered nothing, to anybody, since it was last looked at, and not even acknowledged
+    /// anything.
     fn is_silent(&self) -> bool {
         let (looked_us, packets) = self.looked;
         let quiet = || self.packets().is_none_or(|now| packets == Some(now));

@@ -1,5 +1,5 @@
-//! What a reader makes of concurrent values. Pure; nothing is written back: the next write under the context of the read
-//! replaces them all.
+//! What a reader makes of concurrent values. Pure; nothing is written back: the next write under the context of the
+//! read replaces them all.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,8 +10,8 @@ use crate::client::{Found, Sibling};
 
 /// Makes of the siblings of a key what its readers get to see. Set with [`crate::client::Client::with_resolver`].
 pub trait Resolve: fmt::Debug + Send + Sync + 'static {
-    /// What to make of these siblings, of which there are two or more. Whatever the order they come in, the result should be
-    /// the same, so that all readers agree.
+    /// What to make of these siblings, of which there are two or more. Whatever the order they come in, the result
+    /// should be the same, so that all readers agree.
     fn resolve(&self, key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling>;
 }
 
@@ -35,8 +35,8 @@ impl Resolve for LastWriteWins {
     }
 }
 
-/// Takes values for sets, written as their members with a separator between, and joins them: what any sibling has stays. A
-/// member that one writer took out while another wrote comes back, as in the paper's shopping cart.
+/// Takes values for sets, written as their members with a separator between, and joins them: what any sibling has
+/// stays. A member that one writer took out while another wrote comes back, as in the paper's shopping cart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnionOfSets {
     /// The byte between members, which no member contains.

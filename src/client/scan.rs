@@ -32,9 +32,10 @@ pub struct ScanOptions {
 
 /// A scan under way: a [`Stream`] of keys with what was found under each, or one by one with [`Scan::next`].
 ///
-/// It goes on whatever becomes of the nodes it has asked, and of the ring: its place is a part of the hash space and a key, which no
-/// change of owners moves. Keys come in the order of partitions, which is the same in every scan, and sorted within each. A key
-/// that exists during the whole scan comes exactly once; one that is written meanwhile comes once or not at all.
+/// It goes on whatever becomes of the nodes it has asked, and of the ring: its place is a part of the hash space and a
+/// key, which no change of owners moves. Keys come in the order of partitions, which is the same in every scan, and
+/// sorted within each. A key that exists during the whole scan comes exactly once; one that is written meanwhile comes
+/// once or not at all.
 ///
 /// After an error it may be asked again, and goes on where it was.
 ///

@@ -1,5 +1,6 @@
-//! A session: reads that never go back behind what it has read or written, and writes that replace exactly that, without the
-//! application carrying contexts. It remembers what it has seen of each key, and asks more replicas when one is behind.
+//! A session: reads that never go back behind what it has read or written, and writes that replace exactly that,
+//! without the application carrying contexts. It remembers what it has seen of each key, and asks more replicas when
+//! one is behind.
 
 mod reread;
 
@@ -17,9 +18,9 @@ use crate::version::Context;
 
 /// Reads and writes of one user or task, in the order it makes them. Made by [`Client::session`].
 ///
-/// A read returns whatever this session has read or written of the key before, or something later, even at R=1: an answer
-/// that is behind is asked for again, at each replica that this client reaches. A write replaces what the session has seen. Of
-/// at most [`limits::SESSION_KEYS_MAX`] keys this is remembered.
+/// A read returns whatever this session has read or written of the key before, or something later, even at R=1: an
+/// answer that is behind is asked for again, at each replica that this client reaches. A write replaces what the
+/// session has seen. Of at most [`limits::SESSION_KEYS_MAX`] keys this is remembered.
 #[derive(Debug)]
 pub struct Session {
     /// Without the resolver, which comes after what several replicas say has been joined.
@@ -119,8 +120,8 @@ impl Session {
         Ok(written)
     }
 
-    /// Writes a key as [`Client::put`]; replaces what the session has seen, or what the options' context names if it names
-    /// anything.
+    /// Writes a key as [`Client::put`]; replaces what the session has seen, or what the options' context names if it
+    /// names anything.
     ///
     /// # Errors
     /// As [`Client::put`].

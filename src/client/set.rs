@@ -32,8 +32,8 @@ impl SetOptions {
         self
     }
 
-    /// Replicas that must have the value before the write is acknowledged. By default as many as the namespace says, and at least
-    /// as many as its reads ask.
+    /// Replicas that must have the value before the write is acknowledged. By default as many as the namespace says,
+    /// and at least as many as its reads ask.
     pub fn w(mut self, w: impl Into<Option<Consistency>>) -> Self {
         self.w = w.into();
         self
@@ -137,8 +137,8 @@ impl Client {
         self.write(key.into(), None, true, PutOptions::default()).await
     }
 
-    /// Writes several keys as [`Client::set`], with as few requests as their limits allow. Each stands and fails alone, with one
-    /// outcome each, in order. Of several writes of one key the last counts.
+    /// Writes several keys as [`Client::set`], with as few requests as their limits allow. Each stands and fails alone,
+    /// with one outcome each, in order. Of several writes of one key the last counts.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {

@@ -23,8 +23,8 @@ impl CausalContext {
         self.0.is_empty()
     }
 
-    /// Whether what was read under this one includes all that was read under the other: a read whose context covers that
-    /// of an earlier read of the same key has not gone back behind it.
+    /// Whether what was read under this one includes all that was read under the other: a read whose context covers
+    /// that of an earlier read of the same key has not gone back behind it.
     pub fn covers(&self, other: &Self) -> bool {
         self.0.context.includes(&other.0.context)
     }
@@ -125,8 +125,9 @@ impl From<GetDone> for Found {
     }
 }
 
-/// A key has several values where one was asked for: it was written at the same time by writers that did not know of each other.
-/// They are the [siblings](Found::siblings); a [resolver](crate::client::Client::with_resolver) makes one of them.
+/// A key has several values where one was asked for: it was written at the same time by writers that did not know of
+/// each other. They are the [siblings](Found::siblings); a [resolver](crate::client::Client::with_resolver) makes one
+/// of them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the key has {values} values, written at the same time: set it anew, or read it with a resolver")]
 #[non_exhaustive]
@@ -197,8 +198,9 @@ pub struct GetOptions {
     pub r: Option<Consistency>,
     /// Time for the operation with all its retries.
     pub timeout: Option<Duration>,
-    /// Whether those replicas must also hold what is returned, before it is: what one of them lacks is written to it first, instead
-    /// of afterwards. With R + W above N, no later read is then older than this one, also after a write that failed half way.
+    /// Whether those replicas must also hold what is returned, before it is: what one of them lacks is written to it
+    /// first, instead of afterwards. With R + W above N, no later read is then older than this one, also after a write
+    /// that failed half way.
     pub strict: bool,
 }
 

@@ -119,8 +119,8 @@ pub enum MemberEvent {
     Answers(NodeName),
 }
 
-/// News of the members, from [`Client::member_events`]. What changes twice between two calls may show once or not at all: it holds
-/// the last state, never a queue that could grow.
+/// News of the members, from [`Client::member_events`]. What changes twice between two calls may show once or not at
+/// all: it holds the last state, never a queue that could grow.
 #[derive(Debug)]
 pub struct MemberEvents {
     client: Client,

@@ -1,4 +1,5 @@
-//! Writes of one key and of several: each is checked, gets the name by which nodes know it in every attempt, and goes as a batch.
+//! Writes of one key and of several: each is checked, gets the name by which nodes know it in every attempt, and goes
+//! as a batch.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -20,8 +21,8 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, PutItem};
 
 impl Client {
-    /// Writes a key beside what it holds, but for what the options' context has seen: that is replaced. To write in place of
-    /// whatever there is, see [`Client::set`].
+    /// Writes a key beside what it holds, but for what the options' context has seen: that is replaced. To write in
+    /// place of whatever there is, see [`Client::set`].
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -80,8 +81,8 @@ impl Client {
         let deadline = self.deadline(timeout);
         let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
         let send = async |context: CausalContext, replaces: bool| {
-            // A coordinator that took the write before knows what is replaced, and which write is the last one is better told by
-            // one clock than by several: such writes of one key should meet at one node.
+            // A coordinator that took the write before knows what is replaced, and which write is the last one is
+            // better told by one clock than by several: such writes of one key should meet at one node.
             let meets = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
             let pick = if meets { Pick::Same } else { Pick::First };
 

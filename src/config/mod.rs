@@ -1,4 +1,5 @@
-//! Configuration: TOML, overridden by the environment, overridden by flags, and judged as a whole before anything starts.
+//! Configuration: TOML, overridden by the environment, overridden by flags, and judged as a whole before anything
+//! starts.
 //!
 //! One table of settings ([`settings`]) is the home of every key. What comes out, [`NodeConfig`] and [`ClientConfig`],
 //! is plain and valid; all that is wrong is reported at once. Nothing below this room reads files, arguments or the

@@ -72,8 +72,8 @@ pub struct NodeConfig {
     pub seeds: Vec<HostPort>,
     /// Whether a new node asks for its share of the data by itself.
     pub joins_by_itself: bool,
-    /// The founding members of the cluster, this node among them, ordered by name. Empty for a node that learns them from
-    /// its seeds, and for one that is alone and whose port the system chooses.
+    /// The founding members of the cluster, this node among them, ordered by name. Empty for a node that learns them
+    /// from its seeds, and for one that is alone and whose port the system chooses.
     pub members: Vec<MemberConfig>,
 }
 
@@ -390,8 +390,8 @@ fn adopt_from_members(settled: &mut Settled, own: &NodeName, members: &[(usize, 
     warn_of_another_port(settled, *index);
 }
 
-/// Nobody finds a node that listens at another port than its entry among the members says. Who means it, as behind a NAT, sets
-/// `advertise.quic`, too.
+/// Nobody finds a node that listens at another port than its entry among the members says. Who means it, as behind a
+/// NAT, sets `advertise.quic`, too.
 fn warn_of_another_port(settled: &mut Settled, index: usize) {
     let key = format!("members[{index}].quic");
     let told = settled.parsed::<HostPort>(&key).map(|told| told.port());

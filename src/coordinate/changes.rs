@@ -1,15 +1,16 @@
 //! Telling what has changed here, for those who watch keys.
 //!
-//! A client asks every node, and each tells what is new in its own storage: so a change is told by whichever owner has it first,
-//! and by the others should that one fail before. What is new is decided by what the client knows of the writes of each
-//! coordinator, not by when a record came here. So copies that arrive late, by hints, by anti-entropy or because owners change,
-//! are told if they were never told; and a node that does not remember its latest changes any more reads its records instead,
-//! whatever the time that has passed. An answer has the state of a key, not the write that was noticed: whoever comes late is
-//! told the last one only.
+//! A client asks every node, and each tells what is new in its own storage: so a change is told by whichever owner has
+//! it first, and by the others should that one fail before. What is new is decided by what the client knows of the
+//! writes of each coordinator, not by when a record came here. So copies that arrive late, by hints, by anti-entropy or
+//! because owners change, are told if they were never told; and a node that does not remember its latest changes any
+//! more reads its records instead, whatever the time that has passed. An answer has the state of a key, not the write
+//! that was noticed: whoever comes late is told the last one only.
 //!
-//! A node that was away may tell a value that somebody else has told to be replaced. So whatever replaces anything here is told,
-//! known or not, and the last that is told of a key is what all owners come to hold. A node that reads its records cannot see
-//! what was there before: it asks a majority of the owners for their state, and tells the last minute again.
+//! A node that was away may tell a value that somebody else has told to be replaced. So whatever replaces anything here
+//! is told, known or not, and the last that is told of a key is what all owners come to hold. A node that reads its
+//! records cannot see what was there before: it asks a majority of the owners for their state, and tells the last
+//! minute again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -146,7 +147,8 @@ fn now(base: &Base) -> NodeCursor {
     NodeCursor { node: base.id, reach: Some(reach), place, unread: false }
 }
 
-/// Whether somebody who knows this much knows this state. Versions that do not know of each other were perhaps told one by one.
+/// Whether somebody who knows this much knows this state. Versions that do not know of each other were perhaps told one
+/// by one.
 fn is_known(known: &Moment, state: &Siblings) -> bool {
     match state.versions() {
         // Nothing says when the last one went.
@@ -203,8 +205,8 @@ impl Teller<'_> {
         NodeCursor { node: self.coordinator.id, reach: Some(reach), place, unread: false }
     }
 
-    /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and told, is then
-    /// told also if the asker is interrupted, and the record read again.
+    /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and
+    /// told, is then told also if the asker is interrupted, and the record read again.
     fn begin_reading(&self, mark: Option<&NodeCursor>) -> ChangesDone {
         let then = now(self.coordinator);
         let begun = mark.filter(|mark| mark.unread).map(|mark| mark.place);
@@ -214,8 +216,8 @@ impl Teller<'_> {
         ChangesDone { items: Items::new(), onward: Onward::Read(Reading { then, cursor }), lacks_deletes: false }
     }
 
-    /// Whether the asker knows a record that is read. What was written shortly before this node last told anything may have
-    /// replaced here what it told then, so that is told again.
+    /// Whether the asker knows a record that is read. What was written shortly before this node last told anything may
+    /// have replaced here what it told then, so that is told again.
     fn knows(&self, state: &Siblings) -> bool {
         let last =
             self.known.of(self.coordinator.id).and_then(|mark| mark.reach).map_or(0, |reach| reach.stamp.wall_ms());

@@ -1,8 +1,8 @@
 //! Conditional puts: the key is reserved at a majority of its owners, each of which checks the condition, before the
 //! write begins (see [`crate::replica::reservations`] for why two cannot both succeed).
 //!
-//! Only owners take part: stand-ins are no quorum of a condition. One that refuses is outvoted by a majority that grants: it has not
-//! heard of the latest write, or of one that reached too few to count.
+//! Only owners take part: stand-ins are no quorum of a condition. One that refuses is outvoted by a majority that
+//! grants: it has not heard of the latest write, or of one that reached too few to count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 const STRAGGLERS: Duration = Duration::from_millis(5);
 /// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// How long a reservation stands against others. Whoever has it and is slower keeps it while nobody else asks for the key.
+/// How long a reservation stands against others. Whoever has it and is slower keeps it while nobody else asks for the
+/// key.
 const LEASE: Duration = Duration::from_secs(1);
 
 /// A key that is reserved for one write.
@@ -50,8 +51,8 @@ pub(crate) struct Reserved {
     pub(crate) seen: Context,
 }
 
-/// Reserves a key at so many owners, and while ownership changes at so many of the other ones, that all find the condition
-/// met; tries again while others hold it.
+/// Reserves a key at so many owners, and while ownership changes at so many of the other ones, that all find the
+/// condition met; tries again while others hold it.
 pub(crate) async fn reserve(
     coordinator: &Arc<Coordinator>,
     owners: Owners<'_>,
@@ -136,8 +137,8 @@ impl<'a> Round<'a> {
     /// Waits for enough grants, this node's among them, and a moment longer for the others; what was granted in vain is
     /// released.
     ///
-    /// Once an owner refuses, or another write holds the key there, a silent one is waited for only as long as answers take: two
-    /// who hold one owner each would otherwise both wait for the third until neither has any time left.
+    /// Once an owner refuses, or another write holds the key there, a silent one is waited for only as long as answers
+    /// take: two who hold one owner each would otherwise both wait for the third until neither has any time left.
     async fn run(mut self, needed: [u8; 2]) -> Result<Reserved, Failure> {
         let began = Instant::now();
         let deadline = self.options.deadline;
@@ -303,8 +304,8 @@ pub(crate) async fn grant(
     checked.map(Some)
 }
 
-/// Refuses a condition that names what was read, where nothing is here and records were dropped before: the record may have
-/// been deleted since it was read, and its tombstone be forgotten.
+/// Refuses a condition that names what was read, where nothing is here and records were dropped before: the record may
+/// have been deleted since it was read, and its tombstone be forgotten.
 async fn check_forgotten(base: &Base, ask: &ReserveRequest) -> Result<(), ServeError> {
     let names_nothing = ask.seen.is_empty() && ask.after.is_empty();
     if ask.condition != Condition::IfCurrent || names_nothing {

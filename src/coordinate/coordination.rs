@@ -95,8 +95,8 @@ fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
     Ok(total)
 }
 
-/// Whether a write replaces all that there is. A delete that names nothing does, too: a tombstone beside the values would delete none
-/// of them.
+/// Whether a write replaces all that there is. A delete that names nothing does, too: a tombstone beside the values
+/// would delete none of them.
 pub(super) fn replaces_all(mode: WriteMode, item: &PutItem) -> bool {
     let deletes_all = item.value.is_none() && item.context.is_empty();
     (mode.replaces || deletes_all) && item.condition.is_none()
@@ -109,8 +109,9 @@ fn extent(env: &Env, scope: RequestScope<'_>, patience: Duration) -> Extent {
     Extent { until_ms, came_late: scope.arrived.saturating_duration_since(sent) > patience }
 }
 
-/// How long an overwrite may take until it is named, and still replace all there is. Clients that hear nothing send it again after
-/// 15 to 60 ms, or after a second if it is large. That the key is then written anew, of which this node does not hear, takes longer.
+/// How long an overwrite may take until it is named, and still replace all there is. Clients that hear nothing send it
+/// again after 15 to 60 ms, or after a second if it is large. That the key is then written anew, of which this node
+/// does not hear, takes longer.
 fn longest_way(items: usize, bytes: usize) -> Duration {
     let one = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let more = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);
@@ -198,9 +199,9 @@ impl Coordination {
         if self.head.retry { item.request.sent_twice() } else { item.request.plain() }
     }
 
-    /// From when on a value is gone. That is one moment, fixed when the write was asked for, however long it was on its way. If it seems
-    /// to have been longer than anybody waits for an answer, and this process did not stand still, its sender did: then its clock says
-    /// nothing.
+    /// From when on a value is gone. That is one moment, fixed when the write was asked for, however long it was on its
+    /// way. If it seems to have been longer than anybody waits for an answer, and this process did not stand still, its
+    /// sender did: then its clock says nothing.
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
         self.mode.until.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.terms.policy.ttl)?;

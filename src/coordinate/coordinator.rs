@@ -119,5 +119,6 @@ impl Coordinator {
     }
 }
 
-/// See [`Coordinator::read_rank`]: the storage, whether it is another node, whether it was silent of late, the round trip.
+/// See [`Coordinator::read_rank`]: the storage, whether it is another node, whether it was silent of late, the round
+/// trip.
 pub(super) type ReadRank = (u8, bool, bool, Option<Duration>);

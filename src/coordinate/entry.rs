@@ -1,7 +1,8 @@
 //! One key of a put on its way: named and stored here, sent to the other owners, acknowledged at W.
 //!
-//! Most entries need nothing else, and `table` takes them through these steps together: [`Entry::version`], [`Entry::stored`],
-//! [`Entry::decided`]. One that has to ask somebody first, or to write once more, goes through them in a task of its own.
+//! Most entries need nothing else, and `table` takes them through these steps together: [`Entry::version`],
+//! [`Entry::stored`], [`Entry::decided`]. One that has to ask somebody first, or to write once more, goes through them
+//! in a task of its own.
 
 use std::sync::Arc;
 
@@ -90,8 +91,8 @@ impl Entry {
             && replace::is_among_old_nodes(&self.request.coordinator, self.owners().read)
     }
 
-    /// Others may have what this node lacks: an earlier attempt, which is not to be written a second time, or what an overwrite
-    /// is to replace, under a later stamp.
+    /// Others may have what this node lacks: an earlier attempt, which is not to be written a second time, or what an
+    /// overwrite is to replace, under a later stamp.
     fn must_ask_first(&self) -> bool {
         self.request.head.retry || self.replaces && self.request.coordinator.gossip.late_clock.holds()
     }
@@ -112,8 +113,8 @@ impl Entry {
 
         let expires_at = request.expires_at(&item);
         let seen = match &self.reserved {
-            // What the condition was checked against, as the tombstones of a key that has no value. Not all that is here by now:
-            // what came since is not superseded.
+            // What the condition was checked against, as the tombstones of a key that has no value. Not all that is
+            // here by now: what came since is not superseded.
             Some(reserved) if request.terms.last_wins() || item.condition == Some(Condition::IfAbsent) => {
                 reserved.seen.clone()
             }
@@ -252,8 +253,8 @@ impl Entry {
         self.finish(spread).await
     }
 
-    /// Among owners that cannot say what they hold, an overwrite names what it replaces. Returns whether it is still to replace
-    /// all there is.
+    /// Among owners that cannot say what they hold, an overwrite names what it replaces. Returns whether it is still to
+    /// replace all there is.
     async fn read_first(&mut self, item: &mut PutItem) -> bool {
         if !self.must_read_first(item) {
             return replaces_all(self.request.mode, item);
@@ -344,7 +345,8 @@ impl Entry {
         }
     }
 
-    /// Waits for the decision, and leaves the rest to the background. An overwrite that has missed something is written once more.
+    /// Waits for the decision, and leaves the rest to the background. An overwrite that has missed something is written
+    /// once more.
     async fn finish(&mut self, mut spread: Arc<Spread>) -> Result<PutDone, ServeError> {
         let deadline = self.scope().deadline;
         spread.decide(deadline).await;

@@ -54,9 +54,9 @@ impl Coordination {
             && owners.iter().any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).takes_writes())
     }
 
-    /// Hands the write to another owner, and to the next where it certainly was not executed. Where it may have been, only
-    /// the client goes on elsewhere: it knows whether it still waits, and this node could bring a write that the client
-    /// has replaced since.
+    /// Hands the write to another owner, and to the next where it certainly was not executed. Where it may have been,
+    /// only the client goes on elsewhere: it knows whether it still waits, and this node could bring a write that the
+    /// client has replaced since.
     pub(super) async fn forward(
         &self,
         item: PutItem,

@@ -66,8 +66,8 @@ pub(crate) async fn get(
     Ok(Box::pin(within_bounds(reads, request.keys.len())).await)
 }
 
-/// Takes the outcomes of several keys until their values are too large for one reply; the rest is neither read nor kept.
-/// A single key has limits of its own.
+/// Takes the outcomes of several keys until their values are too large for one reply; the rest is neither read nor
+/// kept. A single key has limits of its own.
 async fn within_bounds(
     reads: impl Stream<Item = Result<GetDone, ServeError>>,
     asked: usize,
@@ -162,8 +162,8 @@ pub(super) async fn read(
     Box::pin(full.bring_together(owners, Level { needed, strict })).await
 }
 
-/// Whom to ask, best first: this node, near owners, owners that were silent of late, stand-ins for owners that are down,
-/// owners that are down. And the longest round trip to those of them that are asked first.
+/// Whom to ask, best first: this node, near owners, owners that were silent of late, stand-ins for owners that are
+/// down, owners that are down. And the longest round trip to those of them that are asked first.
 fn candidates(
     coordinator: &Coordinator,
     ring: &Ring,
@@ -460,8 +460,8 @@ fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerErr
     answers.pop().ok_or_else(empty)?.map_err(PeerError::from)
 }
 
-/// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked where it is
-/// decoded.
+/// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked
+/// where it is decoded.
 async fn own(
     base: &Base,
     storage_key: StorageKey,

@@ -1,7 +1,8 @@
 //! When a coordinator asks one replica more because another is slow, and how often it may.
 //!
-//! A replica is slow when it takes longer than answers take of late. That is extra load, so there is a budget; when that is
-//! spent, or nothing is known yet, the configured time counts, after which a replica is asked whatever it costs.
+//! A replica is slow when it takes longer than answers take of late. That is extra load, so there is a budget; when
+//! that is spent, or nothing is known yet, the configured time counts, after which a replica is asked whatever it
+//! costs.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use crate::meter::Budget;
 use crate::meter::Recent;
 use crate::meter::Rule;
 
-/// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow answers, while they
-/// are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.
+/// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow
+/// answers, while they are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.
 const PERCENTILE: f64 = 0.90;
 /// The configured time in terms of the shortest wait, however fast answers are as a rule.
 const SHORTEST: u32 = 5;
@@ -53,7 +54,8 @@ impl ReadHedge {
         self.longest.max(trip + trip / TRIP_SHARE)
     }
 
-    /// Whether a round trip takes so long that every read would be hedged: then it is from its beginning on, which costs no more.
+    /// Whether a round trip takes so long that every read would be hedged: then it is from its beginning on, which
+    /// costs no more.
     pub(crate) fn is_far(&self, trip: Duration) -> bool {
         trip >= self.longest
     }

@@ -1,5 +1,5 @@
-//! What a coordinator asks the other owners of a key before it writes, where it may lack something: an earlier attempt at the same
-//! write, what replaced that, or what its writer has seen.
+//! What a coordinator asks the other owners of a key before it writes, where it may lack something: an earlier attempt
+//! at the same write, what replaced that, or what its writer has seen.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,9 @@ const STRAGGLER_FACTOR: u32 = 3;
 /// How long they are waited for at least; at most the time after which reads are hedged.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
-/// Merges into this replica what the other owners hold of a key, as far as they answer. Returns whether one of them knows that this
-/// write of it was replaced. If its name says that it was sent twice, the question is their notice of that.
+/// Merges into this replica what the other owners hold of a key, as far as they answer. Returns whether one of them
+/// knows that this write of it was replaced. If its name says that it was sent twice, the question is their notice of
+/// that.
 pub(super) async fn learn(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
@@ -86,7 +87,8 @@ pub(super) async fn learn(
     is_replaced
 }
 
-/// Whether a write was replaced, as this owner knows. One that speaks the first protocol only remembers nothing of that.
+/// Whether a write was replaced, as this owner knows. One that speaks the first protocol only remembers nothing of
+/// that.
 async fn was_replaced(
     peers: &Peers,
     node: NodeId,

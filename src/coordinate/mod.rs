@@ -80,8 +80,8 @@ fn needed(
     Ok(needed)
 }
 
-/// How many of those whom reads ask must have a write, and of the other owners while ownership changes: all where what is
-/// asked for is above their number of copies.
+/// How many of those whom reads ask must have a write, and of the other owners while ownership changes: all where what
+/// is asked for is above their number of copies.
 fn needed_to_write(
     view: &ClusterView,
     namespace: &Namespace,

@@ -1,8 +1,8 @@
 //! What is sent to one peer at the same time goes as one message.
 //!
-//! Coordinators post what they have for a peer, and wait for nothing here. The first that is posted to a peer starts a task for
-//! the message, which lets everybody else who is ready post, too, and then sends what has gathered. So a bunch of requests costs
-//! one frame, one task, one timer and one answer; one that comes alone costs what it always did.
+//! Coordinators post what they have for a peer, and wait for nothing here. The first that is posted to a peer starts a
+//! task for the message, which lets everybody else who is ready post, too, and then sends what has gathered. So a bunch
+//! of requests costs one frame, one task, one timer and one answer; one that comes alone costs what it always did.
 //!
 //! Where requests are spread over several lanes, each goes by itself, so that a lost packet holds up few.
 
@@ -110,8 +110,8 @@ fn messages<P: Parcel>(parcels: Vec<P>, most: usize) -> Vec<Vec<P>> {
     messages
 }
 
-/// Asks a peer one question for several requests. Returns the part of each in the answer, which `parts` takes apart. Each request is
-/// told of in the traces and explanations of its own.
+/// Asks a peer one question for several requests. Returns the part of each in the answer, which `parts` takes apart.
+/// Each request is told of in the traces and explanations of its own.
 pub(super) async fn ask_for_all<T>(
     peers: &Peers,
     node: NodeId,

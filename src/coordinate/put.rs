@@ -1,5 +1,5 @@
-//! A put at its coordinator. Each key becomes an [`Entry`] of the [`Table`]: its version is named here, sent to the other owners,
-//! and acknowledged at W.
+//! A put at its coordinator. Each key becomes an [`Entry`] of the [`Table`]: its version is named here, sent to the
+//! other owners, and acknowledged at W.
 
 use std::sync::Arc;
 

@@ -1,21 +1,23 @@
-//! Writes that replace: a plain overwrite, and a delete that names nothing, supersede all that a quorum of the owners holds.
+//! Writes that replace: a plain overwrite, and a delete that names nothing, supersede all that a quorum of the owners
+//! holds.
 //!
-//! The coordinator supersedes what it holds itself and sends the record to the others as with any write. Each says in its
-//! answer which earlier versions it holds that the record does not know. Mostly there are none, and the write has cost what
-//! every write costs. Otherwise the coordinator has missed something: it adds that to what the record has seen, and writes it
-//! once more. Once only, since what appears after that was written at the same time, and stays beside it.
+//! The coordinator supersedes what it holds itself and sends the record to the others as with any write. Each says in
+//! its answer which earlier versions it holds that the record does not know. Mostly there are none, and the write has
+//! cost what every write costs. Otherwise the coordinator has missed something: it adds that to what the record has
+//! seen, and writes it once more. Once only, since what appears after that was written at the same time, and stays
+//! beside it.
 //!
-//! Of two such writes at the same time only the later, by their stamps, replaces the other: if both did, the key would be left
-//! without a value. For that, no write may have an earlier stamp than what it replaces. So a coordinator that may be behind, by
-//! its clock or by what it holds, first takes in what the other owners have. Where it has not met the member whose clock is ahead,
-//! both values stay.
+//! Of two such writes at the same time only the later, by their stamps, replaces the other: if both did, the key would
+//! be left without a value. For that, no write may have an earlier stamp than what it replaces. So a coordinator that
+//! may be behind, by its clock or by what it holds, first takes in what the other owners have. Where it has not met the
+//! member whose clock is ahead, both values stay.
 //!
-//! A copy that comes late must not replace what was written since it was done elsewhere. Requests say when they were sent
-//! (`net::transit`), and one that was long on its way replaces only what was there by then (`replica::Extent`).
+//! A copy that comes late must not replace what was written since it was done elsewhere. Requests say when they were
+//! sent (`net::transit`), and one that was long on its way replaces only what was there by then (`replica::Extent`).
 //!
-//! To name a write anew, with a later stamp, is no way out. If its request kept its name, two such writes could each say that the
-//! other's was replaced, and none would be left. If it got a new one, a late copy could do the same, and nobody would know that name
-//! for that of a write which was replaced long ago.
+//! To name a write anew, with a later stamp, is no way out. If its request kept its name, two such writes could each
+//! say that the other's was replaced, and none would be left. If it got a new one, a late copy could do the same, and
+//! nobody would know that name for that of a write which was replaced long ago.
 
 use std::sync::Arc;
 

@@ -1,11 +1,12 @@
-//! Bringing records back from a backup: they are merged into their owners, so that version vectors decide what is newer.
+//! Bringing records back from a backup: they are merged into their owners, so that version vectors decide what is
+//! newer.
 //!
-//! Nothing is named anew. A dot holds the epoch of the storage that issued it, which begins with the clock, so records of
-//! another cluster, even one of the same names, are never taken for ones that are known.
+//! Nothing is named anew. A dot holds the epoch of the storage that issued it, which begins with the clock, so records
+//! of another cluster, even one of the same names, are never taken for ones that are known.
 //!
-//! *What was deleted since* is superseded by its tombstone. Where that was dropped, owners say so (see `replica::dropped`),
-//! which holds for records of this cluster only. The request counts as work of this node, so nothing more is dropped between
-//! that question and the end of the merge.
+//! *What was deleted since* is superseded by its tombstone. Where that was dropped, owners say so (see
+//! `replica::dropped`), which holds for records of this cluster only. The request counts as work of this node, so
+//! nothing more is dropped between that question and the end of the merge.
 //!
 //! Owners that are away get the records when trees are compared.
 

@@ -1,4 +1,5 @@
-//! Coordinating a scan: bucket after bucket, each read at R replicas of all its partitions, whose ordered pages are merged.
+//! Coordinating a scan: bucket after bucket, each read at R replicas of all its partitions, whose ordered pages are
+//! merged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,8 +60,8 @@ pub(crate) async fn scan(
     Ok(ScanDone { items, next })
 }
 
-/// How many buckets to read next: as many as hold what is wanted, if they hold as much as those that were seen. What is read
-/// beyond that is thrown away, by every replica that was asked.
+/// How many buckets to read next: as many as hold what is wanted, if they hold as much as those that were seen. What is
+/// read beyond that is thrown away, by every replica that was asked.
 fn ahead(wanted: usize, found: usize, seen: u32) -> usize {
     let seen = usize::try_from(seen).unwrap_or(usize::MAX);
     wanted.saturating_mul(seen).div_ceil(found.max(1)).clamp(1, AT_ONCE)
@@ -81,9 +82,9 @@ pub(super) struct Scan<'a> {
 type States = (Vec<(Bytes, Siblings)>, bool);
 
 impl Scan<'_> {
-    /// Reads on from a place until there is enough for an answer, and says where the next one begins. `show` says what is told
-    /// of a record, if anything, and its size; it is given the namespaced key, and the user's. Partitions may be cut between two
-    /// answers, buckets not.
+    /// Reads on from a place until there is enough for an answer, and says where the next one begins. `show` says what
+    /// is told of a record, if anything, and its size; it is given the namespaced key, and the user's. Partitions may
+    /// be cut between two answers, buckets not.
     pub(super) async fn read<T>(
         &self,
         from: Option<ScanCursor>,
@@ -130,8 +131,8 @@ impl Scan<'_> {
         Ok((items, None))
     }
 
-    /// What the replicas hold together of a page of one bucket, by namespaced key, and the last that was looked at when there is
-    /// more behind it.
+    /// What the replicas hold together of a page of one bucket, by namespaced key, and the last that was looked at when
+    /// there is more behind it.
     async fn merged(
         &self,
         bucket: Bucket,
@@ -155,8 +156,8 @@ impl Scan<'_> {
         Ok((merged, horizon))
     }
 
-    /// Pages from `needed` replicas. One that cannot read all of its page has not answered: what it leaves out must not pass
-    /// for absent.
+    /// Pages from `needed` replicas. One that cannot read all of its page has not answered: what it leaves out must not
+    /// pass for absent.
     async fn replies(&self, partition: PartitionId, after: Option<Bytes>) -> Result<Vec<States>, ServeError> {
         let coordinator = self.coordinator;
         let (up, down) = coordinator.ranked(self.ring.preference_list(partition));

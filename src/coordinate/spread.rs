@@ -1,4 +1,5 @@
-//! A version on its way to its replicas: the messages for them, and an entry that their answers are noted in as they come.
+//! A version on its way to its replicas: the messages for them, and an entry that their answers are noted in as they
+//! come.
 //!
 //! No task belongs to it. The request that it is for is answered once there is a decision; replicas that are slower
 //! find the entry all the same, and the last of them ends it. Only hints, which are rare, take work of their own then.

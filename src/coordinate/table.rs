@@ -1,7 +1,7 @@
 //! The puts that this node coordinates, as entries of a table: those that come at the same time go their way together.
 //!
-//! A *bunch* has one task, is one operation of the write loop with one answer, and has one timer. An entry that needs more than
-//! to be named, sent and acknowledged leaves its bunch, and goes on in a task of its own.
+//! A *bunch* has one task, is one operation of the write loop with one answer, and has one timer. An entry that needs
+//! more than to be named, sent and acknowledged leaves its bunch, and goes on in a task of its own.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -71,7 +71,8 @@ impl<'a> Entering<'a> {
     }
 }
 
-/// Takes what is in the table, also if its task is dropped before it began: entries would keep their node alive for ever.
+/// Takes what is in the table, also if its task is dropped before it began: entries would keep their node alive for
+/// ever.
 struct Turn(Option<Arc<Table>>);
 
 impl Turn {

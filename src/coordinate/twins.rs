@@ -1,4 +1,5 @@
-//! A replica that was sent a late twin (see `replica::replaced`) tells the other owners, of which at least one took it in.
+//! A replica that was sent a late twin (see `replica::replaced`) tells the other owners, of which at least one took it
+//! in.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use crate::store::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ReplicaWrite;
 
-/// Sends what this replica holds of a key to its other owners, in the background. Where there is no room for that, trees are
-/// compared sooner or later.
+/// Sends what this replica holds of a key to its other owners, in the background. Where there is no room for that,
+/// trees are compared sooner or later.
 pub(crate) fn tell(coordinator: &Arc<Coordinator>, storage_key: StorageKey) {
     let telling = tell_all(coordinator.clone(), storage_key);
     if coordinator.finish_later("tell-twins", &coordinator.in_flight.begin(), telling).is_none() {

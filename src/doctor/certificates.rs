@@ -13,9 +13,9 @@ const ENDS_SOON_S: i64 = 14 * 86_400;
 /// How long before its end that becomes urgent.
 const URGENT_S: i64 = 2 * 86_400;
 
-/// When a certificate should have been renewed, in the unit of its first and last moment, seconds since the Unix epoch: two weeks
-/// before its end, or in the last quarter of its life if that begins later. Some live for hours, and what renews them does so when
-/// about a third is left.
+/// When a certificate should have been renewed, in the unit of its first and last moment, seconds since the Unix epoch:
+/// two weeks before its end, or in the last quarter of its life if that begins later. Some live for hours, and what
+/// renews them does so when about a third is left.
 pub fn renewed_by(begins_s: i64, ends_s: i64) -> i64 {
     let life_s = ends_s.saturating_sub(begins_s);
     ends_s.saturating_sub((life_s / 4).clamp(0, ENDS_SOON_S))

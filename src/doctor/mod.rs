@@ -1,6 +1,7 @@
 //! What is wrong with a cluster, from what its nodes say: findings with evidence and remedy, worst first.
 //!
-//! Pure: it asks nobody. The command line and every node hand in what they were told, so that all of them find the same.
+//! Pure: it asks nobody. The command line and every node hand in what they were told, so that all of them find the
+//! same.
 
 mod certificates;
 mod clocks;

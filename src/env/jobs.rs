@@ -5,8 +5,8 @@
 //! worked. So what is a job bears to be broken off wherever it waits. What must first finish what it has taken in, as
 //! the loops of the replica, or serves a queue, or is soon over, is a plain task.
 //!
-//! A job rests while it waits for a tick of its scope, for the pace of work in the background, or in [`resting`]. To wait
-//! for a disk or for another node is work.
+//! A job rests while it waits for a tick of its scope, for the pace of work in the background, or in [`resting`]. To
+//! wait for a disk or for another node is work.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

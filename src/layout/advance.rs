@@ -16,8 +16,8 @@ use crate::types::NodeName;
 pub struct Report {
     /// The version it works by.
     pub adopted: u64,
-    /// The version by which all its work goes: what began under an earlier one has ended, and it refuses the requests of
-    /// coordinators that work by an earlier one.
+    /// The version by which all its work goes: what began under an earlier one has ended, and it refuses the requests
+    /// of coordinators that work by an earlier one.
     pub confirmed: u64,
     /// The version for which it holds all that it is to own, compared tree by tree with those who owned it.
     pub copied: u64,
@@ -40,8 +40,8 @@ pub enum Obstacle {
     /// A member does not work by the layout yet, or has not ended what it began before.
     #[error("{0} has not taken over the layout yet; if that lasts, see `dynamomini members`")]
     Behind(NodeName),
-    /// Too many of those who own something are down: they might answer requests by the old layout among themselves, and may
-    /// hold what no other owner has.
+    /// Too many of those who own something are down: they might answer requests by the old layout among themselves, and
+    /// may hold what no other owner has.
     #[error(
         "{0} is down, and with the others that are, too many owners of a partition: they might go on by the old layout, and hold what nobody else has; start it again, or, if it is gone for good, `dynamomini cluster remove {0}`"
     )]
@@ -74,8 +74,8 @@ pub enum Progress {
 
 /// Decides what is next.
 ///
-/// `is_crowd` says whether these members, left to themselves, could answer requests by the layout before: among the owners
-/// of some partition there are so many of them that they make a quorum of reads or of writes.
+/// `is_crowd` says whether these members, left to themselves, could answer requests by the layout before: among the
+/// owners of some partition there are so many of them that they make a quorum of reads or of writes.
 pub fn advance(layout: &Layout, watch: &Watch, is_crowd: impl Fn(&[&NodeName]) -> bool) -> Progress {
     let expected: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
     let (down, up): (Vec<&NodeName>, Vec<&NodeName>) =

@@ -228,8 +228,8 @@ impl Change {
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
     }
 
-    /// The layout by which nothing more is expected of the member that this removes or replaces, while the change before it is
-    /// nearly done: a member that is gone must not keep that from its end.
+    /// The layout by which nothing more is expected of the member that this removes or replaces, while the change
+    /// before it is nearly done: a member that is gone must not keep that from its end.
     ///
     /// # Errors
     /// [`ChangeError::Nothing`] where nothing is expected of it anyhow, or reads have not moved yet.

@@ -1,23 +1,24 @@
 //! Who is to own data: the placement in force, the change that is under way, and how it gets on.
 //!
-//! A [`Layout`] is a value with a version. Version n+1 is made from version n by a [`Change`] that somebody asked for, or by
-//! `advance` once all that must have happened has. Each version is agreed on by a majority of the members that own data
-//! in the one before it and are not given up there ([`Vote`]), so there is one sequence of layouts, however many changes are
-//! asked for at once.
+//! A [`Layout`] is a value with a version. Version n+1 is made from version n by a [`Change`] that somebody asked for,
+//! or by `advance` once all that must have happened has. Each version is agreed on by a majority of the members that
+//! own data in the one before it and are not given up there ([`Vote`]), so there is one sequence of layouts, however
+//! many changes are asked for at once.
 //!
-//! A change goes through three stages, each a version of its own ([`Stage`]), and in each of them every coordinator that
-//! works by this layout is compatible with every one that works by the layout before or after it:
+//! A change goes through three stages, each a version of its own ([`Stage`]), and in each of them every coordinator
+//! that works by this layout is compatible with every one that works by the layout before or after it:
 //!
 //! 1. *Spreading*: writes need their quorum among the present owners and among the next. Reads ask the present ones.
 //! 2. *Copying*, once nobody writes to the present owners alone any more: next owners fetch what they lack.
 //! 3. *Reading*, once every next owner has compared its hash trees with the present ones': reads ask the next owners.
 //!
-//! Once nobody reads from the owners before any more, the next owners are the present ones, and nobody else is written to.
-//! When partitions are cut in two there are the finer ones as soon as the change begins ([`Layout::partitions`]); by the
-//! present placement both halves of one have the owners of the whole. So a change is always between lists of owners for the
-//! same partitions.
+//! Once nobody reads from the owners before any more, the next owners are the present ones, and nobody else is written
+//! to. When partitions are cut in two there are the finer ones as soon as the change begins ([`Layout::partitions`]);
+//! by the present placement both halves of one have the owners of the whole. So a change is always between lists of
+//! owners for the same partitions.
 //!
-//! (The idea of two quorums in a change is that of joint consensus, Raft §6; Garage's layouts are the nearest relative.)
+//! (The idea of two quorums in a change is that of joint consensus, Raft §6; Garage's layouts are the nearest
+//! relative.)
 //!
 //! Pure. It knows neither rings nor who answers: both are arguments.
 
@@ -55,10 +56,11 @@ use crate::types::NodeId;
 use crate::types::NodeName;
 use crate::types::Partitions;
 
-/// Versions between one that was imposed and the next that is ([`Layout::imposed_by`]): more than a cluster ever agrees on.
+/// Versions between one that was imposed and the next that is ([`Layout::imposed_by`]): more than a cluster ever agrees
+/// on.
 const ERA: u64 = 1_000_000;
-/// How many of them each node that imposes one has for itself, so that two nodes which do so at once, cut off from each other,
-/// make different versions: the later one is what all go by in the end.
+/// How many of them each node that imposes one has for itself, so that two nodes which do so at once, cut off from each
+/// other, make different versions: the later one is what all go by in the end.
 const ERA_SHARE: u64 = 1_000;
 
 /// How far a change has come.
@@ -185,9 +187,10 @@ impl Layout {
         Some(Self { version: self.version + 1, current: next.placement.clone(), next: None })
     }
 
-    /// This layout as one that a node decides alone, when a majority of the voters is lost for good. Its version is above all
-    /// that those who were lost can agree on among themselves, should they only have been cut off: when they are back, they
-    /// go by this one. Each version of such an era is thought to be made by one node, and to differ from those of others.
+    /// This layout as one that a node decides alone, when a majority of the voters is lost for good. Its version is
+    /// above all that those who were lost can agree on among themselves, should they only have been cut off: when they
+    /// are back, they go by this one. Each version of such an era is thought to be made by one node, and to differ from
+    /// those of others.
     #[must_use]
     pub fn imposed_by(mut self, node: NodeId) -> Self {
         let version = (self.version / ERA + 1) * ERA + node.0 % (ERA / ERA_SHARE) * ERA_SHARE;

@@ -1,5 +1,5 @@
-//! Who is asked for a request, who answers and when. Only for requests whose asker wants to know; to the others it costs one
-//! look at a number.
+//! Who is asked for a request, who answers and when. Only for requests whose asker wants to know; to the others it
+//! costs one look at a number.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,5 +1,5 @@
-//! One member: the connection to it, what gossip says of it, and whether it can be used now. Whoever wants to know asks a
-//! [`PeerState`].
+//! One member: the connection to it, what gossip says of it, and whether it can be used now. Whoever wants to know asks
+//! a [`PeerState`].
 
 use std::sync::Arc;
 use std::time::Duration;

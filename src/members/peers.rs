@@ -127,8 +127,8 @@ impl Peers {
         self.known.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Connects to every member but this one, in the background and for as long as it is a member: those of the view, and
-    /// those that gossip knows beside them.
+    /// Connects to every member but this one, in the background and for as long as it is a member: those of the view,
+    /// and those that gossip knows beside them.
     pub(crate) fn follow(&self, view: &ClusterView) {
         let mut known = self.known_mut();
         let mut wanted = known.addresses.clone();

@@ -66,8 +66,8 @@ impl Views {
         }
     }
 
-    /// Goes on with another description of the cluster, made from the present one: whoever is new is connected to. `None`
-    /// leaves it as it is. Returns whether it is another now.
+    /// Goes on with another description of the cluster, made from the present one: whoever is new is connected to.
+    /// `None` leaves it as it is. Returns whether it is another now.
     pub(crate) fn change(&self, change: impl FnOnce(&ClusterInfo) -> Option<ClusterInfo>) -> Result<bool, ViewError> {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let present = self.latest();

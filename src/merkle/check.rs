@@ -1,8 +1,9 @@
 //! Reading one partition again, page by page, to make its trees or to check them, while writes go on.
 //!
 //! Nothing is locked while a page is read, so it may show a record before or after a write that happens meanwhile. What
-//! the forest was told of such writes decides for them, whatever the page shows; the rest of the page stands as read. So
-//! each page is exact at the moment it is taken, and later writes to what it covers are applied to the new trees, too.
+//! the forest was told of such writes decides for them, whatever the page shows; the rest of the page stands as read.
+//! So each page is exact at the moment it is taken, and later writes to what it covers are applied to the new trees,
+//! too.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +75,8 @@ impl Forest {
         Some(Window { partition: check.partition, after: check.covered.clone(), serial: self.serial })
     }
 
-    /// Takes a page that was read after [`Forest::next_page`] gave its window: `items` in order, and whether more follow.
+    /// Takes a page that was read after [`Forest::next_page`] gave its window: `items` in order, and whether more
+    /// follow.
     pub fn take_page(&mut self, window: &Window, items: Vec<Item>, more: bool) -> Page {
         let Some(mut check) = self.check.take_if(|check| check.serial == window.serial) else { return Page::Stale };
         let mut written = check.written.take().unwrap_or_default();

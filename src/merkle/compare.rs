@@ -1,8 +1,8 @@
 //! Comparing one tree on two nodes: first sums, level by level, then the records of the leaves that differ.
 //!
 //! The asking side drives a [`Descent`] and sends what it holds; the answering side sets that against its own records
-//! with [`PeerDigests`]. Neither keeps anything between two exchanges: whoever is interrupted begins again, with what is still
-//! different.
+//! with [`PeerDigests`]. Neither keeps anything between two exchanges: whoever is interrupted begins again, with what
+//! is still different.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

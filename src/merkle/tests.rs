@@ -1,4 +1,5 @@
-//! Trees against a plain model: whatever is written, in whatever order pages are read, the sums are those of the records.
+//! Trees against a plain model: whatever is written, in whatever order pages are read, the sums are those of the
+//! records.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,8 @@ use crate::types::Partitions;
 /// Children of an inner node, as a power of two.
 const FAN_BITS: u32 = 4;
 
-/// How many leaves the trees of a cluster have. All nodes compute it from the number of partitions, so that trees can be
-/// compared, and so that all trees of a node together stay within bounds.
+/// How many leaves the trees of a cluster have. All nodes compute it from the number of partitions, so that trees can
+/// be compared, and so that all trees of a node together stay within bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     /// The number of leaves, as a power of two.

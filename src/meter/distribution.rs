@@ -56,8 +56,8 @@ impl Distribution {
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// The duration that so many of a thousand do not exceed, estimated within its bucket; `None` when there are none. Of
-    /// what is beyond the last bound, the bound is all that is known.
+    /// The duration that so many of a thousand do not exceed, estimated within its bucket; `None` when there are none.
+    /// Of what is beyond the last bound, the bound is all that is known.
     pub fn per_mille(&self, share: u64) -> Option<Duration> {
         let count = self.count();
         let rank = u128::from(count) * u128::from(share.min(1_000));
@@ -75,7 +75,8 @@ impl Distribution {
         None
     }
 
-    /// How many are longer, estimated within the bucket that the duration falls into; of what is beyond the last bound all are.
+    /// How many are longer, estimated within the bucket that the duration falls into; of what is beyond the last bound
+    /// all are.
     pub fn longer_than(&self, duration: Duration) -> u64 {
         let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let longer = |(at, held): (usize, &u64)| {

@@ -1,7 +1,7 @@
 //! How often something took how long, counted in buckets of fixed bounds.
 //!
-//! Two buckets for each doubling from 32 µs to 8.4 s, and one for all that is longer. So an estimate is off by less than
-//! half, a histogram takes 312 bytes, and recording is two additions.
+//! Two buckets for each doubling from 32 µs to 8.4 s, and one for all that is longer. So an estimate is off by less
+//! than half, a histogram takes 312 bytes, and recording is two additions.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;

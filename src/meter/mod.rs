@@ -1,6 +1,7 @@
 //! What is counted and timed: numbers that many tasks add to, and plain values of what was read from them.
 //!
-//! Beside what is shown there is what decides: percentiles of late, and budgets of extra work. Nothing here reads a clock, since durations are arguments, and of output only [`quantity`] is known: rendering is for the edges.
+//! Beside what is shown there is what decides: percentiles of late, and budgets of extra work. Nothing here reads a
+//! clock, since durations are arguments, and of output only [`quantity`] is known: rendering is for the edges.
 
 mod budget;
 mod count;

@@ -92,7 +92,8 @@ impl Recent {
         }
     }
 
-    /// How long to wait for an answer before it counts as late. While too little is known, that is half of the longest wait.
+    /// How long to wait for an answer before it counts as late. While too little is known, that is half of the longest
+    /// wait.
     pub(crate) fn patience(&self, longest: Duration) -> Duration {
         self.percentile().map_or(longest / 2, |usual| usual.mul_f64(FACTOR))
     }

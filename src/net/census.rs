@@ -1,8 +1,8 @@
-//! Which connections and lanes there are, with whom and in which direction: counted when somebody asks, so that nothing of
-//! it is on the way of a frame.
+//! Which connections and lanes there are, with whom and in which direction: counted when somebody asks, so that nothing
+//! of it is on the way of a frame.
 //!
-//! Nodes are told apart by name, of which there are as many as members; clients and administrators, of which there may be
-//! thousands, are taken together.
+//! Nodes are told apart by name, of which there are as many as members; clients and administrators, of which there may
+//! be thousands, are taken together.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! The certificates that stand between a process and its authority, with the end of each. One of them ending is as bad as the
-//! process's own doing so.
+//! The certificates that stand between a process and its authority, with the end of each. One of them ending is as bad
+//! as the process's own doing so.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -17,8 +17,9 @@ pub struct ChainLink {
     pub ends_s: i64,
 }
 
-/// The certificates that a process shows, its own first, and the one of the authority that signed the last of them. A file of
-/// authorities may hold others, which have ended or are to come. Those that cannot be read are left out: nobody accepts them.
+/// The certificates that a process shows, its own first, and the one of the authority that signed the last of them. A
+/// file of authorities may hold others, which have ended or are to come. Those that cannot be read are left out: nobody
+/// accepts them.
 pub(crate) fn read(shown: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> Vec<ChainLink> {
     let parsed = |der: &'_ CertificateDer<'_>| Some((names(der)?, dates(der)?));
     let mut chain = Vec::new();

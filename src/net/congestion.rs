@@ -1,9 +1,10 @@
-//! How much may be under way on a connection: Cubic, which is told of a loss only where the path shows signs of being full.
+//! How much may be under way on a connection: Cubic, which is told of a loss only where the path shows signs of being
+//! full.
 //!
-//! A full path makes packets wait before it loses some. Radio links and long lines lose packets while nothing waits; Cubic would
-//! answer each with less, and at 50 ms and 3 % be left with a handful of packets a round trip. Where losses become many, or a
-//! whole period was lost, it is told in any case; else a far path keeps at least the window that a new connection has. It decides
-//! nothing about what is sent again: that is QUIC's.
+//! A full path makes packets wait before it loses some. Radio links and long lines lose packets while nothing waits;
+//! Cubic would answer each with less, and at 50 ms and 3 % be left with a handful of packets a round trip. Where losses
+//! become many, or a whole period was lost, it is told in any case; else a far path keeps at least the window that a
+//! new connection has. It decides nothing about what is sent again: that is QUIC's.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::net::policer::Policer;
 const QUEUE_SHARE: u32 = 4;
 /// What processes and their schedulers add to a round trip without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
-/// The round trip from which on a path is far. On shorter ones Cubic is told of every loss: it has made up for it before anybody notices.
+/// The round trip from which on a path is far. On shorter ones Cubic is told of every loss: it has made up for it
+/// before anybody notices.
 const FAR: Duration = Duration::from_millis(5);
 /// The shortest round trip is that of so long at least, and of twice as long at most: paths change.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -33,7 +35,8 @@ const LOST_MAX: u64 = 100;
 /// Bytes over which losses are counted: older ones count half.
 const COUNTED: u64 = 256 * 1_024;
 
-/// Whether a connection's path is far: by its shortest round trip, since busy processes at its ends lengthen all others.
+/// Whether a connection's path is far: by its shortest round trip, since busy processes at its ends lengthen all
+/// others.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     // The controller is told of a round trip only with the next.
     if connection.rtt() < FAR {

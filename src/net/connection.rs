@@ -1,7 +1,7 @@
 //! The asking side of one connection: requests go out on lanes, replies come back to whoever waits.
 //!
-//! It does not reconnect (see [`crate::net::pool`]). Bodies too large for a lane travel on streams of their own at lower
-//! priority, so that they never stand in the way of small ones.
+//! It does not reconnect (see [`crate::net::pool`]). Bodies too large for a lane travel on streams of their own at
+//! lower priority, so that they never stand in the way of small ones.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -72,8 +72,8 @@ impl Drop for Handle {
     }
 }
 
-/// Lanes of a far path, where a lost packet would hold up all requests of its lane for a round trip. On near ones that is
-/// short, and one lane, whose requests share packets, is cheapest.
+/// Lanes of a far path, where a lost packet would hold up all requests of its lane for a round trip. On near ones that
+/// is short, and one lane, whose requests share packets, is cheapest.
 const LANES_FAR: usize = 16;
 /// Requests after which the length of the path is looked at again.
 const LOOK_EVERY: usize = 64;

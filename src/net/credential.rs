@@ -1,8 +1,9 @@
 //! Credentials: a node's certificate, and a signature of its key under a smaller key that signs what the node says.
 //!
 //! The certificate's own key may be of any kind that TLS takes, and its signatures too long for a datagram. So it signs
-//! once, for an Ed25519 key which is derived from it and is thus the same for as long as the certificate's key is. Whoever
-//! has seen the credential, and trusts the authority, can check what that key signs. What is signed is not known here.
+//! once, for an Ed25519 key which is derived from it and is thus the same for as long as the certificate's key is.
+//! Whoever has seen the credential, and trusts the authority, can check what that key signs. What is signed is not
+//! known here.
 
 use std::fmt;
 

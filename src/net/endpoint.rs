@@ -40,8 +40,8 @@ use crate::net::tls::TlsMaterial;
 use crate::net::tls::server_name;
 use crate::types::NodeName;
 
-/// How long a closed endpoint stays so that the word of it goes out. A peer that is dead, or was being connected to, would
-/// hold it up for three probe timeouts.
+/// How long a closed endpoint stays so that the word of it goes out. A peer that is dead, or was being connected to,
+/// would hold it up for three probe timeouts.
 const LINGER: Duration = Duration::from_millis(100);
 
 /// Where an endpoint's packets come from and go to.
@@ -194,8 +194,8 @@ impl Endpoint {
         self.0.serving.spawn("net/accept", accept::accept(self.0.quic.clone(), handler, site));
     }
 
-    /// Connects to a node, with the given number of lanes (at most [`crate::limits::LANES_MAX`]; 0 takes as many as the length
-    /// of the path suggests). Cancel-safe.
+    /// Connects to a node, with the given number of lanes (at most [`crate::limits::LANES_MAX`]; 0 takes as many as the
+    /// length of the path suggests). Cancel-safe.
     ///
     /// # Errors
     /// `NotSent` when nobody answers, `Refused` when one side does not accept the other.

@@ -1,9 +1,9 @@
 //! How requests and replies lie in a stream of bytes.
 //!
 //! A frame is a length (u32, little endian, of what follows) and then either a request: id (u64), milliseconds left
-//! until its deadline (u32), body; or a reply: id (u64), status (u8), body. The upper half of an id says when the request was sent
-//! (`transit`), except in protocol 1. Every stream begins with one byte that says what it is: a lane of many frames, or a bulk stream
-//! of a single frame too large for a lane, whose body may be packed (`pack`).
+//! until its deadline (u32), body; or a reply: id (u64), status (u8), body. The upper half of an id says when the
+//! request was sent (`transit`), except in protocol 1. Every stream begins with one byte that says what it is: a lane
+//! of many frames, or a bulk stream of a single frame too large for a lane, whose body may be packed (`pack`).
 
 use bytes::Buf;
 use bytes::BufMut;

@@ -2,9 +2,9 @@
 //!
 //! Connections on which nothing happens cost almost nothing: a sign of life goes out on all of them together every
 //! [`limits::QUIET_KEEP_ALIVE`] only. So whoever waits for an answer, or doubts that a peer is there, needs to be told
-//! sooner. While there is somebody, one task for each endpoint looks at its connections every so often; on those that are
-//! watched it sends a datagram, which QUIC acknowledges and nobody reads, and ends the connection when nothing at all comes back
-//! for long enough. While there is nobody it rests, until the [`Wakeup`] is notified.
+//! sooner. While there is somebody, one task for each endpoint looks at its connections every so often; on those that
+//! are watched it sends a datagram, which QUIC acknowledges and nobody reads, and ends the connection when nothing at
+//! all comes back for long enough. While there is nobody it rests, until the [`Wakeup`] is notified.
 //!
 //! It does not judge answers that are slow: a peer that acknowledges is there.
 
@@ -183,8 +183,8 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
         }
     }
 
-    /// Looks at each once, and if it is time, asks for signs of life on those that nobody cares for. Returns whether somebody
-    /// cares for any.
+    /// Looks at each once, and if it is time, asks for signs of life on those that nobody cares for. Returns whether
+    /// somebody cares for any.
     fn look(&self, signs: bool, patience: Duration) -> bool {
         let all: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
         let now = Instant::now();

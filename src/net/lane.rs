@@ -63,7 +63,8 @@ impl Lane {
         })
     }
 
-    /// Lets `put` append to the buffer, once there is room. Cancel-safe: `put` has run when this returns, or not at all.
+    /// Lets `put` append to the buffer, once there is room. Cancel-safe: `put` has run when this returns, or not at
+    /// all.
     pub(crate) async fn push<T>(&self, put: impl FnOnce(&mut BytesMut) -> T) -> Result<T, LaneClosed> {
         let put = match self.try_push(put) {
             Ok(result) => return result,

@@ -1,7 +1,7 @@
 //! One connection to one peer that is made when it is first needed and made again whenever it is lost.
 //!
-//! While the peer is down, requests fail at once instead of waiting for their deadlines. A link repeats no request: only
-//! its caller knows whether that is safe.
+//! While the peer is down, requests fail at once instead of waiting for their deadlines. A link repeats no request:
+//! only its caller knows whether that is safe.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ const GONE: u32 = 60;
 /// How a link connects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSettings {
-    /// Lanes of its connection. One is cheapest; with more, a lost packet holds up fewer requests. 0 uses one on near paths
-    /// and several on far ones.
+    /// Lanes of its connection. One is cheapest; with more, a lost packet holds up fewer requests. 0 uses one on near
+    /// paths and several on far ones.
     pub lanes: usize,
     /// How long one attempt to connect may take, name resolution included.
     pub connect_timeout: Duration,
@@ -156,8 +156,8 @@ impl Link {
         self.request_speaking(FIRST_PROTOCOL, deadline, encode).await
     }
 
-    /// Like [`Link::request_until`] for what only peers of this protocol version or a later one understand. Others are not
-    /// sent it.
+    /// Like [`Link::request_until`] for what only peers of this protocol version or a later one understand. Others are
+    /// not sent it.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -295,8 +295,8 @@ impl Link {
         self.0.core.addresses()
     }
 
-    /// Uses other addresses from the next attempt on, which comes at once if the link is down. A connection that stands is
-    /// replaced once there is one to the new addresses; requests under way on it are not disturbed.
+    /// Uses other addresses from the next attempt on, which comes at once if the link is down. A connection that stands
+    /// is replaced once there is one to the new addresses; requests under way on it are not disturbed.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         let mut current = self.0.core.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *current != addresses;
@@ -318,8 +318,8 @@ impl Link {
         connection.doubt();
     }
 
-    /// Says whether somebody else knows the peer to be gone, and tells when it is back, see [`Link::retry_now`]: attempts, each
-    /// of several large packets, then are rare.
+    /// Says whether somebody else knows the peer to be gone, and tells when it is back, see [`Link::retry_now`]:
+    /// attempts, each of several large packets, then are rare.
     pub fn set_gone(&self, gone: bool) {
         self.0.core.gone.store(gone, Ordering::Relaxed);
     }

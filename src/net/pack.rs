@@ -1,7 +1,8 @@
 //! Packing of what nodes send each other in bulk over far paths, where bandwidth is what lacks. On near paths it would
 //! cost more processor time than it saves, so nothing is packed there, nor on lanes, nor what clients ask.
 //!
-//! What is packed is a length (u32, little endian) and an LZ4 block of so many bytes; with a length of 0, the bytes as they are.
+//! What is packed is a length (u32, little endian) and an LZ4 block of so many bytes; with a length of 0, the bytes as
+//! they are.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -17,8 +18,8 @@ const LEAST: usize = 1024;
 /// How much of it must be saved: an eighth.
 const SAVED: usize = 8;
 
-/// What goes on a stream: the length that stands first, if the stream is for what is packed, and the rest. What that saves is
-/// counted.
+/// What goes on a stream: the length that stands first, if the stream is for what is packed, and the rest. What that
+/// saves is counted.
 pub(crate) fn pack(body: Bytes, is_packed: bool, saved: &Counter) -> (Option<u32>, Bytes) {
     if !is_packed {
         return (None, body);

@@ -1,8 +1,8 @@
 //! Finding a policer: something on the path that drops what exceeds a rate, and delays nothing.
 //!
-//! Its losses look like those of a radio link, but they end when less is sent. So a sender that has more to send than it may, and
-//! loses much of it, tries out sending no more than has arrived. If the losses end, it keeps to that for a while. If they go on, they
-//! were not the rate's, and the ceiling is lifted.
+//! Its losses look like those of a radio link, but they end when less is sent. So a sender that has more to send than
+//! it may, and loses much of it, tries out sending no more than has arrived. If the losses end, it keeps to that for a
+//! while. If they go on, they were not the rate's, and the ceiling is lifted.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ const LOSSY_SAMPLES: u32 = 2;
 const TOLERATED: u64 = 20;
 /// A sample with fewer lost bytes says nothing: some packets are lost together by chance.
 const LOST_MIN: u64 = 8 * 1_024;
-/// How often a ceiling is lowered before it is lifted. The first sample has the burst in it that a policer lets through.
+/// How often a ceiling is lowered before it is lifted. The first sample has the burst in it that a policer lets
+/// through.
 const TRIES: u32 = 3;
 /// The share of itself by which a ceiling rises with each sample without losses.
 const RISE: u64 = 16;

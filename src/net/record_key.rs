@@ -1,4 +1,5 @@
-//! How the key with which a node signs what it says follows from the key of its certificate: the same for as long as that one is.
+//! How the key with which a node signs what it says follows from the key of its certificate: the same for as long as
+//! that one is.
 
 use ring::hkdf;
 

@@ -74,8 +74,8 @@ impl Replies {
         outcome.ok()
     }
 
-    /// Most requests end at their first poll: a task only for the rest. Whatever wakes the request before that task first
-    /// polls it is not lost, since that poll looks again.
+    /// Most requests end at their first poll: a task only for the rest. Whatever wakes the request before that task
+    /// first polls it is not lost, since that poll looks again.
     fn run(&self, mut task: BoxTask) {
         if self.guarded(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop()))) == Some(Poll::Pending) {
             self.env.spawn_boxed("net/request", task);

@@ -63,7 +63,8 @@ impl Runtime for EnvRuntime {
 }
 
 /// A socket that lets quinn hand over no more packets at once than the kernel takes. Without it a batch of large
-/// packets exceeds 64 KiB, and the kernel refuses the whole batch, which quinn takes for a packet too large for the path.
+/// packets exceeds 64 KiB, and the kernel refuses the whole batch, which quinn takes for a packet too large for the
+/// path.
 #[derive(Debug)]
 struct FewerSegments {
     inner: Arc<dyn AsyncUdpSocket>,

@@ -309,8 +309,8 @@ pub(crate) struct Site {
     pub(crate) room: Arc<BulkRoom>,
 }
 
-/// Bytes of requests on bulk streams, of all connections of an endpoint. Nodes have their own, since what clients ask waits for
-/// what nodes ask.
+/// Bytes of requests on bulk streams, of all connections of an endpoint. Nodes have their own, since what clients ask
+/// waits for what nodes ask.
 #[derive(Debug)]
 pub(crate) struct BulkRoom {
     nodes: Semaphore,

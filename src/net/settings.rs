@@ -38,8 +38,8 @@ use crate::net::tls::WallClock;
 /// Settings of all connections of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportSettings {
-    /// How often a sign of life is asked for while an answer is awaited. Connections on which nothing is awaited send one every
-    /// [`limits::QUIET_KEEP_ALIVE`].
+    /// How often a sign of life is asked for while an answer is awaited. Connections on which nothing is awaited send
+    /// one every [`limits::QUIET_KEEP_ALIVE`].
     pub keep_alive: Duration,
     /// Silence after which a connection on which an answer is awaited is lost; also how long a peer may leave replies
     /// unread. Others are lost after [`limits::QUIET_IDLE`].

@@ -1,8 +1,8 @@
 //! Certificates, keys and roots as given by the user, and who is trusted with them.
 //!
 //! Both sides of every connection present a certificate that chains to the cluster's roots. Names of hosts play no
-//! part: what counts is the role and name in the certificate (see [`crate::net::identity`]). Session resumption and 0-RTT are
-//! off, so that an expired or replaced certificate stops working with the next connection.
+//! part: what counts is the role and name in the certificate (see [`crate::net::identity`]). Session resumption and
+//! 0-RTT are off, so that an expired or replaced certificate stops working with the next connection.
 
 use std::fmt;
 use std::path::Path;

@@ -1,8 +1,9 @@
-//! How long requests were on their way. The two ends have no clock in common, so each is measured by the quickest of its connection.
+//! How long requests were on their way. The two ends have no clock in common, so each is measured by the quickest of
+//! its connection.
 //!
-//! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever asked may
-//! have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of its handshake: one end
-//! counts from before it sent that, the other from when it came.
+//! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever
+//! asked may have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of
+//! its handshake: one end counts from before it sent that, the other from when it came.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Which requests are worked on now, which wait for their turn, and which are turned away at once, so that a node with more
-//! to do than it can goes on doing what it can, instead of doing everything too late.
+//! Which requests are worked on now, which wait for their turn, and which are turned away at once, so that a node with
+//! more to do than it can goes on doing what it can, instead of doing everything too late.
 //!
-//! What clients ask waits in line, and only as long as it can still be answered in time; what other nodes ask belongs to
-//! requests that were let in somewhere already, and does not wait behind those of clients. Nothing here knows what a
+//! What clients ask waits in line, and only as long as it can still be answered in time; what other nodes ask belongs
+//! to requests that were let in somewhere already, and does not wait behind those of clients. Nothing here knows what a
 //! request is: only how much work and how many bytes it is.
 
 use std::sync::Arc;
@@ -119,8 +119,8 @@ impl Admission {
     /// Waits for a request's turn: `units` of work, `bytes` in memory.
     ///
     /// # Errors
-    /// [`ServeError::Overloaded`] when there is no room, or its turn will not or did not come before the deadline. Nothing
-    /// was done then.
+    /// [`ServeError::Overloaded`] when there is no room, or its turn will not or did not come before the deadline.
+    /// Nothing was done then.
     pub(crate) async fn enter(
         self: &Arc<Self>,
         units: usize,
@@ -274,7 +274,8 @@ mod tests {
         assert_eq!(admission.waiting(), 0);
     }
 
-    /// Three times as many requests as can be worked on (10 at a time, 20 ms each), each with 100 ms until its deadline.
+    /// Three times as many requests as can be worked on (10 at a time, 20 ms each), each with 100 ms until its
+    /// deadline.
     #[tokio::test(start_paused = true)]
     async fn under_three_times_the_load_it_can_bear_it_does_all_it_can_and_nothing_in_vain() {
         const WORK: Duration = Duration::from_millis(20);

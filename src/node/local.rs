@@ -1,5 +1,5 @@
-//! The door for clients that this process serves by itself, through a listener of another protocol: what they ask passes the same
-//! admission, rights and meters as what comes over QUIC, without a connection of the node to itself.
+//! The door for clients that this process serves by itself, through a listener of another protocol: what they ask
+//! passes the same admission, rights and meters as what comes over QUIC, without a connection of the node to itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,8 +69,8 @@ impl Local {
         RequestId { client: self.0.session, sequence }
     }
 
-    /// Reads keys; one outcome each, in order. Such clients are shown one value of a key: where there are several, that is
-    /// counted.
+    /// Reads keys; one outcome each, in order. Such clients are shown one value of a key: where there are several, that
+    /// is counted.
     ///
     /// # Errors
     /// When the request as a whole was refused or failed.

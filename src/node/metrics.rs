@@ -1,7 +1,7 @@
 //! Everything a node counts and times, as plain values with names and meanings. How they are shown is not known here.
 //!
-//! Labels take few values: kinds, outcomes and stages are fixed, and peers are members of the cluster, with all clients as one. No key, client or
-//! namespace is a label.
+//! Labels take few values: kinds, outcomes and stages are fixed, and peers are members of the cluster, with all clients
+//! as one. No key, client or namespace is a label.
 
 use std::sync::Arc;
 
@@ -92,8 +92,8 @@ async fn findings(core: &Arc<Core>) -> Family {
     })
 }
 
-/// Requests by kind and outcome, and how long they and their stages took. What never happened is there as zero, since a rate
-/// does not see the beginning of a series.
+/// Requests by kind and outcome, and how long they and their stages took. What never happened is there as zero, since a
+/// rate does not see the beginning of a series.
 fn requests(meters: &Meters) -> Vec<Family> {
     let help = "Requests answered, by kind and outcome; of one with several keys, the first failure.";
     let mut answered = Family::new("dynamomini_requests_total", help);

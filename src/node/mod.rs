@@ -1,7 +1,7 @@
 //! A node: storage, the other members, and the services between them, started and shut down in order.
 //!
-//! `serve` is the door for requests; what they ask, and what goes on in the background, are the rooms `coordinate`, `repair` and
-//! `transfer`. Nothing here reads files of configuration or prints.
+//! `serve` is the door for requests; what they ask, and what goes on in the background, are the rooms `coordinate`,
+//! `repair` and `transfer`. Nothing here reads files of configuration or prints.
 
 mod admission;
 mod backup;
@@ -94,7 +94,8 @@ pub struct Parts {
     pub timeouts: Timeouts,
     /// How much clients may have it do at the same time.
     pub bounds: Bounds,
-    /// Hints that it keeps one by one for each other node, at most [`limits::HINTS_PER_TARGET_MAX`]; beyond, partitions are marked.
+    /// Hints that it keeps one by one for each other node, at most [`limits::HINTS_PER_TARGET_MAX`]; beyond, partitions
+    /// are marked.
     pub hints_max: u64,
     /// How far a stamp of another node may lead this one's wall clock before it is not followed.
     pub clock_drift: Duration,
@@ -104,7 +105,8 @@ pub struct Parts {
     pub ownership: OwnershipParts,
     /// How it is watched.
     pub oversight: Oversight,
-    /// The file in which the hash trees are kept while the node is down. Without one, the storage is read at each start.
+    /// The file in which the hash trees are kept while the node is down. Without one, the storage is read at each
+    /// start.
     pub trees: Option<PathBuf>,
 }
 
@@ -356,8 +358,8 @@ impl Node {
         self.core.gossip.yielded.cancelled().await;
     }
 
-    /// Ends in order: the others are told, then no new requests, those in flight answered, what they left behind finished or kept as hints, the
-    /// storage closed cleanly.
+    /// Ends in order: the others are told, then no new requests, those in flight answered, what they left behind
+    /// finished or kept as hints, the storage closed cleanly.
     ///
     /// # Errors
     /// [`StoreError`] when the storage could not be closed cleanly: nothing acknowledged is lost, but it will have a

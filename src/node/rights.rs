@@ -1,4 +1,5 @@
-//! What a peer may ask, by its certificate. Who it is, the network has found out; what it asks for is not carried out here.
+//! What a peer may ask, by its certificate. Who it is, the network has found out; what it asks for is not carried out
+//! here.
 
 use crate::base::Base;
 use crate::hash::ClusterHash;
@@ -16,7 +17,8 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     }
 
     let (name, grants) = match from {
-        // Whoever gossips, or asks what the cluster is, need not be known as a member yet; its cluster is looked at there.
+        // Whoever gossips, or asks what the cluster is, need not be known as a member yet; its cluster is looked at
+        // there.
         Identity::Node(_) if matches!(request, Request::Gossip(_) | Request::View) => return Ok(()),
         Identity::Node(name) => return check_member(base, name),
         Identity::Admin(name) => (name, None),

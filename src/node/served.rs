@@ -1,5 +1,5 @@
-//! What is kept of every request from its arrival to its answer, whatever it asks: for metrics, the log, and those who wait until
-//! earlier work has ended.
+//! What is kept of every request from its arrival to its answer, whatever it asks: for metrics, the log, and those who
+//! wait until earlier work has ended.
 
 use std::sync::Arc;
 use std::time::Duration;

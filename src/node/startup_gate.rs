@@ -1,6 +1,6 @@
-//! Keeps clients waiting for a moment when a node has just started: until it is connected to the others, it can meet no quorum,
-//! and whoever asks it would wait longer. Other nodes are served at once, or those that start together would wait for each
-//! other.
+//! Keeps clients waiting for a moment when a node has just started: until it is connected to the others, it can meet no
+//! quorum, and whoever asks it would wait longer. Other nodes are served at once, or those that start together would
+//! wait for each other.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;

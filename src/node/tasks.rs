@@ -1,4 +1,5 @@
-//! What this node works on for a while, for administrators: told, held, resumed; and their orders passed on to the others.
+//! What this node works on for a while, for administrators: told, held, resumed; and their orders passed on to the
+//! others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -12,10 +12,11 @@ use crate::limits;
 pub struct Timeouts {
     /// The answer of one replica.
     pub replica: Duration,
-    /// The answer of a replica to a read before another one is asked beside it, at most: it is asked when that takes longer
-    /// than answers do of late, after a fifth of this at the earliest.
+    /// The answer of a replica to a read before another one is asked beside it, at most: it is asked when that takes
+    /// longer than answers do of late, after a fifth of this at the earliest.
     pub hedge: Duration,
-    /// Age at which it is tried to drop a deleted or expired record, at least [`limits::REAP_AFTER_MIN`]; `None` keeps them.
+    /// Age at which it is tried to drop a deleted or expired record, at least [`limits::REAP_AFTER_MIN`]; `None` keeps
+    /// them.
     pub reap_after: Option<Duration>,
     /// Towards which 99th percentile of puts and gets work in the background is slowed down.
     pub background: Duration,
@@ -35,7 +36,8 @@ impl Default for Timeouts {
     }
 }
 
-/// What is left of a time that several parts share, one after the other: each gets a share of what those before it left.
+/// What is left of a time that several parts share, one after the other: each gets a share of what those before it
+/// left.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget(Instant);
 

@@ -1,5 +1,5 @@
-//! Telling clients that the cluster has changed: a request that is answered when there is news. It sends nothing unasked, and
-//! says nothing of who is up.
+//! Telling clients that the cluster has changed: a request that is answered when there is news. It sends nothing
+//! unasked, and says nothing of who is up.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -32,8 +32,8 @@ struct Ticket<'a> {
 }
 
 impl Watchers {
-    /// Waits for another cluster than the one the asker knows, until the deadline, the end of the connection or of this node,
-    /// or the next such request of the same connection.
+    /// Waits for another cluster than the one the asker knows, until the deadline, the end of the connection or of this
+    /// node, or the next such request of the same connection.
     pub(crate) async fn watch(
         &self,
         base: &Base,

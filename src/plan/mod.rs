@@ -1,8 +1,8 @@
-//! What a change of owners would do, worked out before it is asked for: what moves, how long that takes, how many copies
-//! answer meanwhile, how even it is in the end, and why one should not.
+//! What a change of owners would do, worked out before it is asked for: what moves, how long that takes, how many
+//! copies answer meanwhile, how even it is in the end, and why one should not.
 //!
-//! Pure: who answers, what nodes hold and how fast they copy are arguments. It changes nothing, and knows nothing of how a
-//! change is carried out beyond [`crate::layout`].
+//! Pure: who answers, what nodes hold and how fast they copy are arguments. It changes nothing, and knows nothing of
+//! how a change is carried out beyond [`crate::layout`].
 
 mod dangers;
 #[cfg(test)]
@@ -119,7 +119,8 @@ pub enum PlanError {
 }
 
 impl Plan {
-    /// Works a change out. One that has to wait until the change before is completed is worked out from the outcome of that.
+    /// Works a change out. One that has to wait until the change before is completed is worked out from the outcome of
+    /// that.
     ///
     /// # Errors
     /// [`PlanError`] when it cannot be at all, forced or not.

@@ -51,8 +51,8 @@ fn a_join_moves_its_share_and_no_copy_is_ever_missing() {
     assert_eq!((new.owned.0, new.owned.1, new.weight), (0, new.gains, (None, Some(100))));
     assert!((45..=51).contains(&new.gains), "a quarter of 192 copies: {}", new.gains);
     assert!(plan.copies >= plan.least_copies && plan.copies >= u64::from(new.gains));
-    // Every node holds 64 MiB in 64 partitions, so a partition has a MiB, and a MiB takes a second. Files of the new node are
-    // not counted: it owns nothing yet.
+    // Every node holds 64 MiB in 64 partitions, so a partition has a MiB, and a MiB takes a second. Files of the new
+    // node are not counted: it owns nothing yet.
     assert_eq!(new.bytes, Some(u64::from(new.gains) << 20));
     assert_eq!(plan.takes, Some(Duration::from_secs(u64::from(new.gains))));
     assert_eq!(plan.zones, [ZonePlan { name: "a".parse().unwrap(), nodes: (3, 4), owned: (192, 192) }]);

@@ -327,8 +327,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever fails in whatever order: it answers only when both groups have their quorum, and as soon as they have;
-        /// it gives up only when one of them cannot have it any more; every owner is provided for.
+        /// Whatever fails in whatever order: it answers only when both groups have their quorum, and as soon as they
+        /// have; it gives up only when one of them cannot have it any more; every owner is provided for.
         #[test]
         fn in_a_change_every_course_ends_in_a_quorum_of_both_groups_or_in_the_certainty_that_there_is_none(
             n in 1..6u64, shift in 0..6u64, m in 1..6u64, spare in 0..4u64, needed in prop::array::uniform2(1..6u8),

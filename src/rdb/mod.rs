@@ -1,5 +1,6 @@
-//! Redis's dump files (RDB): keys with strings, hashes, sets, lists and sorted sets are read, in every form that Redis 2.6 to 8
-//! and Valkey give them, and written in the plainest one. Streams and values of modules are told, and passed over.
+//! Redis's dump files (RDB): keys with strings, hashes, sets, lists and sorted sets are read, in every form that Redis
+//! 2.6 to 8 and Valkey give them, and written in the plainest one. Streams and values of modules are told, and passed
+//! over.
 //!
 //! Bytes go in and come out here; whoever reads a file gives more whenever [`Fault::Short`] asks for it.
 

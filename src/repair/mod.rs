@@ -1,7 +1,8 @@
 //! Replicas that differ are brought together again, in the background and without being asked.
 //!
-//! `hints` hands over what owners missed, `sync` compares what they hold, `reap` and `names` drop what is not needed any
-//! more, `recovery` notices a storage that went back in time. What clients ask is not known here, nor who is to own data.
+//! `hints` hands over what owners missed, `sync` compares what they hold, `reap` and `names` drop what is not needed
+//! any more, `recovery` notices a storage that went back in time. What clients ask is not known here, nor who is to own
+//! data.
 
 pub(crate) mod hints;
 mod names;

@@ -1,12 +1,15 @@
-//! Dropping the names of requests that were sent twice (`replica::replaced`), once it is proven that no copy of them is left.
+//! Dropping the names of requests that were sent twice (`replica::replaced`), once it is proven that no copy of them is
+//! left.
 //!
-//! A copy is a request on its way, or a version that only some other node has. So, for the names that are here at the beginning:
+//! A copy is a request on its way, or a version that only some other node has. So, for the names that are here at the
+//! beginning:
 //!
 //! 1. the longest deadline passes: no client sends another copy;
-//! 2. every member answers, so none stands still with a copy in its queue, and the longest deadline passes again: whatever it had
-//!    is a version by now, or nothing;
+//! 2. every member answers, so none stands still with a copy in its queue, and the longest deadline passes again:
+//!    whatever it had is a version by now, or nothing;
 //! 3. no member keeps a hint from that time, or records that it owned before: each version is at an owner;
-//! 4. this node takes in all that each other owner has. It leaves the twins out, and from then on its records say so themselves.
+//! 4. this node takes in all that each other owner has. It leaves the twins out, and from then on its records say so
+//!    themselves.
 //!
 //! A single member that is away holds this up, as it holds up the dropping of tombstones.
 
@@ -28,7 +31,8 @@ use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Hints younger than this may stay: under load there always are some.
 const HINT_AGE: Duration = Duration::from_secs(60);
-/// How long comparisons are waited for. One record that an owner refuses would hold them up for ever, and the warning, too.
+/// How long comparisons are waited for. One record that an owner refuses would hold them up for ever, and the warning,
+/// too.
 const COMPARING_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Drops names, over and over.

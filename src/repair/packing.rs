@@ -2,8 +2,8 @@
 
 use crate::limits;
 
-/// Shares records out to messages of at most `most` records and some [`limits::SYNC_BYTES`], in order: each ends with the record
-/// that fills it.
+/// Shares records out to messages of at most `most` records and some [`limits::SYNC_BYTES`], in order: each ends with
+/// the record that fills it.
 pub(crate) fn pack<T>(records: impl IntoIterator<Item = T>, most: usize, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut messages = Vec::new();
     let mut bytes = 0;

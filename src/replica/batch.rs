@@ -215,7 +215,8 @@ fn renew_hints(ops: &[Op], cells: &mut BTreeMap<StorageKey, Cell>, wall_ms: u64)
         let Some(cell) = cells.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
         let Some(digest) = cell.record.as_deref().and_then(record::digest) else { continue };
 
-        // What was to go with a hint that is done in this batch, before or after this one was asked for, stays for this one.
+        // What was to go with a hint that is done in this batch, before or after this one was asked for, stays for this
+        // one.
         cell.drop = false;
         for hint in hints {
             let cell = cells.entry(hint.clone()).or_default();
@@ -274,8 +275,8 @@ impl Batch<'_, '_> {
         }
     }
 
-    /// The cell of a record that may be changed, with what was dropped of it lately, if it has no state; a damaged one counts as
-    /// absent.
+    /// The cell of a record that may be changed, with what was dropped of it lately, if it has no state; a damaged one
+    /// counts as absent.
     fn cell(&mut self, storage_key: &StorageKey) -> Result<(&mut Cell, Option<Siblings>), ServeError> {
         let cell = self.cells.entry(storage_key.clone()).or_default();
         if let Some(newer) = &cell.newer {
@@ -362,7 +363,8 @@ impl Batch<'_, '_> {
         Ok(Named::Done { dot, may_replace })
     }
 
-    /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all of that.
+    /// Whether the writer has seen what is not here, which it may know by name only. Its stamp is to be later than all
+    /// of that.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |name: &RequestId| {
             state.has_done(*name) || self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, *name)
@@ -448,7 +450,8 @@ impl Batch<'_, '_> {
             (cell.drop, cell.dirty) = (true, false);
         }
 
-        // A bucket hint of this target need not be looked at: it has the record, as it is here, and the hint stays for others.
+        // A bucket hint of this target need not be looked at: it has the record, as it is here, and the hint stays for
+        // others.
         let Some(owners) = &done.drop_with else { return };
         let waiting = owners.iter().any(|owner| *owner != done.target && self.is_hinted(*owner, &done.storage_key));
         let own = self.own();
@@ -472,8 +475,8 @@ impl Batch<'_, '_> {
 impl Batch<'_, '_> {
     /// Takes a step towards dropping a record; false where it is not as it must be.
     fn reap(&mut self, reap: &Reap) -> bool {
-        // Marks need not be looked at: of what a stand-in keeps under one, it holds the record, and an owner that may lack it
-        // is asked itself.
+        // Marks need not be looked at: of what a stand-in keeps under one, it holds the record, and an owner that may
+        // lack it is asked itself.
         let hinted = |owner: &NodeId| {
             self.cells.get(&hint_record::storage_key(*owner, &reap.storage_key)).is_some_and(Cell::is_there)
         };

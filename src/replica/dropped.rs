@@ -1,11 +1,11 @@
 //! What was dropped in a tree, said to an owner whose storage went back and may hold it still.
 //!
-//! The proof: the *frontier* of a namespace in a partition is the latest stamp of anything that this node dropped in it. It
-//! was dropped only while the trees of all owners were found equal, after all of that had died (see `repair::reap`); so then this node
-//! had every version with a stamp up to the frontier that any owner had. Such a version that it has neither now, nor in the
-//! context of what it has, was dropped by all. Of a version with a later stamp nothing is said: it may be an
-//! acknowledged write that others have lost. The frontier lies in the storage of which it speaks, so a storage that went
-//! back itself, or lost everything, says less, and nothing wrong.
+//! The proof: the *frontier* of a namespace in a partition is the latest stamp of anything that this node dropped in
+//! it. It was dropped only while the trees of all owners were found equal, after all of that had died (see
+//! `repair::reap`); so then this node had every version with a stamp up to the frontier that any owner had. Such a
+//! version that it has neither now, nor in the context of what it has, was dropped by all. Of a version with a later
+//! stamp nothing is said: it may be an acknowledged write that others have lost. The frontier lies in the storage of
+//! which it speaks, so a storage that went back itself, or lost everything, says less, and nothing wrong.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -83,7 +83,8 @@ impl Replica {
     }
 }
 
-/// The partition and those that it was cut from, back to the founding: what was said of a partition is true of its parts.
+/// The partition and those that it was cut from, back to the founding: what was said of a partition is true of its
+/// parts.
 fn lineage(partition: PartitionId, founded: Partitions) -> impl Iterator<Item = PartitionId> {
     let cut_from =
         move |partition: &PartitionId| Some(partition.parent()).filter(|whole| founded.around(*whole).is_some());

@@ -2,8 +2,9 @@
 //!
 //! For good, and in the storage: the *floor*, a count that no dropped record of this storage epoch exceeded among this
 //! node's own dots. New dots count from above it, so that none can name two values. For a while, and in memory: the
-//! *dropped keys*, what each dropped record had seen. A message that was under way when the record was dropped finds that all
-//! it brings has been superseded. It needs no disk: with the process its connections end, and all that is in them.
+//! *dropped keys*, what each dropped record had seen. A message that was under way when the record was dropped finds
+//! that all it brings has been superseded. It needs no disk: with the process its connections end, and all that is in
+//! them.
 
 use std::collections::BTreeMap;
 

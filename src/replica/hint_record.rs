@@ -1,8 +1,8 @@
-//! Hints: "this owner lacks this record", kept beside the data in a bucket of their own; and *bucket hints*, "this owner may
-//! lack whatever lies in this bucket", which stand for all hints beyond a target's budget.
+//! Hints: "this owner lacks this record", kept beside the data in a bucket of their own; and *bucket hints*, "this
+//! owner may lack whatever lies in this bucket", which stand for all hints beyond a target's budget.
 //!
-//! Neither holds a value: the record itself lies at its ordinary place, also on a node that only stands in. A hint or bucket hint
-//! is written in one batch with its record. Who makes which is not decided here.
+//! Neither holds a value: the record itself lies at its ordinary place, also on a node that only stands in. A hint or
+//! bucket hint is written in one batch with its record. Who makes which is not decided here.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};

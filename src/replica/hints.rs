@@ -184,8 +184,8 @@ impl HintBudget {
         self.counting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on a target's hints are being counted. What is stored from here on is said to be, so that the next count is
-    /// not left out.
+    /// From now on a target's hints are being counted. What is stored from here on is said to be, so that the next
+    /// count is not left out.
     pub(crate) fn begin_count(&self, target: NodeId) {
         self.counting().insert(target, HintCounts::default());
         self.fresh().remove(&target);
@@ -224,7 +224,8 @@ impl Replica {
         &self.hint_budget
     }
 
-    /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket hints.
+    /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket
+    /// hints.
     pub(crate) fn hint_places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
         let place = |target: &NodeId| {
             if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {

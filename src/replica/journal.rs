@@ -1,8 +1,8 @@
-//! What has changed here of late, for those who watch keys: places of records in the order in which they were written, in memory
-//! only, and only while somebody watches.
+//! What has changed here of late, for those who watch keys: places of records in the order in which they were written,
+//! in memory only, and only while somebody watches.
 //!
-//! Whoever asks for more than is remembered has the records read instead (see [`crate::coordinate::changes`]). So this may
-//! forget whenever it is in doubt, and never needs to be complete; it must only never seem to be.
+//! Whoever asks for more than is remembered has the records read instead (see [`crate::coordinate::changes`]). So this
+//! may forget whenever it is in doubt, and never needs to be complete; it must only never seem to be.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,8 @@ use crate::types::{Bucket, Epoch};
 use crate::version::Stamp;
 use crate::wire::changes::{JournalOffset, Reach};
 
-/// How long changes are remembered after the last question: whoever was away for so long need not have all records read.
+/// How long changes are remembered after the last question: whoever was away for so long need not have all records
+/// read.
 const LINGERS: Duration = Duration::from_secs(600);
 /// How long a batch may still be stored after nobody could say whether it was.
 const DOUBT_LASTS: Duration = Duration::from_secs(30);
@@ -128,7 +129,8 @@ impl Journal {
         (state.next, state.reach(before(epoch, floor, wall_ms())))
     }
 
-    /// The changes from a place on whose namespaced keys begin with the prefix; `None` when they are not all remembered.
+    /// The changes from a place on whose namespaced keys begin with the prefix; `None` when they are not all
+    /// remembered.
     pub(crate) fn since(
         &self,
         place: JournalOffset,

@@ -1,6 +1,7 @@
 //! The records that this node saw last in each other storage.
 //!
-//! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this process.
+//! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this
+//! process.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -163,8 +163,8 @@ impl Replica {
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Names and stores new versions that have [`Room`] in one operation, unless this replica is behind their writers; one outcome
-    /// each, in order.
+    /// Names and stores new versions that have [`Room`] in one operation, unless this replica is behind their writers;
+    /// one outcome each, in order.
     pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<Minting, ServeError>>, ServeError> {
         self.ask(|reply| Op::Mint(mints, reply)).await
     }
@@ -193,7 +193,8 @@ impl Replica {
         join_all(parts).await.into_iter().flatten().collect()
     }
 
-    /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores that.
+    /// Whether a write of this key was replaced here. If its name says that it was sent twice, the next batch stores
+    /// that.
     pub(crate) fn was_replaced(&self, storage_key: &StorageKey, request: RequestId) -> Result<bool, ServeError> {
         let hash = self.places.hash();
         let mut replaced = self.replaced.lock();
@@ -234,7 +235,8 @@ impl Replica {
         Ok(held.into_iter().map(|held| held.value).collect())
     }
 
-    /// The same, with whether they need to be checked, for somebody who waits only so long: what has not begun by then is not done.
+    /// The same, with whether they need to be checked, for somebody who waits only so long: what has not begun by then
+    /// is not done.
     pub(crate) async fn fetch_held(
         &self,
         storage_keys: Vec<StorageKey>,

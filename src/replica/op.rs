@@ -110,7 +110,8 @@ pub(crate) struct Mint {
     pub(crate) was_replaced: bool,
     /// Whether the other owners were asked for what this node may lack.
     pub(crate) has_asked: bool,
-    /// Whether it is refused if the storage has gone back by the time it is named: others would get what was dropped with it.
+    /// Whether it is refused if the storage has gone back by the time it is named: others would get what was dropped
+    /// with it.
     pub(crate) needs_whole: bool,
     /// Places of the hints or bucket hints for the owners, when this node is none of them and stands in for all.
     pub(crate) hints: Vec<StorageKey>,
@@ -123,14 +124,14 @@ impl Mint {
     }
 }
 
-/// What an overwrite replaces. One that was long on its way may have been sent to another node as well, and its client have gone on
-/// from there: what was written since then stays.
+/// What an overwrite replaces. One that was long on its way may have been sent to another node as well, and its client
+/// have gone on from there: what was written since then stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
     /// By the wall clock. Until then it replaces all there is, afterwards only what was written by then.
     pub(crate) until_ms: u64,
-    /// Whether it was so long on its way here. Otherwise what this node has written before it was asked for before it, too, however
-    /// long both have waited.
+    /// Whether it was so long on its way here. Otherwise what this node has written before it was asked for before it,
+    /// too, however long both have waited.
     pub(crate) came_late: bool,
 }
 
@@ -154,8 +155,8 @@ pub(crate) struct Merged {
 pub(crate) enum Minting {
     /// It was.
     Done(Minted),
-    /// It has no name yet, since its writer has seen what is not here, or it is an overwrite that took long and will replace nothing
-    /// but what is here: the other owners are to be asked first.
+    /// It has no name yet, since its writer has seen what is not here, or it is an overwrite that took long and will
+    /// replace nothing but what is here: the other owners are to be asked first.
     Behind(Box<Mint>),
 }
 
@@ -218,7 +219,8 @@ impl Room {
 /// A hint that reached its owner, by its own hint or by a bucket hint.
 #[derive(Debug)]
 pub(crate) struct RemoveHint {
-    /// The place of the record; [all of a bucket](hint_record::all_of) when all that its bucket hint speaks of has arrived.
+    /// The place of the record; [all of a bucket](hint_record::all_of) when all that its bucket hint speaks of has
+    /// arrived.
     pub(crate) storage_key: StorageKey,
     /// The owner that has it now.
     pub(crate) target: NodeId,
@@ -268,7 +270,8 @@ impl Op {
         matches!(self, Self::Mint(_, reply) if reply.is_closed())
     }
 
-    /// Whether it may be done before it is on disk. What is dropped since others own it is dropped again if it comes back.
+    /// Whether it may be done before it is on disk. What is dropped since others own it is dropped again if it comes
+    /// back.
     pub(crate) fn may_be_unsynced(&self) -> bool {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),

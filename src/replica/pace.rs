@@ -1,22 +1,24 @@
-//! How fast work in the background may go: fetching and dropping of partitions, anti-entropy, hints, reading for the trees.
+//! How fast work in the background may go: fetching and dropping of partitions, anti-entropy, hints, reading for the
+//! trees.
 //!
-//! One share of the time for all of it, however many pieces are worked on at once; it works by resting after each piece, in
-//! proportion to what that took. Its rules (Dynamo §6.5), applied every half second, or every few where requests are few:
+//! One share of the time for all of it, however many pieces are worked on at once; it works by resting after each
+//! piece, in proportion to what that took. Its rules (Dynamo §6.5), applied every half second, or every few where
+//! requests are few:
 //!
 //! 1. While nobody asks for anything the share doubles, so that soon it is all of the time.
 //! 2. When requests come, and where work begins beside them, the share is at its floor, at which everything still ends.
 //! 3. While there is hardly any work, or no more than the floor, requests take what they take undisturbed: the 99th
 //!    percentiles of each kind are kept, of the last five to ten seconds.
-//! 4. While more than one in a hundred takes longer than that by a quarter, or longer than the configured target, the share
-//!    is halved; one alone says nothing.
+//! 4. While more than one in a hundred takes longer than that by a quarter, or longer than the configured target, the
+//!    share is halved; one alone says nothing.
 //! 5. Otherwise it grows by a quarter.
 //!
-//! A node that others fetch from, and one that fetches, each keep to their own share; so a change goes at the pace of the
-//! slower.
+//! A node that others fetch from, and one that fetches, each keep to their own share; so a change goes at the pace of
+//! the slower.
 //!
-//! Filling a copy that is missing comes before all that: until it is there, one more failure may cost a read or a record. It
-//! has half of the time, whatever requests take. So a piece is followed by a rest as long as itself, and as pieces are small,
-//! requests wait for one of them at most.
+//! Filling a copy that is missing comes before all that: until it is there, one more failure may cost a read or a
+//! record. It has half of the time, whatever requests take. So a piece is followed by a rest as long as itself, and as
+//! pieces are small, requests wait for one of them at most.
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -148,8 +150,8 @@ impl Pace {
         }
     }
 
-    /// Does a piece of work that somebody else asks for, once the rests of those before are over. Its own rest comes after the
-    /// answer: whoever goes from node to node with what they ask has the share of each.
+    /// Does a piece of work that somebody else asks for, once the rests of those before are over. Its own rest comes
+    /// after the answer: whoever goes from node to node with what they ask has the share of each.
     pub(crate) async fn in_turn<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
         let rested = self.state().rested[0];
         if let Some(rested) = rested {
@@ -210,8 +212,8 @@ impl State {
         (self.since, self.before, self.worked, self.alone) = (now, requests, Duration::ZERO, alone);
     }
 
-    /// How many requests there were of kinds of which it is known how long they take undisturbed, and how many of them took
-    /// longer than they may.
+    /// How many requests there were of kinds of which it is known how long they take undisturbed, and how many of them
+    /// took longer than they may.
     fn late(&self, news: &Requests, target: Duration) -> (u64, u64) {
         let bearable = |kind| self.calm.p99(kind).map(|calm| target.min(calm * SLOWER.0 / SLOWER.1));
         let known = news.iter().enumerate().filter_map(|(kind, news)| Some((news, bearable(kind)?)));

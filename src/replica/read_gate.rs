@@ -1,9 +1,9 @@
-//! Whether what this storage holds may be told. A storage that went back in time takes writes and answers no reads until it
-//! has caught up; who finds that out, and how it catches up, is not known here.
+//! Whether what this storage holds may be told. A storage that went back in time takes writes and answers no reads
+//! until it has caught up; who finds that out, and how it catches up, is not known here.
 //!
-//! A storage can go back under its running node. Its epoch changes at that moment, and what is known of it is known of the
-//! epoch before. So whatever is read to be told, or given to another node, counts only if the epoch was the same before and
-//! after.
+//! A storage can go back under its running node. Its epoch changes at that moment, and what is known of it is known of
+//! the epoch before. So whatever is read to be told, or given to another node, counts only if the epoch was the same
+//! before and after.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +27,8 @@ use crate::wire::sync::TreeId;
 pub(crate) enum Phase {
     /// The others are being asked what they last saw of it.
     Asking,
-    /// Reads only: its storage holds all that was seen in it, and has no room to note that this node has started. What it named
-    /// before that, it might name again.
+    /// Reads only: its storage holds all that was seen in it, and has no room to note that this node has started. What
+    /// it named before that, it might name again.
     Unnoted,
     /// All.
     Serving,
@@ -61,8 +61,8 @@ struct State {
     own: Checkpoint,
     /// Batches that had been written when the mark was last raised.
     marked_at: u64,
-    /// Trees that hold nothing any more that others have dropped. Known for as long as the storage loses nothing: a renewal of the epoch
-    /// on this node's own request changes nothing of it.
+    /// Trees that hold nothing any more that others have dropped. Known for as long as the storage loses nothing: a
+    /// renewal of the epoch on this node's own request changes nothing of it.
     checked: BTreeSet<TreeId>,
 }
 
@@ -147,8 +147,8 @@ impl ReadGate {
         }
     }
 
-    /// What this node's counts begin above since it was started. What an earlier start from the same copy may have named
-    /// counts below.
+    /// What this node's counts begin above since it was started. What an earlier start from the same copy may have
+    /// named counts below.
     pub(super) fn start_floor(&self) -> u64 {
         self.state().own.starts.saturating_sub(1).min(limits::STARTS_MAX) << limits::COUNTS_PER_START_BITS
     }
@@ -276,8 +276,8 @@ impl Replica {
         &self.gate
     }
 
-    /// Waits until it is known whether this node answers reads, and refuses them when it does not. Returns the epoch of what is
-    /// read; [`Replica::still_reads`] says afterwards whether it was that.
+    /// Waits until it is known whether this node answers reads, and refuses them when it does not. Returns the epoch of
+    /// what is read; [`Replica::still_reads`] says afterwards whether it was that.
     pub(crate) async fn wait_until_readable(&self, deadline: Instant) -> Result<Epoch, ServeError> {
         let epoch = self.epoch();
         if self.gate.answers(epoch) {
@@ -294,15 +294,16 @@ impl Replica {
         if self.gate.answers(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.no_reads()) }
     }
 
-    /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped them.
+    /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped
+    /// them.
     pub(crate) async fn fetch_to_give(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
         let records = self.fetch(storage_keys).await?;
         self.still_reads(epoch).map(|()| records)
     }
 
-    /// The epoch in which what a tree holds may be given to others, if it may: not while it may hold what they have dropped.
-    /// What was read then counts if this says the same afterwards.
+    /// The epoch in which what a tree holds may be given to others, if it may: not while it may hold what they have
+    /// dropped. What was read then counts if this says the same afterwards.
     pub(crate) fn offers(&self, tree: TreeId) -> Option<Epoch> {
         let epoch = self.epoch();
         self.gate.may_offer(tree, epoch).then_some(epoch)

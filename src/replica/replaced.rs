@@ -1,30 +1,32 @@
 //! Which requests were replaced here, so that a late copy of one changes nothing.
 //!
-//! The problem is a request that is coordinated twice, and one of its versions turns up when the other was replaced long ago:
-//! [`crate::version::names`] tells of it, and how the records themselves recognise most of these *late twins*. What they cannot
-//! hold is remembered here. A version that comes with a remembered name is left out of the record, and its dot counts as seen, so
-//! that it goes from every replica that has it. A coordinator that is asked for a write with such a name answers that it is done.
+//! The problem is a request that is coordinated twice, and one of its versions turns up when the other was replaced
+//! long ago: [`crate::version::names`] tells of it, and how the records themselves recognise most of these *late
+//! twins*. What they cannot hold is remembered here. A version that comes with a remembered name is left out of the
+//! record, and its dot counts as seen, so that it goes from every replica that has it. A coordinator that is asked for
+//! a write with such a name answers that it is done.
 //!
 //! *Why it does not run out.*
 //!
-//! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the other owners
-//!    before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client sends one more to one node
-//!    after another, and reports success only once that is answered (`client::call`). So the coordinator of an acknowledged write
-//!    knows, and each owner that answered it.
+//! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the
+//!    other owners before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client
+//!    sends one more to one node after another, and reports success only once that is answered (`client::call`). So the
+//!    coordinator of an acknowledged write knows, and each owner that answered it.
 //! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
 //! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
 //! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
-//! 5. A twin reaches every owner in the end, so it meets one that has its name, unless all of these have lost their disks
-//!    or given up the key meanwhile.
+//! 5. A twin reaches every owner in the end, so it meets one that has its name, unless all of these have lost their
+//!    disks or given up the key meanwhile.
 //!
-//! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in memory, for
-//! [`limits::REPLACED_LASTS`]. That is also all that helps a client of 0.1.0, which sends no notice.
+//! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in
+//! memory, for [`limits::REPLACED_LASTS`]. That is also all that helps a client of 0.1.0, which sends no notice.
 //!
-//! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under this epoch:
-//! whoever has that version has seen the write, and the write goes wherever that version comes, with or without its twin. When the
-//! storage may have lost something its epoch changes, and only the names stay that it still has. A damaged record
-//! may have been the only copy of that version, so the batch that overwrites it notes that the names of its key count no more.
-//! Where keys are damaged, too, nobody knows which records are missing, and no stored name of that storage counts any more.
+//! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under
+//! this epoch: whoever has that version has seen the write, and the write goes wherever that version comes, with or
+//! without its twin. When the storage may have lost something its epoch changes, and only the names stay that it still
+//! has. A damaged record may have been the only copy of that version, so the batch that overwrites it notes that the
+//! names of its key count no more. Where keys are damaged, too, nobody knows which records are missing, and no stored
+//! name of that storage counts any more.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -128,7 +130,8 @@ impl Replaced {
         Ok(())
     }
 
-    /// What a batch is to store that replaces these requests. `sent_twice` are replaced ones that records have no room for.
+    /// What a batch is to store that replaces these requests. `sent_twice` are replaced ones that records have no room
+    /// for.
     pub(crate) fn storing(&self, mut replaced: Vec<Name>, mut sent_twice: Vec<Name>) -> Storing {
         sent_twice.extend(replaced.iter().filter(|name| self.sent_twice.has(notice(**name))));
 

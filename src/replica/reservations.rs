@@ -6,8 +6,9 @@
 //! are memory only: one that is lost with the process makes its write fail, never succeed twice. They hold up no write
 //! that has no condition.
 //!
-//! A coordinator that falls silent holds up nobody for long: another attempt at the same write takes its place at once, another
-//! write once the reservation has lapsed. While nobody has, an owner still takes what comes late: nothing was granted against it.
+//! A coordinator that falls silent holds up nobody for long: another attempt at the same write takes its place at once,
+//! another write once the reservation has lapsed. While nobody has, an owner still takes what comes late: nothing was
+//! granted against it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -81,8 +82,8 @@ impl Reservations {
         Ok(true)
     }
 
-    /// Begins the write of a reserved key at its coordinator: the reservation stands until the returned value is dropped, which
-    /// ends it.
+    /// Begins the write of a reserved key at its coordinator: the reservation stands until the returned value is
+    /// dropped, which ends it.
     ///
     /// # Errors
     /// `Unavailable` when it has lapsed: nothing must be written then.
@@ -90,8 +91,8 @@ impl Reservations {
         self.begin_if(storage_key, token, Reservation::stands)
     }
 
-    /// The same at another owner, to which the coordinator sends what it has written: also after the time, while nobody else
-    /// has reserved the key.
+    /// The same at another owner, to which the coordinator sends what it has written: also after the time, while nobody
+    /// else has reserved the key.
     ///
     /// # Errors
     /// `Unavailable` when somebody has.

@@ -1,8 +1,8 @@
 //! What the storage remembers of requests that were sent twice: that they were, and that they were replaced.
 //!
-//! A copy of such a request may lie on the disk of a node that is away, for days. So its name is kept as a tombstone is: neither its
-//! age nor the number of others removes it, only the proof that no copy is left (`repair::names`). Why that is enough says
-//! [`replaced`](crate::replica::replaced).
+//! A copy of such a request may lie on the disk of a node that is away, for days. So its name is kept as a tombstone
+//! is: neither its age nor the number of others removes it, only the proof that no copy is left (`repair::names`). Why
+//! that is enough says [`replaced`](crate::replica::replaced).
 //!
 //! The names of one batch are one entry of the storage, under a rising number. All of them are in memory, too.
 
@@ -38,8 +38,8 @@ pub(crate) fn notice(name: Name) -> Name {
     !name
 }
 
-/// What is remembered of a key whose record was damaged here: what replaced its requests may have gone with it. No request has
-/// this name, since those that are hashed are plain.
+/// What is remembered of a key whose record was damaged here: what replaced its requests may have gone with it. No
+/// request has this name, since those that are hashed are plain.
 pub(crate) fn damage(hash: &ClusterHash, storage_key: &StorageKey) -> Name {
     hash.write(&storage_key.key, u64::MAX, u64::MAX)
 }

@@ -65,7 +65,8 @@ pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
     storage_keys
 }
 
-/// Decodes what was read. What this node has checked and kept in memory since is not hashed again, which is most of the work.
+/// Decodes what was read. What this node has checked and kept in memory since is not hashed again, which is most of the
+/// work.
 pub(crate) fn decode(hash: &ClusterHash, storage_keys: &[StorageKey], stored: Vec<impl Into<Held>>) -> Vec<Stored> {
     let decode = |(storage_key, held): (&StorageKey, Held)| {
         let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);

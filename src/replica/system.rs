@@ -20,7 +20,8 @@ use crate::wire::recovery::Checkpoint;
 const DOMAIN: &[u8] = b"past";
 /// The same for the floor.
 const FLOOR: &[u8] = b"floor";
-/// What the keys of requests that were sent twice have in common. They are the last in order, so that counting can stop there.
+/// What the keys of requests that were sent twice have in common. They are the last in order, so that counting can stop
+/// there.
 const SENT_TWICE: &[u8] = b"twice";
 
 /// What a storage says of itself.
@@ -67,8 +68,8 @@ fn seen_of(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
 
-/// Where the frontier of a namespace in a partition is kept: of a namespace, since what is dropped in one says nothing of
-/// another that comes to have as many copies later.
+/// Where the frontier of a namespace in a partition is kept: of a namespace, since what is dropped in one says nothing
+/// of another that comes to have as many copies later.
 pub(crate) fn frontier_key(own: NodeId, partition: PartitionId, namespace: &str) -> StorageKey {
     storage_key(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
 }

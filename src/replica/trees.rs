@@ -1,7 +1,8 @@
 //! This node's hash trees, shared by the write loop, which keeps them, and anti-entropy, which compares them.
 //!
-//! The lock is held for the arithmetic of one batch or one page, never while anything is waited for. What the trees are is
-//! [`crate::merkle`]'s; this knows which namespace has how many copies, and reads records no further than their digests.
+//! The lock is held for the arithmetic of one batch or one page, never while anything is waited for. What the trees are
+//! is [`crate::merkle`]'s; this knows which namespace has how many copies, and reads records no further than their
+//! digests.
 
 pub(crate) mod file;
 
@@ -51,8 +52,8 @@ impl Trees {
         Self { hash: *view.hash(), state: Mutex::new(state) }
     }
 
-    /// Goes on with another description of the cluster, before anything works by it. Where a namespace is to have another
-    /// number of copies, or has it now, or partitions were cut, all trees are made anew.
+    /// Goes on with another description of the cluster, before anything works by it. Where a namespace is to have
+    /// another number of copies, or has it now, or partitions were cut, all trees are made anew.
     pub(crate) fn follow(&self, view: &ClusterView) {
         let mut state = self.lock();
         let next = copies(view);

@@ -1,5 +1,5 @@
-//! Going through what is stored, page by page, in the order of the keys: all records of a partition, or what is in a bucket
-//! under keys that begin alike.
+//! Going through what is stored, page by page, in the order of the keys: all records of a partition, or what is in a
+//! bucket under keys that begin alike.
 //!
 //! A [`Walk`] knows where it is and where it ends. Work in the background has it rest after each page, for as long as
 //! the pace says, which goes by what reading the page and working on it took. What becomes of errors is the caller's to

@@ -1,5 +1,5 @@
-//! The loop that writes: it takes what is waiting, reads the records concerned, decides in memory ([`batch`]), and stores the
-//! result as one atomic batch.
+//! The loop that writes: it takes what is waiting, reads the records concerned, decides in memory ([`batch`]), and
+//! stores the result as one atomic batch.
 
 use std::sync::Arc;
 
@@ -145,8 +145,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Reads what the storage remembers of requests that were replaced, and forgets what is remembered of another epoch. False when
-    /// the storage lost its own meanwhile.
+    /// Reads what the storage remembers of requests that were replaced, and forgets what is remembered of another
+    /// epoch. False when the storage lost its own meanwhile.
     async fn read_sent_twice(&mut self, epoch: Epoch) -> Result<bool, ServeError> {
         let mut names = match SentTwice::read(&self.engine, &self.hash, self.node).await {
             Err(StoreError::EpochChanged) => return Ok(false),
@@ -281,9 +281,9 @@ async fn store(
     written
 }
 
-/// What goes into one batch with the first operation: whatever else is waiting, also after the tasks that are ready have
-/// had their turns. For operations come in bunches, and whoever begins with the first of a bunch lets all others wait
-/// for a write, perhaps to disk, that serves one.
+/// What goes into one batch with the first operation: whatever else is waiting, also after the tasks that are ready
+/// have had their turns. For operations come in bunches, and whoever begins with the first of a bunch lets all others
+/// wait for a write, perhaps to disk, that serves one.
 pub(super) async fn gather(first: Write, inbox: &mut mpsc::Receiver<Write>) -> Vec<Write> {
     let mut weight = first.op.weight();
     let mut storage_keys = first.op.storage_keys();

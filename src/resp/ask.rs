@@ -1,7 +1,8 @@
 //! One command on its way to the store: reading keys, replacing them, and changing them exactly.
 //!
-//! All that reads, changes and writes a key goes through [`CommandScope::change`]: the value is read at a majority of the owners and
-//! stored under the condition that nobody has written it since; whoever was faster is followed by another try.
+//! All that reads, changes and writes a key goes through [`CommandScope::change`]: the value is read at a majority of
+//! the owners and stored under the condition that nobody has written it since; whoever was faster is followed by
+//! another try.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -227,7 +228,8 @@ impl CommandScope {
         written.map_err(|error| Refusal::from_store(&error, true))
     }
 
-    /// Writes several keys, each in place of whatever it holds, or deletes those without a value. Each stands and fails alone.
+    /// Writes several keys, each in place of whatever it holds, or deletes those without a value. Each stands and fails
+    /// alone.
     pub(super) async fn replace_all(&self, pairs: Vec<(Bytes, Option<Bytes>)>) -> Result<(), Refusal> {
         let mut groups: BTreeMap<&Namespace, Vec<_>> = BTreeMap::new();
         for (key, value) in pairs {
@@ -288,8 +290,8 @@ impl CommandScope {
         }
     }
 
-    /// Changes a key: `decide` is told what it holds and says what is to become of it, and what to answer. It is asked again
-    /// when somebody else wrote the key meanwhile. Nothing was changed when it refuses.
+    /// Changes a key: `decide` is told what it holds and says what is to become of it, and what to answer. It is asked
+    /// again when somebody else wrote the key meanwhile. Nothing was changed when it refuses.
     pub(super) async fn change<T: Send>(
         &self,
         key: &Bytes,
@@ -343,8 +345,8 @@ impl CommandScope {
         }
     }
 
-    /// Writes a key, in place of whatever it holds or under a condition, until it is known what became of it, or the time is up.
-    /// Where an attempt may have succeeded, a condition that does not hold any more says nothing of it.
+    /// Writes a key, in place of whatever it holds or under a condition, until it is known what became of it, or the
+    /// time is up. Where an attempt may have succeeded, a condition that does not hold any more says nothing of it.
     async fn write(
         &self,
         namespace: &Namespace,

@@ -1,5 +1,5 @@
-//! The cluster as clients of Redis Cluster want it: 16 384 slots, dealt out evenly to the nodes that answer. Every node serves every
-//! key, so a client that goes by this needs no redirection, and one that is wrong loses nothing.
+//! The cluster as clients of Redis Cluster want it: 16 384 slots, dealt out evenly to the nodes that answer. Every node
+//! serves every key, so a client that goes by this needs no redirection, and one that is wrong loses nothing.
 //!
 //! Where the others listen is not told by them: at the same distance from their QUIC port as here.
 

@@ -1,7 +1,7 @@
 //! One connection: commands are begun as they come and answered in their order.
 //!
-//! Commands on different keys are worked on at the same time, in this one task. One that touches a key which an earlier one
-//! writes, or that writes a key which an earlier one reads, waits for it, so that a client sees its own writes.
+//! Commands on different keys are worked on at the same time, in this one task. One that touches a key which an earlier
+//! one writes, or that writes a key which an earlier one reads, waits for it, so that a client sees its own writes.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -358,8 +358,8 @@ fn unknown(words: &Words) -> Refusal {
     Refusal::err(format!("unknown command '{name}', with args beginning with: {shown}"))
 }
 
-/// Reads what has come; 0 at the end. A connection that is silent has no buffer: bytes are read beside it first, unless room
-/// was made for a large word.
+/// Reads what has come; 0 at the end. A connection that is silent has no buffer: bytes are read beside it first, unless
+/// room was made for a large word.
 async fn read<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) -> io::Result<usize> {
     if input.capacity() - input.len() > PIECE {
         return tokio::io::AsyncReadExt::read_buf(stream, input).await;

@@ -171,8 +171,8 @@ async fn welcome(
     Box::pin(connection::serve(stream, session)).await
 }
 
-/// Who comes from this machine: where there are users, the one without a password, if there is one; else somebody who may do
-/// everything.
+/// Who comes from this machine: where there are users, the one without a password, if there is one; else somebody who
+/// may do everything.
 fn anybody(server: &Server) -> Option<Identity> {
     match &server.settings.users {
         Some(users) => users.nobody().cloned(),

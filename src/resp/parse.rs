@@ -1,7 +1,8 @@
-//! Reads commands out of the bytes of a connection: arrays of strings with their lengths, and lines as a person types them.
+//! Reads commands out of the bytes of a connection: arrays of strings with their lengths, and lines as a person types
+//! them.
 //!
-//! A reader of our own, since it faces strangers: it keeps what it has read of a command that comes in pieces, nests nothing,
-//! believes no length before it is within its limits, and says what is wrong in Redis's words.
+//! A reader of our own, since it faces strangers: it keeps what it has read of a command that comes in pieces, nests
+//! nothing, believes no length before it is within its limits, and says what is wrong in Redis's words.
 
 use bytes::Buf;
 use bytes::Bytes;
@@ -37,8 +38,8 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// The next command, if it is there as a whole; its words are slices of `from`. `known` is whether the client has said
-    /// who it is: others may not send much.
+    /// The next command, if it is there as a whole; its words are slices of `from`. `known` is whether the client has
+    /// said who it is: others may not send much.
     pub(super) fn next(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, Malformed> {
         while self.missing == 0 {
             match from.first() {
@@ -171,8 +172,8 @@ pub(super) fn number(digits: &[u8]) -> Option<i64> {
     if negative { Some(below) } else { below.checked_neg() }
 }
 
-/// The words of a line, with quotes as in a shell: `"..."` with escapes, `'...'` without. `None` when quotes are not closed, or
-/// a word goes on behind them.
+/// The words of a line, with quotes as in a shell: `"..."` with escapes, `'...'` without. `None` when quotes are not
+/// closed, or a word goes on behind them.
 fn split(line: &[u8]) -> Option<Words> {
     let mut words = Vec::new();
     let mut rest = line;

@@ -60,8 +60,8 @@ impl Refusal {
         Self(Cow::Owned(format!("ERR {text}")))
     }
 
-    /// What the store says, under the word that tells a program what it can do: `TRYAGAIN` when nothing was done and trying again
-    /// may help, `UNCERTAIN` when a write may have happened.
+    /// What the store says, under the word that tells a program what it can do: `TRYAGAIN` when nothing was done and
+    /// trying again may help, `UNCERTAIN` when a write may have happened.
     pub(super) fn from_store(error: &ServeError, writes: bool) -> Self {
         let word = match error {
             error if writes && may_have_happened(error) => "UNCERTAIN",

@@ -1,8 +1,8 @@
-//! What one client has the node hold in memory: commands that have not come to their end, commands under way, and answers that it
-//! has not read.
+//! What one client has the node hold in memory: commands that have not come to their end, commands under way, and
+//! answers that it has not read.
 //!
-//! A client may ask for many large values at once and read none of them. So a large value that finds no room is dropped, and
-//! read again when all answers before it are gone: then there is always room for one.
+//! A client may ask for many large values at once and read none of them. So a large value that finds no room is
+//! dropped, and read again when all answers before it are gone: then there is always room for one.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

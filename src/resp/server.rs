@@ -15,8 +15,8 @@ use crate::node::Local;
 use crate::resp::users::Users;
 use crate::types::Namespace;
 
-/// Turns that commands take which read, change and write a key: one for each part of its hash, so that those of one node do not
-/// get in each other's way.
+/// Turns that commands take which read, change and write a key: one for each part of its hash, so that those of one
+/// node do not get in each other's way.
 const TURNS: usize = 1024;
 
 /// How the listener serves.

@@ -172,8 +172,8 @@ pub(super) fn time(session: &mut Session, _: &Words) -> Answer {
     Ok(Reply::Array(vec![Reply::word(&(now / 1_000).to_string()), Reply::word(&(now % 1_000 * 1_000).to_string())]))
 }
 
-/// How many replicas answer the reads and hold the writes of this connection: `CONSISTENCY [READ level] [WRITE level]`, where
-/// `default` is what the namespace says.
+/// How many replicas answer the reads and hold the writes of this connection: `CONSISTENCY [READ level] [WRITE level]`,
+/// where `default` is what the namespace says.
 pub(super) fn consistency(session: &mut Session, words: &Words) -> Answer {
     let mut rest = &words[1..];
     while let [which, level, more @ ..] = rest {

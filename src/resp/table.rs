@@ -37,8 +37,9 @@ pub(super) struct Command {
     /// How many words it has, its name among them; so many at least where it is below zero.
     pub(super) arity: i32,
     pub(super) does: Does,
-    /// The first word that is a key, the last one, counted from the end where it is below zero, and from one to the next. Where
-    /// the last number is 0, the second is the word that says how many keys follow it, and the first is a key besides.
+    /// The first word that is a key, the last one, counted from the end where it is below zero, and from one to the
+    /// next. Where the last number is 0, the second is the word that says how many keys follow it, and the first is a
+    /// key besides.
     keys: (usize, i32, usize),
     pub(super) run: Run,
 }

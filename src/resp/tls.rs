@@ -1,4 +1,5 @@
-//! TLS as clients of Redis speak it: they may show a certificate, and may come without one and say who they are by a password.
+//! TLS as clients of Redis speak it: they may show a certificate, and may come without one and say who they are by a
+//! password.
 
 use std::sync::Arc;
 use std::sync::Mutex;

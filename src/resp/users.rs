@@ -53,7 +53,8 @@ impl Users {
         text.map_err(|error| UsersError::Unreadable(path.display().to_string(), error))?.parse()
     }
 
-    /// Who comes with this name and password. Passwords are compared by their hashes, so that the time it takes tells nothing.
+    /// Who comes with this name and password. Passwords are compared by their hashes, so that the time it takes tells
+    /// nothing.
     pub(super) fn identify(&self, name: &str, password: &[u8]) -> Option<&Identity> {
         let given = digest::digest(&digest::SHA256, password);
         let user = self.0.get(name)?;

@@ -1,9 +1,9 @@
 //! Placement: which nodes own which partition, and in which order.
 //!
 //! The hash space is cut into Q equal partitions ([`Partitions`]). A [`Ring`] gives each of them an ordered list of
-//! distinct owners. It is a pure function of the cluster's hash key, Q, the replica count and the *set* of members: every
-//! node that knows the same members computes the same ring, in whatever order it heard of them, so concurrent joins
-//! commute and nothing has to be agreed on.
+//! distinct owners. It is a pure function of the cluster's hash key, Q, the replica count and the *set* of members:
+//! every node that knows the same members computes the same ring, in whatever order it heard of them, so concurrent
+//! joins commute and nothing has to be agreed on.
 //!
 //! How it is computed:
 //!
@@ -21,9 +21,9 @@
 //! - No node owns more than 5 % above its ideal, or one partition above it where that is more.
 //! - A join or leave moves on average at most 1.3 times the least possible while Q is at least 4 times the number of
 //!   nodes to the power of 1.5 ([`Partitions::suits_nodes`]; three replicas: 1024 for 40 nodes, 2048 for 64, 4096 for
-//!   101, 8192 for 161, 16384 for 256). With fewer partitions the tight capacity costs movement: at Q = 1024 about twice
-//!   the least at 100 nodes, and 1.5 to 5 times at 200, most where the ideal passes a whole number. A function of the set
-//!   alone cannot remember where slack was used, so balance has the precedence; more partitions give both.
+//!   101, 8192 for 161, 16384 for 256). With fewer partitions the tight capacity costs movement: at Q = 1024 about
+//!   twice the least at 100 nodes, and 1.5 to 5 times at 200, most where the ideal passes a whole number. A function of
+//!   the set alone cannot remember where slack was used, so balance has the precedence; more partitions give both.
 //!   Somewhat more, up to 1.4, is moved where there are a few more zones than replicas.
 //! - Lists for different replica counts are computed apart: the one for three need not be a prefix of the one for five,
 //!   because capacities kept rank by rank would leave each rank less slack.
@@ -32,9 +32,10 @@
 //!
 //! # Partitions that were cut
 //!
-//! Q may be doubled ([`Counts`]). The ring for 2Q leaves half of the data where the one for Q has it, and keeps what holds
-//! above as if there had been 2Q from the beginning; a function that kept all of it would keep its unevenness, too. Until
-//! owners are placed by the new count, both halves of a partition go where the whole went ([`Ring::cut_into`]).
+//! Q may be doubled ([`Counts`]). The ring for 2Q leaves half of the data where the one for Q has it, and keeps what
+//! holds above as if there had been 2Q from the beginning; a function that kept all of it would keep its unevenness,
+//! too. Until owners are placed by the new count, both halves of a partition go where the whole went
+//! ([`Ring::cut_into`]).
 //!
 //! It deliberately knows nothing of who is alive, of transfers, or of how members are learnt.
 
@@ -65,8 +66,8 @@ use crate::types::Zone;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingMember {
     pub id: NodeId,
-    /// Whom it is placed like: itself, or the node whose place it has taken. With another node in the same seat, a ring is
-    /// the same but for that node.
+    /// Whom it is placed like: itself, or the node whose place it has taken. With another node in the same seat, a ring
+    /// is the same but for that node.
     pub seat: NodeId,
     /// Its failure zone.
     pub zone: Zone,
@@ -221,8 +222,9 @@ impl Ring {
         self.partitions.of(self.hash.position(namespace, key))
     }
 
-    /// The owners of a partition, or of the one that it was cut from: distinct, the first being the preferred coordinator.
-    /// Empty when the ring has no member with weight, and for a partition that is more than one of this ring's.
+    /// The owners of a partition, or of the one that it was cut from: distinct, the first being the preferred
+    /// coordinator. Empty when the ring has no member with weight, and for a partition that is more than one of this
+    /// ring's.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
         let around = self.partitions.around(partition);
         let Some(index) = around.and_then(|partition| self.partitions.place(partition)) else { return &[] };
@@ -231,8 +233,8 @@ impl Ring {
     }
 
     /// All members with weight that do not own the partition, in the order in which they stand in for owners that do
-    /// not answer: zones that have no owner first, and spread by partition and weight, so that the load of a failed node
-    /// is shared by all.
+    /// not answer: zones that have no owner first, and spread by partition and weight, so that the load of a failed
+    /// node is shared by all.
     pub fn stand_ins(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.around(partition) else { return Vec::new() };

@@ -1,10 +1,10 @@
 //! Which nodes own which partition: deferred acceptance between partitions and nodes with capacities.
 //!
 //! Each partition takes the nodes that score best for it and do not turn it down; a node that is full turns down the
-//! partitions that score worst for it, and these look further. Both sides rank by the same score, so there is exactly one
-//! outcome in which no partition and node would rather have each other, and it does not depend on who proposed first.
-//! Zones are respected throughout: which sets of owners are allowed has the structure of a matroid, so a partition that
-//! is turned down replaces that one owner and keeps the others.
+//! partitions that score worst for it, and these look further. Both sides rank by the same score, so there is exactly
+//! one outcome in which no partition and node would rather have each other, and it does not depend on who proposed
+//! first. Zones are respected throughout: which sets of owners are allowed has the structure of a matroid, so a
+//! partition that is turned down replaces that one owner and keeps the others.
 //!
 //! The order of owners is not decided here.
 
@@ -263,7 +263,8 @@ impl<'a> Chains<'a> {
     }
 }
 
-/// Whether the chain that reached `node` uses the partition already: two swaps of one partition are not checked together.
+/// Whether the chain that reached `node` uses the partition already: two swaps of one partition are not checked
+/// together.
 fn on_chain(reached: &BTreeMap<usize, (usize, usize)>, start: usize, mut node: usize, partition: usize) -> bool {
     while node != start {
         let (used, from) = reached[&node];

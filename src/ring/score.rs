@@ -1,13 +1,13 @@
 //! The score of each (partition, node) pair: weighted rendezvous hashing with less noise.
 //!
 //! In plain rendezvous hashing a score is an independent random number, and how many partitions a node wins varies
-//! accordingly. Here a node's scores are a random *permutation* of Q evenly spaced numbers (with a random rest below the
-//! spacing). Every node has equally many good scores, which takes away about two thirds of the variance of its load, and
-//! with it what capacities have to correct.
+//! accordingly. Here a node's scores are a random *permutation* of Q evenly spaced numbers (with a random rest below
+//! the spacing). Every node has equally many good scores, which takes away about two thirds of the variance of its
+//! load, and with it what capacities have to correct.
 //!
-//! When every partition is cut in two, one half keeps the scores of the whole and the other gets new ones, a permutation
-//! of their own ([`Counts`]). So half of the data stays where it was, and loads vary no more than where there were as many
-//! partitions from the beginning.
+//! When every partition is cut in two, one half keeps the scores of the whole and the other gets new ones, a
+//! permutation of their own ([`Counts`]). So half of the data stays where it was, and loads vary no more than where
+//! there were as many partitions from the beginning.
 //!
 //! Floating point is used with addition, multiplication and division alone, which IEEE 754 defines to the bit: all
 //! machines compute the same. Library functions such as `ln` differ between platforms, so there is one of our own.

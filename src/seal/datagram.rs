@@ -1,9 +1,9 @@
 //! Sealing and opening.
 //!
-//! A datagram is a header, the sealed bytes, and a tag of 16 bytes. The header is version (1 byte), a mark of the cluster
-//! (2), the key's identifier (4), the sender (8), its boot (8) and a counter (6); it is authenticated together with the
-//! cluster's whole identifier. Each sender has a key of its own for each boot, derived from the cluster's by HKDF, and the
-//! counter is the nonce.
+//! A datagram is a header, the sealed bytes, and a tag of 16 bytes. The header is version (1 byte), a mark of the
+//! cluster (2), the key's identifier (4), the sender (8), its boot (8) and a counter (6); it is authenticated together
+//! with the cluster's whole identifier. Each sender has a key of its own for each boot, derived from the cluster's by
+//! HKDF, and the counter is the nonce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

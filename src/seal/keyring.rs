@@ -1,7 +1,7 @@
 //! The keys of a cluster as a replicated set: additions, uses and removals merge in any order to the same result.
 //!
-//! Which key is preferred for sealing is a function of the set alone. When a node may begin to follow it is the sealer's
-//! matter.
+//! Which key is preferred for sealing is a function of the set alone. When a node may begin to follow it is the
+//! sealer's matter.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

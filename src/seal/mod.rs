@@ -1,9 +1,9 @@
 //! Sealed datagrams: what members of a cluster send each other by UDP, which nobody else can read, forge or repeat.
 //!
 //! A datagram names its sender, the sender's boot and a counter; key and nonce are made from these, so that no nonce is
-//! ever used twice. The keys are in a [`Keyring`], a set that merges in any order. This neither sends anything nor draws
-//! keys, asks no clock, and knows nothing of what the datagrams say. That a sender is who it says it is holds only among
-//! those who have the key: records inside are signed apart.
+//! ever used twice. The keys are in a [`Keyring`], a set that merges in any order. This neither sends anything nor
+//! draws keys, asks no clock, and knows nothing of what the datagrams say. That a sender is who it says it is holds
+//! only among those who have the key: records inside are signed apart.
 
 mod datagram;
 mod keyring;

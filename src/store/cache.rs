@@ -1,7 +1,9 @@
-//! Values that were read or written lately, by their keys. Whoever changes a record tells the cache; it knows no engine.
+//! Values that were read or written lately, by their keys. Whoever changes a record tells the cache; it knows no
+//! engine.
 //!
-//! A lookup costs what it waits for memory, so it touches two places: a hash table, and one allocation with key and value. An
-//! overwrite uses that allocation again. When room runs out the earliest record goes, unless it was read since its last turn.
+//! A lookup costs what it waits for memory, so it touches two places: a hash table, and one allocation with key and
+//! value. An overwrite uses that allocation again. When room runs out the earliest record goes, unless it was read
+//! since its last turn.
 
 #![expect(clippy::disallowed_types, reason = "the order of the tables is never seen")]
 

@@ -269,7 +269,8 @@ async fn batches_are_seen_whole_or_not_at_all(engine: &Engine) {
             engine.write(engine.epoch(), batch).await.unwrap();
         }
     };
-    // Eight reads of one call may straddle a batch, but a batch that was seen is seen by the next call, under each storage key.
+    // Eight reads of one call may straddle a batch, but a batch that was seen is seen by the next call, under each
+    // storage key.
     let reader = async {
         let mut floor = None;
         for _ in 0..60 {

@@ -1,10 +1,10 @@
 //! Whether a storage that is opened may go on under its epoch.
 //!
 //! A dot (node, epoch, counter) must never name two values. The counters live in the stored records, so the epoch may
-//! stay only when the storage surely holds everything that it ever acknowledged or showed. The evidence is a [`StoragePosition`]
-//! inside the storage, changed with every durable commit, and a [`SavedPosition`] of it in a small file beside: an older copy
-//! of either does not fit the other. In doubt the epoch is renewed; that costs one more actor in causal contexts.
-//! Deciding is pure: reading and writing positions and memos is the engines' work.
+//! stay only when the storage surely holds everything that it ever acknowledged or showed. The evidence is a
+//! [`StoragePosition`] inside the storage, changed with every durable commit, and a [`SavedPosition`] of it in a small
+//! file beside: an older copy of either does not fit the other. In doubt the epoch is renewed; that costs one more
+//! actor in causal contexts. Deciding is pure: reading and writing positions and memos is the engines' work.
 
 use rand::RngExt;
 use serde::Deserialize;
@@ -57,8 +57,8 @@ pub(crate) enum Verdict {
     Renew(&'static str),
 }
 
-/// Weighs the evidence when a storage is opened. `whole` says that the storage surely lost nothing since the position file's
-/// session began, as far as the engine can know without comparing position and position file.
+/// Weighs the evidence when a storage is opened. `whole` says that the storage surely lost nothing since the position
+/// file's session began, as far as the engine can know without comparing position and position file.
 pub(crate) fn judge(position: Option<&StoragePosition>, saved: Option<&SavedPosition>, whole: bool) -> Verdict {
     let Some(position) = position else {
         return Verdict::Renew("the storage is empty");

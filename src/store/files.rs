@@ -17,8 +17,8 @@ use std::sync::PoisonError;
 /// Held while a file is replaced: two tasks, or an engine that was dropped and the next, may be at the same one.
 static REPLACING: Mutex<()> = Mutex::new(());
 
-/// Replaces a file as a whole, readable by this user only; it is on disk when this returns, and a crash before that leaves
-/// the one before.
+/// Replaces a file as a whole, readable by this user only; it is on disk when this returns, and a crash before that
+/// leaves the one before.
 ///
 /// # Errors
 /// When the file or its directory cannot be written.

@@ -139,8 +139,8 @@ impl ScanPage {
     }
 }
 
-/// What an engine gives for a record that lies in a damaged place of its files. No record is empty, so whoever checks it
-/// finds it damaged, as one that was damaged on the way here; writing it anew is what repairs it.
+/// What an engine gives for a record that lies in a damaged place of its files. No record is empty, so whoever checks
+/// it finds it damaged, as one that was damaged on the way here; writing it anew is what repairs it.
 pub const UNREADABLE: Bytes = Bytes::new();
 
 /// What is stored at a place, and whether it may have changed since somebody checked it.
@@ -185,8 +185,8 @@ pub struct StoreSize {
     pub keys: u64,
     /// Those of them in [`Bucket::SYSTEM`].
     pub system: u64,
-    /// Bytes as the engine knows them: memory, keys and values; embedded, its files with what was overwritten there; Redis, the
-    /// memory of the whole server.
+    /// Bytes as the engine knows them: memory, keys and values; embedded, its files with what was overwritten there;
+    /// Redis, the memory of the whole server.
     pub bytes: u64,
 }
 
@@ -270,7 +270,8 @@ impl Engine {
         each!(self, engine => engine.epoch())
     }
 
-    /// Whether it may lack a batch, without a trace of its keys, and yet have later ones. Other losses take all from some moment on.
+    /// Whether it may lack a batch, without a trace of its keys, and yet have later ones. Other losses take all from
+    /// some moment on.
     pub(crate) fn has_gaps(&self) -> bool {
         matches!(self, Self::Embedded(engine) if engine.has_gaps())
     }
@@ -309,8 +310,8 @@ impl Engine {
         self.read(storage_keys).await
     }
 
-    /// The same records for somebody who writes next what follows from them, and whether Redis was taken at its word of before:
-    /// then it is [`Engine::write`], or [`Engine::confirm`], that asks whether it still has them.
+    /// The same records for somebody who writes next what follows from them, and whether Redis was taken at its word of
+    /// before: then it is [`Engine::write`], or [`Engine::confirm`], that asks whether it still has them.
     pub(crate) async fn get_to_write(&self, storage_keys: &[StorageKey]) -> Result<(Vec<Held>, bool), StoreError> {
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
@@ -321,8 +322,8 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Sees that the storage still has what [`Engine::get_to_write`] remembered at this epoch, for somebody who need not write
-    /// anything.
+    /// Sees that the storage still has what [`Engine::get_to_write`] remembered at this epoch, for somebody who need
+    /// not write anything.
     ///
     /// # Errors
     /// As [`Engine::write`].
@@ -331,7 +332,8 @@ impl Engine {
         if self.epoch() == epoch { Ok(()) } else { Err(StoreError::EpochChanged) }
     }
 
-    /// The same records if all of them are in memory, so that nobody needs to wait for them. `None` says nothing about them.
+    /// The same records if all of them are in memory, so that nobody needs to wait for them. `None` says nothing about
+    /// them.
     pub(crate) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         let buckets = each!(self, engine => engine.buckets());
         if storage_keys.len() > limits::STORE_CALL_MAX
@@ -367,8 +369,8 @@ impl Engine {
         self.apply(epoch, batch, Terms { synced: false, is_checked: false }).await
     }
 
-    /// As one of these, for somebody who knows all values to be good, and need not check them again while they are in memory:
-    /// [`Engine::get_to_write`] says which are.
+    /// As one of these, for somebody who knows all values to be good, and need not check them again while they are in
+    /// memory: [`Engine::get_to_write`] says which are.
     pub(crate) async fn write_checked(
         &self,
         epoch: Epoch,
@@ -391,8 +393,8 @@ impl Engine {
     }
 
     /// Reads a bucket's records whose keys begin with `prefix`, in order, from behind the key `after`. The page
-    /// ends after `limit` records, or after the record with which keys and values fill `bytes`. Damaged places are passed
-    /// over and told.
+    /// ends after `limit` records, or after the record with which keys and values fill `bytes`. Damaged places are
+    /// passed over and told.
     ///
     /// # Errors
     /// As [`Engine::get_many`].

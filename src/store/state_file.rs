@@ -57,9 +57,9 @@ impl StateFile {
         }
     }
 
-    /// Replaces the content by a value, away from the threads that serve the network; it is on disk when this returns. `turn`
-    /// goes along with the write to its end, also when nobody waits for that any more: where writes must keep their order, it
-    /// is the right to write.
+    /// Replaces the content by a value, away from the threads that serve the network; it is on disk when this returns.
+    /// `turn` goes along with the write to its end, also when nobody waits for that any more: where writes must keep
+    /// their order, it is the right to write.
     pub(crate) async fn save_value<T: Serialize, U: Send + 'static>(
         &self,
         value: &T,
@@ -101,8 +101,8 @@ impl StateFile {
         self.load_as(|body| Some(body.to_vec()))
     }
 
-    /// Like [`StateFile::load`], decoded: what does not decode is damaged, too. What is damaged and no secret is set aside under
-    /// another name.
+    /// Like [`StateFile::load`], decoded: what does not decode is damaged, too. What is damaged and no secret is set
+    /// aside under another name.
     fn load_as<T>(&self, decode: impl Fn(&[u8]) -> Option<T>) -> io::Result<Option<T>> {
         let Some(own) = &self.path else { return Ok(None) };
         let mut damaged = false;

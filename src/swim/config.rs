@@ -7,8 +7,8 @@ use crate::limits;
 /// How fast members are probed, suspected and told of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Time between two probes by a healthy member, on average. Three of four go to the next member in the order of identifiers,
-    /// the rest round robin through a shuffled list.
+    /// Time between two probes by a healthy member, on average. Three of four go to the next member in the order of
+    /// identifiers, the rest round robin through a shuffled list.
     pub probe_interval: Duration,
     /// How long a direct ping may take before relays and a stream are tried. Members that are known to be farther
     /// away get four times their round-trip time.

@@ -24,14 +24,14 @@
 //!
 //! - *Only who looked itself declares.* A suspicion that is heard of starts no timer of death. Those who probed in vain
 //!   accuse; the three members before the accused in the order of identifiers, and relays that failed, look at once
-//!   and confirm. Accusers go on probing until the end, and one answer withdraws the accusation. A claim of death counts
-//!   where it names enough accusers; otherwise it is a suspicion.
+//!   and confirm. Accusers go on probing until the end, and one answer withdraws the accusation. A claim of death
+//!   counts where it names enough accusers; otherwise it is a suspicion.
 //! - *Every datagram says what its sender holds about its receiver*, so whoever is wrongly suspected, held dead, or
 //!   known by an old record, learns it from whoever speaks to it and answers with its record.
 //! - *Every datagram carries a digest of its sender's view.* Members that differ for long synchronise over QUIC; those
 //!   that agree never do.
-//! - *Three of four probes go to the next member in the order of identifiers*, in even turns, so that each member is looked
-//!   at in each turn for certain, not only on average. The others go round robin through a shuffled list.
+//! - *Three of four probes go to the next member in the order of identifiers*, in even turns, so that each member is
+//!   looked at in each turn for certain, not only on average. The others go round robin through a shuffled list.
 //! - *A closed port is evidence*: it starts a short round of all kinds of probes at once, and a suspicion which enough
 //!   members confirm, two of whom saw it, is short. One forged refusal leads to one answered ping.
 //! - *A process that was stopped does not blame others*: when deadlines are found long past, probes are dropped and
@@ -41,16 +41,19 @@
 //!
 //! # What was chosen, and why
 //!
-//! Times are those of [`Config::lan`]; figures are of `tests/sim/gossip` in a release build (`figures`, which prints them).
+//! Times are those of [`Config::lan`]; figures are of `tests/sim/gossip` in a release build (`figures`, which prints
+//! them).
 //!
-//! A host that falls silent must be seen by all within 5 s at any size. The first probe comes within 1.5 s (a turn takes
-//! 1.3 s), fails after 0.7 s, and the suspicion lasts 1.8 s where three confirm it, which they do within it; fresh news are
-//! sent on at once. Only the last grows with the size: a thousand know 0.4 s later than three. The shortest suspicion could be
-//! 1.4 s or less without a false death in simulation; the rest of the five seconds is given to processes that are woken late.
+//! A host that falls silent must be seen by all within 5 s at any size. The first probe comes within 1.5 s (a turn
+//! takes 1.3 s), fails after 0.7 s, and the suspicion lasts 1.8 s where three confirm it, which they do within it;
+//! fresh news are sent on at once. Only the last grows with the size: a thousand know 0.4 s later than three. The
+//! shortest suspicion could be 1.4 s or less without a false death in simulation; the rest of the five seconds is given
+//! to processes that are woken late.
 //!
-//! A probe sends up to four direct pings, asks three relays, of which each pings twice, and tries a stream, because at 40 %
-//! loss each way one ping with its answer fails in 64 of 100 cases. While a suspicion lasts, each accuser repeats that every 0.4 s,
-//! so a healthy member has about nine direct and two dozen relayed chances to answer each of them, beside its refutation.
+//! A probe sends up to four direct pings, asks three relays, of which each pings twice, and tries a stream, because at
+//! 40 % loss each way one ping with its answer fails in 64 of 100 cases. While a suspicion lasts, each accuser repeats
+//! that every 0.4 s, so a healthy member has about nine direct and two dozen relayed chances to answer each of them,
+//! beside its refutation.
 //!
 //! | members | killed: seen by all, median and worst | silent: seen by all, median and worst | runs |
 //! |---|---|---|---|
@@ -59,8 +62,8 @@
 //! | 128 | 1.90 s, 2.82 s | 3.38 s, 4.20 s | 100 |
 //! | 1000 | 2.04 s, 2.70 s | 3.52 s, 4.20 s | 10 |
 //!
-//! Simulated hosts are as terse as Linux, which says only about once a second to each other host that a port is closed. Real
-//! processes are in `netem/README.md`. The other presets, 200 runs each (`presets::figures`):
+//! Simulated hosts are as terse as Linux, which says only about once a second to each other host that a port is closed.
+//! Real processes are in `netem/README.md`. The other presets, 200 runs each (`presets::figures`):
 //!
 //! | preset, members, surroundings | killed: median and worst | silent: median and worst |
 //! |---|---|---|
@@ -73,8 +76,8 @@
 //!
 //! An idle member sends 211 B/s, sealing and headers included (40 and 28 bytes a datagram), whatever the size. At 40 %
 //! loss it sends 2.5 kB/s among 16, 3.7 kB/s among 32 and 13 kB/s among 128, since each refutation is a signed record
-//! that all tell each other. Rounds of gossip bound it: three datagrams each 200 ms, 20 kB/s, beside what probes carry. The
-//! core takes about 16 microseconds of CPU a second for an idle member.
+//! that all tell each other. Rounds of gossip bound it: three datagrams each 200 ms, 20 kB/s, beside what probes carry.
+//! The core takes about 16 microseconds of CPU a second for an idle member.
 
 mod chance;
 mod claims;
@@ -287,8 +290,8 @@ impl Swim {
         }
     }
 
-    /// A process that was stopped finds its deadlines long past. What it did not hear meanwhile is nobody's fault, so that
-    /// everything it waits for has as much time left as when it was stopped.
+    /// A process that was stopped finds its deadlines long past. What it did not hear meanwhile is nobody's fault, so
+    /// that everything it waits for has as much time left as when it was stopped.
     fn notice_pause(&mut self, now: Duration) {
         let Some(due) = self.timers.next() else { return };
         let late = now.saturating_sub(due);

@@ -262,8 +262,8 @@ impl Swim {
         }
     }
 
-    /// A member answered by a stream, perhaps while it was still probed; `before` is how often it had done so in turn although
-    /// its port was closed, and how often it had answered by detours.
+    /// A member answered by a stream, perhaps while it was still probed; `before` is how often it had done so in turn
+    /// although its port was closed, and how often it had answered by detours.
     fn answered_by_stream(&mut self, now: Duration, from: NodeId, before: (u32, u32), in_time: bool) {
         let Some(member) = self.table.get_mut(from) else { return };
         let (before, detours) = before;
@@ -294,8 +294,8 @@ impl Swim {
         }
     }
 
-    /// A member whose round trip is longer than a probe waits answers none in time, so nothing else would tell how far away it is,
-    /// and each look at it would accuse it anew.
+    /// A member whose round trip is longer than a probe waits answers none in time, so nothing else would tell how far
+    /// away it is, and each look at it would accuse it anew.
     fn learn_from_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(member) = self.table.get_mut(from) else { return };
         let took =

@@ -93,8 +93,8 @@ pub struct Record {
     pub cluster: u64,
     /// The member's name.
     pub name: NodeName,
-    /// Drawn at each start of the process, with the time of the start in its high bits. Of two live processes with one name
-    /// that hold as much, the one whose instance is larger yields.
+    /// Drawn at each start of the process, with the time of the start in its high bits. Of two live processes with one
+    /// name that hold as much, the one whose instance is larger yields.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
     /// Rises with each change of the record and each refutation.

@@ -1,4 +1,5 @@
-//! Dropping what this node owns no more, once every owner has compared its tree with this node's and has all that is here.
+//! Dropping what this node owns no more, once every owner has compared its tree with this node's and has all that is
+//! here.
 //!
 //! Records that this node keeps hints for stay until these are delivered, also where it stands in.
 
@@ -26,8 +27,8 @@ use crate::wire::sync::TreeId;
 
 /// Pause between looks, while nothing can be dropped.
 const CALM: Duration = Duration::from_secs(10);
-/// The same after something was dropped: what stood in the way of the rest, mostly another exchange, is soon over. It doubles
-/// up to the other one.
+/// The same after something was dropped: what stood in the way of the rest, mostly another exchange, is soon over. It
+/// doubles up to the other one.
 const SOON: Duration = Duration::from_millis(250);
 /// For how long a layout has been settled before anything is dropped: coordinators that hear of it late find those who
 /// owned data before as they were.

@@ -1,4 +1,5 @@
-//! Fetching what this node is to own, from those who own it: each partition's hash tree is brought together with theirs.
+//! Fetching what this node is to own, from those who own it: each partition's hash tree is brought together with
+//! theirs.
 //!
 //! Begun anew after whatever broke it off; what is here already is seen by the trees and does not travel again.
 
@@ -127,8 +128,8 @@ pub(super) fn wanted(base: &Base) -> usize {
 
 /// What this node is to own and may lack.
 ///
-/// A present owner may lack what N - W of them lack. That is as good for the next quorums as it was for the present ones
-/// while N stays: so it fetches only where the number of copies changes.
+/// A present owner may lack what N - W of them lack. That is as good for the next quorums as it was for the present
+/// ones while N stays: so it fetches only where the number of copies changes.
 pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
@@ -242,7 +243,8 @@ mod tests {
         ClusterView::new(info).unwrap()
     }
 
-    /// A write is at W of the present owners, whichever. Once the next ones have fetched, a quorum of them must have it.
+    /// A write is at W of the present owners, whichever. Once the next ones have fetched, a quorum of them must have
+    /// it.
     #[test]
     fn whatever_the_numbers_of_copies_no_quorum_of_the_next_owners_lacks_a_write() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {

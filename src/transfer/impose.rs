@@ -1,9 +1,11 @@
-//! A change that one node decides alone, when most of those who own data are gone for good and no majority can agree any more.
+//! A change that one node decides alone, when most of those who own data are gone for good and no majority can agree
+//! any more.
 //!
-//! A node cannot tell a majority that is gone from one that is cut off and goes on, so an administrator has to say it, and it
-//! is done only for a member that does not answer, and only while no majority does. If it was wrong, both sides take writes
-//! until they hear of each other. Then all go by the layout that was imposed, since its version is the higher one
-//! ([`Layout::imposed_by`]); those that it removed hand over what only they have, as every removed member does that comes back.
+//! A node cannot tell a majority that is gone from one that is cut off and goes on, so an administrator has to say it,
+//! and it is done only for a member that does not answer, and only while no majority does. If it was wrong, both sides
+//! take writes until they hear of each other. Then all go by the layout that was imposed, since its version is the
+//! higher one ([`Layout::imposed_by`]); those that it removed hand over what only they have, as every removed member
+//! does that comes back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +21,8 @@ use crate::types::NodeName;
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::ServeError;
 
-/// Has the layout changed by this node alone: as `make` says, or, while the change before cannot be completed because of the
-/// member that is given up, so that nothing is expected of that one any more.
+/// Has the layout changed by this node alone: as `make` says, or, while the change before cannot be completed because
+/// of the member that is given up, so that nothing is expected of that one any more.
 pub(super) async fn impose(
     mover: &Arc<Mover>,
     change: &Change,

@@ -1,6 +1,6 @@
 //! Carrying a change through its stages: the member that owns data and is up with the lowest identifier asks all the
-//! others how far they are, and has the next stage agreed on. Two that think so do no harm. Every node also asks now and
-//! then whether there is a layout it has not heard of.
+//! others how far they are, and has the next stage agreed on. Two that think so do no harm. Every node also asks now
+//! and then whether there is a layout it has not heard of.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,9 +56,9 @@ pub(super) async fn run(mover: Arc<Mover>) {
     }
 }
 
-/// Asks another node for its layout. It need not be a member: all that this node knows as members may have left meanwhile.
-/// Where nothing speaks for a later one, only its version is asked for first: a layout grows with the cluster, and is most of
-/// what an idle node would send.
+/// Asks another node for its layout. It need not be a member: all that this node knows as members may have left
+/// meanwhile. Where nothing speaks for a later one, only its version is asked for first: a layout grows with the
+/// cluster, and is most of what an idle node would send.
 async fn refresh(mover: &Arc<Mover>, is_routine: bool) {
     let others = mover.peers.linked();
     if others.is_empty() {

@@ -1,5 +1,5 @@
-//! Who owns data, as this node takes part in it: it works by the latest layout it has heard of, votes on the next, fetches
-//! what it is to own, and drops what it owns no more.
+//! Who owns data, as this node takes part in it: it works by the latest layout it has heard of, votes on the next,
+//! fetches what it is to own, and drops what it owns no more.
 //!
 //! `propose` has a layout agreed on, `lead` carries a change through its stages, `join` asks for this node's own share,
 //! `copy` fetches, `cleanup` drops. What a layout means, and when a change goes on, is [`crate::layout`]'s to say.
@@ -133,8 +133,8 @@ impl Mover {
         let (was_member, copied, copied_in) = {
             let mut state = self.ownership.state();
             state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
-            // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running when
-            // the first layout came has no such vote, nor has one that has just got its share.
+            // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running
+            // when the first layout came has no such vote, nor has one that has just got its share.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
             let may_have_voted = layout.current.has(&own);
             if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
@@ -167,8 +167,8 @@ impl Mover {
         Ok(())
     }
 
-    /// Writes down that this node has not voted yet, before there is a layout on disk: one without a vote is taken for a vote that
-    /// was lost.
+    /// Writes down that this node has not voted yet, before there is a layout on disk: one without a vote is taken for
+    /// a vote that was lost.
     async fn keep_first_vote(&self, turn: Turn) -> Result<Turn, ServeError> {
         let first = {
             let state = self.ownership.state();
@@ -180,7 +180,8 @@ impl Mover {
         }
     }
 
-    /// Refuses coordinators that work by an earlier layout, and waits until this one has ended all that it began by one.
+    /// Refuses coordinators that work by an earlier layout, and waits until this one has ended all that it began by
+    /// one.
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
         let known = self.view().version();
         if known < version {
@@ -285,15 +286,16 @@ struct State {
     was_member: bool,
     abstains_until: Option<Instant>,
     obstacles: Vec<Obstacle>,
-    /// When this node heard of the change under way, in milliseconds since the Unix epoch; 0 when it was before its start.
+    /// When this node heard of the change under way, in milliseconds since the Unix epoch; 0 when it was before its
+    /// start.
     change_began_ms: u64,
     /// The version of the layout by which this node holds nothing any more that it does not own.
     cleaned_up: u64,
 }
 
 impl Ownership {
-    /// Reads what is kept in a data directory, if one is used. Returns the layout that was known last, too. `told` is what the
-    /// cluster says of itself to a node that has nothing.
+    /// Reads what is kept in a data directory, if one is used. Returns the layout that was known last, too. `told` is
+    /// what the cluster says of itself to a node that has nothing.
     pub(crate) fn open(data_dir: Option<&Path>, told: &ClusterInfo) -> io::Result<(Self, Option<Layout>)> {
         let (files, layout, vote) = Files::open(data_dir)?;
         let mut state = State::default();

@@ -1,7 +1,7 @@
 //! Hints for members that are gone: what was kept for one that will not come back goes to those who own it now.
 //!
-//! A hint for a member that is there, but does not own the record any more, is delivered all the same: that one hands over
-//! what it does not own.
+//! A hint for a member that is there, but does not own the record any more, is delivered all the same: that one hands
+//! over what it does not own.
 
 use crate::base::Base;
 use crate::limits;
@@ -60,8 +60,8 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             // Those whom a later change adds copy from these.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
-            // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it compares with
-            // its owners before it drops it.
+            // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it
+            // compares with its owners before it drops it.
             if !owners.contains(&base.id) && !owners.is_empty() {
                 base.replica.hint_for(storage_key.clone(), owners).await?;
             }

@@ -1,4 +1,5 @@
-//! How far this node's work on trees has come: the fetching of those it is to own, the dropping of those it owns no more.
+//! How far this node's work on trees has come: the fetching of those it is to own, the dropping of those it owns no
+//! more.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

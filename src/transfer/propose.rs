@@ -1,5 +1,5 @@
-//! Having the next layout agreed on, by the votes of a majority of those who own data in the present one. What others ask
-//! for is judged here first.
+//! Having the next layout agreed on, by the votes of a majority of those who own data in the present one. What others
+//! ask for is judged here first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -96,7 +96,8 @@ pub(super) async fn decide(
 ) -> Result<Layout, ProposeError> {
     let mut highest = Ballot::default();
     let mut proposed = false;
-    // Grows: two that propose at the same time spoil each other's attempts until one pauses for as long as an attempt takes.
+    // Grows: two that propose at the same time spoil each other's attempts until one pauses for as long as an attempt
+    // takes.
     let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
     let mut rng = mover.env.rng("ownership");
 

@@ -24,12 +24,12 @@ pub(super) struct SavedLayout {
     pub(super) copied_in: Option<Epoch>,
 }
 
-/// The right to write. It goes along with each write to its end, also when nobody waits for that any more: an earlier vote
-/// that reached the disk after a later one would take back what was told.
+/// The right to write. It goes along with each write to its end, also when nobody waits for that any more: an earlier
+/// vote that reached the disk after a later one would take back what was told.
 pub(super) type Turn = tokio::sync::OwnedMutexGuard<()>;
 
-/// The two files. Of the layout the one before is kept, too: an earlier layout is learnt again. An earlier vote would be a
-/// lie, so of votes there is only the last.
+/// The two files. Of the layout the one before is kept, too: an earlier layout is learnt again. An earlier vote would
+/// be a lie, so of votes there is only the last.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) layout: StateFile,

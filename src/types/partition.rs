@@ -1,5 +1,5 @@
-//! Parts of the hash space: partitions, which are owned, compared and moved, and can be cut in two; and the buckets of a
-//! storage, which stay as they are. Who owns them is not said here.
+//! Parts of the hash space: partitions, which are owned, compared and moved, and can be cut in two; and the buckets of
+//! a storage, which stay as they are. Who owns them is not said here.
 
 use std::fmt;
 
@@ -56,8 +56,8 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// One of the parts into which a storage sorts records by their positions: as many as there were partitions when the cluster
-/// was founded. Partitions may be cut later; buckets never change.
+/// One of the parts into which a storage sorts records by their positions: as many as there were partitions when the
+/// cluster was founded. Partitions may be cut later; buckets never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Bucket(pub u32);
@@ -101,8 +101,8 @@ impl Partitions {
         self.0
     }
 
-    /// Up to how many equal nodes this count suits: there a join or leave moves little more than it must, while the load
-    /// stays balanced (measured: see [`crate::ring`]). More nodes work, and move more.
+    /// Up to how many equal nodes this count suits: there a join or leave moves little more than it must, while the
+    /// load stays balanced (measured: see [`crate::ring`]). More nodes work, and move more.
     pub fn suits_nodes(self) -> usize {
         // Q >= 4 n^1.5, in whole numbers.
         let enough = |nodes: &usize| 16 * (*nodes as u64).pow(3) <= u64::from(self.0).pow(2);
@@ -151,7 +151,8 @@ impl Partitions {
         ((bucket.0 << finer)..((bucket.0 + 1) << finer)).map(move |number| self.nth(number))
     }
 
-    /// The one of so many that is this partition, or that this one was cut from. `None` for a larger part of the hash space.
+    /// The one of so many that is this partition, or that this one was cut from. `None` for a larger part of the hash
+    /// space.
     pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
         let finer = partition.bits().checked_sub(self.bits())?;
         Some(PartitionId(partition.0 >> finer))

@@ -1,23 +1,26 @@
 //! The names of writes that were replaced, as versions and contexts carry them.
 //!
-//! A request that is sent twice, because its first reply was late, can be coordinated twice: it becomes two versions, *twins*, with
-//! one [`RequestId`] and two dots. A writer that reads one of them replaces that one. The other may turn up at any time, from a
-//! process that stood still or a node that was cut off, and nothing in a version vector says that it was replaced as well.
+//! A request that is sent twice, because its first reply was late, can be coordinated twice: it becomes two versions,
+//! *twins*, with one [`RequestId`] and two dots. A writer that reads one of them replaces that one. The other may turn
+//! up at any time, from a process that stood still or a node that was cut off, and nothing in a version vector says
+//! that it was replaced as well.
 //!
-//! The simple answer is that the new version remembers the request that it replaced, and the next one that of both. That list
-//! must end somewhere, and a key that is written again and again reaches any end within milliseconds. But a request that was sent
-//! once has no twin. So it is noted which were sent twice ([`RequestId::sent_twice`]), and only these stay when there is no
-//! room for all. A key is written as often as one likes meanwhile: what pushes out such a name is only as many others like it,
-//! each of a write of this key that a node let down. These go into the storage: see `replica::sent_twice`.
+//! The simple answer is that the new version remembers the request that it replaced, and the next one that of both.
+//! That list must end somewhere, and a key that is written again and again reaches any end within milliseconds. But a
+//! request that was sent once has no twin. So it is noted which were sent twice ([`RequestId::sent_twice`]), and only
+//! these stay when there is no room for all. A key is written as often as one likes meanwhile: what pushes out such a
+//! name is only as many others like it, each of a write of this key that a node let down. These go into the storage:
+//! see `replica::sent_twice`.
 //!
-//! Who notes it is the coordinator that is sent a request again, in the version, and the client, in the context from which it
-//! goes on. That lets a reader leave a twin out at once. Where no record has the name, the replicas do: see `replica::replaced`.
+//! Who notes it is the coordinator that is sent a request again, in the version, and the client, in the context from
+//! which it goes on. That lets a reader leave a twin out at once. Where no record has the name, the replicas do: see
+//! `replica::replaced`.
 
 use crate::limits;
 use crate::version::dot::RequestId;
 
-/// Adds a name as the latest. Beyond [`limits::SUPERSEDED_MAX`] the earliest goes that was sent once; if there is none but the
-/// latest, the earliest.
+/// Adds a name as the latest. Beyond [`limits::SUPERSEDED_MAX`] the earliest goes that was sent once; if there is none
+/// but the latest, the earliest.
 pub fn note(names: &mut Vec<RequestId>, name: RequestId) {
     add(names, name);
     trim(names);
@@ -33,7 +36,8 @@ pub(super) fn add(names: &mut Vec<RequestId>, name: RequestId) {
 /// Leaves as many as there may be.
 pub fn trim(names: &mut Vec<RequestId>) {
     while names.len() > limits::SUPERSEDED_MAX {
-        // The latest stays in any case. A writer that goes on from its own write has nothing but this name to tell which it was.
+        // The latest stays in any case. A writer that goes on from its own write has nothing but this name to tell
+        // which it was.
         let earlier = &names[..names.len() - 1];
         names.remove(earlier.iter().position(|one| !one.is_sent_twice()).unwrap_or(0));
     }

@@ -23,9 +23,9 @@ pub struct Version {
     pub expires_at: Option<u64>,
     /// The value; `None` is a tombstone.
     pub value: Option<Bytes>,
-    /// Requests whose versions this one superseded, the latest last and at most [`limits::SUPERSEDED_MAX`]: by these a late
-    /// twin of one of them is recognised, whenever it comes (see [`names`]). Its own name is among them, as one that was sent
-    /// twice, where the coordinator knew that.
+    /// Requests whose versions this one superseded, the latest last and at most [`limits::SUPERSEDED_MAX`]: by these a
+    /// late twin of one of them is recognised, whenever it comes (see [`names`]). Its own name is among them, as one
+    /// that was sent twice, where the coordinator knew that.
     pub supersedes: Vec<RequestId>,
 }
 
@@ -35,7 +35,8 @@ impl Version {
         self.value.is_some() && self.expires_at.is_none_or(|at| wall_ms < at)
     }
 
-    /// The later is the greater. Ties between stamps of two coordinators are broken by the dot, the same on every replica.
+    /// The later is the greater. Ties between stamps of two coordinators are broken by the dot, the same on every
+    /// replica.
     fn age(&self) -> (Stamp, Dot) {
         (self.stamp, self.dot)
     }
@@ -142,8 +143,8 @@ impl Siblings {
         latest.filter(|version| version.is_live(wall_ms))
     }
 
-    /// The versions that no other one supersedes by their request. Of twins it is the one that expires first: a value is to be
-    /// gone when its writer said, not when a node took it up.
+    /// The versions that no other one supersedes by their request. Of twins it is the one that expires first: a value
+    /// is to be gone when its writer said, not when a node took it up.
     fn current(&self) -> impl Iterator<Item = &Version> {
         let rank = |version: &Version| (version.expires_at.unwrap_or(u64::MAX), version.dot);
         let is_first = move |version: &Version| {
@@ -152,8 +153,8 @@ impl Siblings {
         self.versions.iter().filter(move |version| self.successor(version.request).is_none() && is_first(version))
     }
 
-    /// What a writer with this context has not seen, tombstones among it. A write that was coordinated twice has been seen
-    /// with either of its versions; `after` are the writes that the writer has made or read.
+    /// What a writer with this context has not seen, tombstones among it. A write that was coordinated twice has been
+    /// seen with either of its versions; `after` are the writes that the writer has made or read.
     pub fn unseen<'a>(&'a self, seen: &'a Context, after: &[RequestId]) -> impl Iterator<Item = &'a Version> {
         let known: BTreeSet<RequestId> = self
             .versions
@@ -165,7 +166,8 @@ impl Siblings {
         self.current().filter(move |version| !seen.covers(version.dot) && !known.contains(&version.request))
     }
 
-    /// The writes that whoever reads this has seen: first what was superseded lately, then what is here, the latest last.
+    /// The writes that whoever reads this has seen: first what was superseded lately, then what is here, the latest
+    /// last.
     pub fn writes_seen(&self) -> Vec<RequestId> {
         let mut versions: Vec<&Version> = self.versions.iter().collect();
         versions.sort_by_key(|version| version.age());
@@ -208,8 +210,8 @@ impl Siblings {
         self.versions.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum()
     }
 
-    /// Number and bytes of the writes here. One that was coordinated twice counts once: its writer made but one, and is not
-    /// to be refused another because a node was slow.
+    /// Number and bytes of the writes here. One that was coordinated twice counts once: its writer made but one, and is
+    /// not to be refused another because a node was slow.
     pub fn writes(&self) -> (usize, usize) {
         let is_first =
             |(at, version): &(usize, &Version)| self.versions[..*at].iter().all(|twin| twin.request != version.request);
@@ -219,7 +221,8 @@ impl Siblings {
     }
 
     /// Adds a write that has seen `seen`: it supersedes exactly the versions which that covers, and is concurrent
-    /// with the others. Its dot counts from above `floor`: what the actor may have named in a record that was forgotten.
+    /// with the others. Its dot counts from above `floor`: what the actor may have named in a record that was
+    /// forgotten.
     pub fn put(&mut self, seen: &Context, new: NewVersion, actor: Actor, floor: u64) -> Put {
         let NewVersion { request: name, expires_at, value, .. } = new;
         let request = name.plain();
@@ -288,11 +291,11 @@ impl Siblings {
         self.context.merge(&other.context);
     }
 
-    /// What a write that replaces all there is has missed: the versions here that were written before it, beside its own. `None`
-    /// where there are none, and where the write was superseded itself: what came after it has seen it.
+    /// What a write that replaces all there is has missed: the versions here that were written before it, beside its
+    /// own. `None` where there are none, and where the write was superseded itself: what came after it has seen it.
     ///
-    /// Of two writes at the same time only the later replaces the earlier. Would each replace the other, none would be left. One
-    /// that was done before, so that its twin is here, replaces only what was there by then.
+    /// Of two writes at the same time only the later replaces the earlier. Would each replace the other, none would be
+    /// left. One that was done before, so that its twin is here, replaces only what was there by then.
     pub fn unseen_by(&self, write: &Self) -> Option<Context> {
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |one| one.dot).is_ok();
         if !write.versions.iter().all(|version| has(&self.versions, version.dot)) {
@@ -322,7 +325,8 @@ impl Siblings {
         self
     }
 
-    /// Removes the versions that are earlier than this write, as if it had superseded them. Returns whether there were any.
+    /// Removes the versions that are earlier than this write, as if it had superseded them. Returns whether there were
+    /// any.
     pub fn forget_before(&mut self, request: RequestId) -> bool {
         let Some(written) = self.first_done(request.plain()) else { return false };
         let before = self.versions.len();
@@ -356,8 +360,8 @@ impl Siblings {
         replaced
     }
 
-    /// The requests that were sent twice and of which `before` told, as one that was replaced, or that is now, and this state does
-    /// not: there is no room for their names.
+    /// The requests that were sent twice and of which `before` told, as one that was replaced, or that is now, and this
+    /// state does not: there is no room for their names.
     pub fn names_dropped_since(&self, before: &Self) -> Vec<RequestId> {
         let told =
             before.versions.iter().flat_map(|version| version.supersedes.iter().copied().chain([version.name()]));
@@ -379,7 +383,8 @@ impl Siblings {
     }
 }
 
-/// What covers these of some versions, and none of the others: to have seen one is to have seen all before it of the same node.
+/// What covers these of some versions, and none of the others: to have seen one is to have seen all before it of the
+/// same node.
 fn cover<'a>(versions: impl Iterator<Item = &'a Version>, these: impl Fn(&Version) -> bool) -> Context {
     let (these, others): (Vec<&Version>, Vec<&Version>) = versions.partition(|version| these(version));
     let spares = |dot: Dot| !others.iter().any(|one| one.dot.actor == dot.actor && one.dot.counter < dot.counter);
@@ -388,8 +393,8 @@ fn cover<'a>(versions: impl Iterator<Item = &'a Version>, these: impl Fn(&Versio
     context
 }
 
-/// The writes of these versions, without repetition: first those that they superseded, which matter less when there is no room
-/// for all, then their own.
+/// The writes of these versions, without repetition: first those that they superseded, which matter less when there is
+/// no room for all, then their own.
 fn writes_of(versions: &[&Version]) -> Vec<RequestId> {
     let before = versions.iter().flat_map(|version| version.supersedes.iter().copied());
     let mut writes = Vec::with_capacity(limits::SUPERSEDED_MAX + 1);

@@ -163,7 +163,8 @@ fn the_late_twin_of_a_write_that_was_sent_twice_is_recognised_after_any_number_o
     );
 }
 
-/// The second attempt was made, and answered, before the first was taken up: the value is gone when the earlier one says.
+/// The second attempt was made, and answered, before the first was taken up: the value is gone when the earlier one
+/// says.
 #[test]
 fn of_twins_the_one_that_expires_first_counts() {
     let mut state = Siblings::new();

@@ -77,8 +77,8 @@ pub struct About {
     pub awaited: Awaited,
     /// Who may ask for it.
     pub askers: Askers,
-    /// How much work it is, in keys that are read or written; 0 for what is bounded elsewhere and must be answered by a node
-    /// with too much to do, too: what it is, how it is, who is there.
+    /// How much work it is, in keys that are read or written; 0 for what is bounded elsewhere and must be answered by a
+    /// node with too much to do, too: what it is, how it is, who is there.
     pub work: usize,
 }
 
@@ -153,7 +153,8 @@ impl Request {
 }
 
 impl Traced {
-    /// What it counts as. What nodes bring each other, or ask for, without a request of a client's is upkeep: nobody waits for it.
+    /// What it counts as. What nodes bring each other, or ask for, without a request of a client's is upkeep: nobody
+    /// waits for it.
     pub fn kind(&self) -> Kind {
         match self.request {
             Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => Kind::Upkeep,

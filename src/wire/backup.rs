@@ -1,5 +1,5 @@
-//! The messages of backups: whole records, as a quorum of their owners holds them, read page by page and brought back. Only
-//! administrators send them.
+//! The messages of backups: whole records, as a quorum of their owners holds them, read page by page and brought back.
+//! Only administrators send them.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,8 @@ use crate::wire::rpc::{Fetched, ScanCursor};
 /// What is asked for a backup.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum BackupRequest {
-    /// The number by which the node's storage knows its cluster. Where it knows none, it keeps this one, if any is given.
+    /// The number by which the node's storage knows its cluster. Where it knows none, it keeps this one, if any is
+    /// given.
     Lineage(Option<u128>),
     /// A page of a namespace, tombstones and expired values included.
     Page(RecordsPageRequest),
@@ -62,7 +63,8 @@ pub struct MergeRequest {
 pub enum BackupReply {
     /// The number by which the storage knows its cluster.
     Lineage(Option<u128>),
-    /// A page: keys with what is held of them, in the order of buckets, then keys; and where to go on, `None` at the end.
+    /// A page: keys with what is held of them, in the order of buckets, then keys; and where to go on, `None` at the
+    /// end.
     Page {
         /// The keys.
         items: Vec<(Blob, Fetched)>,

@@ -1,7 +1,9 @@
-//! The messages of watching keys: a client asks each node in turn what has changed there, and says what it knows already.
+//! The messages of watching keys: a client asks each node in turn what has changed there, and says what it knows
+//! already.
 //!
-//! What it knows is a [`Moment`]: for each node, up to which of its own writes everything was told. That is enough to tell any
-//! record from one that is known, whoever holds it, whenever it came there, and however long ago the moment was.
+//! What it knows is a [`Moment`]: for each node, up to which of its own writes everything was told. That is enough to
+//! tell any record from one that is known, whoever holds it, whenever it came there, and however long ago the moment
+//! was.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +13,9 @@ use crate::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{GetDone, ScanCursor};
 
-/// A point among the writes that one node has coordinated, which are in this order: by the epoch of its storage, by the start of
-/// its process, by its clock. So a clock that is set back while a node is down puts nothing before what is known.
+/// A point among the writes that one node has coordinated, which are in this order: by the epoch of its storage, by the
+/// start of its process, by its clock. So a clock that is set back while a node is down puts nothing before what is
+/// known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reach {
     pub epoch: Epoch,
@@ -50,7 +53,8 @@ pub struct NodeCursor {
     pub unread: bool,
 }
 
-/// Of a node that has not told anything, what it wrote so long before a watch began is told, too: its clock may be behind.
+/// Of a node that has not told anything, what it wrote so long before a watch began is told, too: its clock may be
+/// behind.
 const SLACK_MS: u64 = 10_000;
 
 /// What somebody who watches knows.
@@ -84,7 +88,8 @@ impl Moment {
         &self.marks
     }
 
-    /// Takes what a node has told since. With more nodes than are remembered, further ones count as those without a mark.
+    /// Takes what a node has told since. With more nodes than are remembered, further ones count as those without a
+    /// mark.
     pub fn note(&mut self, mark: NodeCursor) {
         match self.marks.binary_search_by_key(&mark.node, |mark| mark.node) {
             Ok(at) => self.marks[at] = NodeCursor { reach: mark.reach.max(self.marks[at].reach), ..mark },

@@ -1,5 +1,5 @@
-//! What nodes say to whoever looks for what is wrong: of themselves, of the others, of the last hour, of one key, and of how a
-//! request went.
+//! What nodes say to whoever looks for what is wrong: of themselves, of the others, of the last hour, of one key, and
+//! of how a request went.
 //!
 //! See [`crate::wire::rpc`] for the rules of messages. Judging any of it is not done here.
 

@@ -15,6 +15,7 @@ pub struct HintsFor {
     pub bytes: u64,
     /// Age of the oldest, or of the oldest mark, in milliseconds.
     pub oldest_ms: u64,
-    /// Partitions, as many as the founding had, that are marked: hints beyond the budget collapsed to "all that is kept of it".
+    /// Partitions, as many as the founding had, that are marked: hints beyond the budget collapsed to "all that is kept
+    /// of it".
     pub marked: u64,
 }

@@ -50,8 +50,9 @@ pub enum Despite {
     /// Although it is not safe.
     Danger,
     /// Although no majority of those who own data can agree on it, nor ever will, since they are gone for good. Only a
-    /// member that is gone can be removed or replaced like this. Should the others be alive after all, they are removed, too,
-    /// once they are heard from: what only they hold they hand over, but what they acknowledged meanwhile was not seen here.
+    /// member that is gone can be removed or replaced like this. Should the others be alive after all, they are
+    /// removed, too, once they are heard from: what only they hold they hand over, but what they acknowledged meanwhile
+    /// was not seen here.
     NoMajority,
 }
 

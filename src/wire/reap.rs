@@ -18,8 +18,8 @@ pub struct ReapOrder {
     pub process_epoch: Option<ProcessEpoch>,
     /// The records, at most [`crate::limits::REAP_MESSAGE_KEYS_MAX`].
     pub keys: Vec<DeadRecord>,
-    /// With an order to drop: how far the members' storages had come when they agreed. Kept before anything is dropped, so
-    /// that an older copy of one of them is known for what it is.
+    /// With an order to drop: how far the members' storages had come when they agreed. Kept before anything is dropped,
+    /// so that an older copy of one of them is known for what it is.
     #[serde(rename = "landmarks")]
     pub checkpoints: Vec<(NodeId, Checkpoint)>,
 }

@@ -8,8 +8,8 @@ use crate::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::StorageKeyRef;
 
-/// How far a node's storage had come when it was seen. It only grows, so a storage that is behind what somebody saw of it
-/// was put back to an older copy.
+/// How far a node's storage had come when it was seen. It only grows, so a storage that is behind what somebody saw of
+/// it was put back to an older copy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// How often a node was started on it.

@@ -67,7 +67,8 @@ pub struct RecordsPage {
     pub records: Vec<(Blob, Blob)>,
     /// The last key that was looked at, when that is not yet the end of the range.
     pub covered: Option<Blob>,
-    /// Hashes of the keys whose records the answerer lacks, in this form or at all. Those behind `covered` mean nothing.
+    /// Hashes of the keys whose records the answerer lacks, in this form or at all. Those behind `covered` mean
+    /// nothing.
     pub wanted: Vec<u64>,
 }
 

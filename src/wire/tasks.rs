@@ -12,7 +12,8 @@ use crate::types::NodeName;
 pub struct TasksRequest {
     /// What is to be done.
     pub order: TaskOrder,
-    /// Whether the node passes it on to all others that it is connected to, members or not, and puts their answers together.
+    /// Whether the node passes it on to all others that it is connected to, members or not, and puts their answers
+    /// together.
     pub everywhere: bool,
 }
 
@@ -21,8 +22,8 @@ pub struct TasksRequest {
 pub enum TaskOrder {
     /// Anybody: tell of all tasks.
     List,
-    /// Administrators only: hold this task until it is resumed, also over restarts. Of a change as a whole that is all its
-    /// copying.
+    /// Administrators only: hold this task until it is resumed, also over restarts. Of a change as a whole that is all
+    /// its copying.
     Pause(String),
     /// Administrators only: go on with it.
     Resume(String),

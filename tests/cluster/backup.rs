@@ -1,5 +1,5 @@
-//! Backups of whole clusters: saved under load, restored to another size and another engine, and into a cluster that went on; and
-//! what is exported is imported, by Redis too.
+//! Backups of whole clusters: saved under load, restored to another size and another engine, and into a cluster that
+//! went on; and what is exported is imported, by Redis too.
 
 use std::collections::BTreeMap;
 use std::fs;

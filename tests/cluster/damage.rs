@@ -1,5 +1,5 @@
-//! Damaged files of the embedded engine under real processes: what is lost comes back from the other owners, and what the
-//! node cannot mend by itself it says, with what to type.
+//! Damaged files of the embedded engine under real processes: what is lost comes back from the other owners, and what
+//! the node cannot mend by itself it says, with what to type.
 
 use std::path::PathBuf;
 

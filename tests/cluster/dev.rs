@@ -160,8 +160,8 @@ async fn a_node_that_could_not_be_added_is_forgotten() {
 async fn under_nohup_a_cluster_outlives_its_terminal_and_its_program_may_be_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (own, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
-    // By another process: one that another test starts meanwhile would inherit the open file, and what is open for writing cannot
-    // be run.
+    // By another process: one that another test starts meanwhile would inherit the open file, and what is open for
+    // writing cannot be run.
     assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&own).status().unwrap().success());
     let mut command = std::process::Command::new("nohup");
     command.arg(&own).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));

@@ -1,5 +1,5 @@
-//! What is done to a cluster is found: by `doctor`, at `/health`, in metrics and on the page. And what `key inspect` and
-//! `--explain` tell of a key and of a request.
+//! What is done to a cluster is found: by `doctor`, at `/health`, in metrics and on the page. And what `key inspect`
+//! and `--explain` tell of a key and of a request.
 
 use bytes::Bytes;
 use dynamomini::client::GetOptions;

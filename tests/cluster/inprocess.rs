@@ -96,8 +96,9 @@ struct Member {
 struct Line {
     /// Whether what it sends is lost.
     mute: AtomicBool,
-    /// Whether this life is over. The port stays with the test, so what is left of the endpoint, which outlives its node until
-    /// its connections have drained, would go on taking packets that are the next life's, and answer them with resets.
+    /// Whether this life is over. The port stays with the test, so what is left of the endpoint, which outlives its
+    /// node until its connections have drained, would go on taking packets that are the next life's, and answer them
+    /// with resets.
     over: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! Membership of node processes: killed, ended, restarted, joined, with keys changed under way, and beside another cluster.
+//! Membership of node processes: killed, ended, restarted, joined, with keys changed under way, and beside another
+//! cluster.
 
 use std::path::PathBuf;
 use std::process::Child;

@@ -1,5 +1,5 @@
-//! Owners change while a cluster of processes serves: nodes are added, leave, are replaced and removed, as administrators
-//! type it; what was written is read throughout.
+//! Owners change while a cluster of processes serves: nodes are added, leave, are replaced and removed, as
+//! administrators type it; what was written is read throughout.
 
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::layout::Change;
@@ -15,7 +15,8 @@ const KEYS: usize = 300;
 /// What all nodes are given: few partitions, so that a change is soon done on a machine that runs all tests at once.
 const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
-/// What goes on meanwhile, each answer of which is checked: 20 s of it, longer than the changes take on a quiet machine.
+/// What goes on meanwhile, each answer of which is checked: 20 s of it, longer than the changes take on a quiet
+/// machine.
 const LOAD: Steady = Steady { requests: 600, per_second: 30, keys: 60 };
 
 fn value_of(key: usize) -> String {

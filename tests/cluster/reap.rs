@@ -57,8 +57,8 @@ async fn dropped(cluster: &Cluster, client: &Client) {
     eventually("all nodes drop what was deleted", async || {
         let mut all = true;
         for at in 0..3 {
-            // Dead records are proposed when all owners were found equal since they died; by itself that is looked at twice a
-            // minute, for each pair of owners at a time of its own.
+            // Dead records are proposed when all owners were found equal since they died; by itself that is looked at
+            // twice a minute, for each pair of owners at a time of its own.
             let compare = RepairRequest { partition: None, since_ms: None };
             all &= client.repair(&cluster.name(at), compare).await.is_ok();
             all &= count(cluster, client, at, "reaped").await >= deleted();
@@ -127,8 +127,8 @@ async fn redis_keeps_tombstones_while_a_node_is_away_and_drops_them_when_it_has_
     nothing_returned(&cluster).await;
 }
 
-/// Has a Redis go back to a dump from before keys were deleted and dropped: under a running node, or with all that the node
-/// keeps beside it while that is down.
+/// Has a Redis go back to a dump from before keys were deleted and dropped: under a running node, or with all that the
+/// node keeps beside it while that is down.
 async fn an_older_dump(running: bool) {
     if !has_redis() {
         return;

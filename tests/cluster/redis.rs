@@ -1,4 +1,5 @@
-//! A redis-server of a test's own, which keeps nothing by itself, and whose database can be put back to an earlier dump.
+//! A redis-server of a test's own, which keeps nothing by itself, and whose database can be put back to an earlier
+//! dump.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,5 @@
-//! Nodes as Redis servers: their answers beside those of a real one, and counters that are exact whatever becomes of nodes.
+//! Nodes as Redis servers: their answers beside those of a real one, and counters that are exact whatever becomes of
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -230,8 +231,8 @@ fn the_page_shows_all_differences() {
     }
 }
 
-/// Adds one so many times through one node after the other, as clients with retries do. Returns the numbers that were answered,
-/// and how often it is not known whether one was added.
+/// Adds one so many times through one node after the other, as clients with retries do. Returns the numbers that were
+/// answered, and how often it is not known whether one was added.
 #[expect(clippy::disallowed_methods, reason = "ordinary Redis clients block their threads")]
 fn count(nodes: &[String], first: usize, times: usize) -> (Vec<i64>, usize) {
     let (mut numbers, mut unknown, mut node) = (Vec::new(), 0, first);

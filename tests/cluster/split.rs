@@ -1,4 +1,5 @@
-//! Partitions are cut in two under load, as an administrator types it, with a node killed in the middle; embedded and Redis.
+//! Partitions are cut in two under load, as an administrator types it, with a node killed in the middle; embedded and
+//! Redis.
 
 use rustix::process::Signal;
 use serde_json::Value;

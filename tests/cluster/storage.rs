@@ -1,5 +1,5 @@
-//! Nodes whose storage is full, or whose Redis dies, while a client is busy: the node stays a member and serves reads, the
-//! client notices nothing, and all is well again by itself.
+//! Nodes whose storage is full, or whose Redis dies, while a client is busy: the node stays a member and serves reads,
+//! the client notices nothing, and all is well again by itself.
 
 use std::fs::File;
 use std::io::ErrorKind;

@@ -73,7 +73,8 @@ pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStat
     statuses
 }
 
-/// Waits until each node has compared all it owns with all others, found it equal, and answers reads. Nobody reads a key.
+/// Waits until each node has compared all it owns with all others, found it equal, and answers reads. Nobody reads a
+/// key.
 pub(crate) async fn converged(client: &Client, cluster: &Cluster, what: &str) {
     let began = Instant::now();
     let mut since: BTreeMap<usize, u64> = BTreeMap::new();

@@ -1,5 +1,6 @@
-//! A node is killed in the midst of a transfer, once the one that fetches and once one that it fetches from, while requests
-//! go on whose every answer is checked: the change goes on, nothing is lost, and in the end only owners hold data.
+//! A node is killed in the midst of a transfer, once the one that fetches and once one that it fetches from, while
+//! requests go on whose every answer is checked: the change goes on, nothing is lost, and in the end only owners hold
+//! data.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -64,7 +65,8 @@ async fn midst(client: &Client) -> Task {
     seen
 }
 
-/// Has a fourth node join, and kills a node in the midst of that. Returns how far it was then, and what was fetched by the end.
+/// Has a fourth node join, and kills a node in the midst of that. Returns how far it was then, and what was fetched by
+/// the end.
 async fn join_and_kill(cluster: &mut Cluster, client: &Client, victim: usize) -> (Task, Task) {
     let quic = cluster.text(TARGET, "quic").to_owned();
     let join = Change::Join { name: cluster.name(TARGET), quic, zone: "default".parse().unwrap(), weight: 100 };

@@ -1,4 +1,5 @@
-//! The client library: every public function, type, field, variant and implementation that a program can use, as rustdoc sees them.
+//! The client library: every public function, type, field, variant and implementation that a program can use, as
+//! rustdoc sees them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,8 +11,8 @@ use crate::cargo::cargo;
 use crate::cargo::target;
 use crate::lists;
 
-/// What a program meets that begins with a `Client`: its functions, and what they take and give. Everything else under `src` is the
-/// store's own, and may change.
+/// What a program meets that begins with a `Client`: its functions, and what they take and give. Everything else under
+/// `src` is the store's own, and may change.
 const PROMISED: &[&str] = &[
     "client",
     "layout::Change",
@@ -86,7 +87,8 @@ fn item(line: &str) -> &str {
     path.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').next().unwrap_or_default()
 }
 
-/// A line without the modules of the types in it, except of what it declares: a type may move as long as its old path stays.
+/// A line without the modules of the types in it, except of what it declares: a type may move as long as its old path
+/// stays.
 fn without_modules(line: &str) -> String {
     const DECLARES: [&str; 6] = ["pub struct ", "pub enum ", "pub trait ", "pub mod ", "pub type ", "pub use "];
     let declared = if DECLARES.iter().any(|word| line.contains(word)) {

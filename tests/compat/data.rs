@@ -48,8 +48,8 @@ fn values(found: &Found) -> Values {
     values
 }
 
-/// Whether these are the same values, with the same ends. The released version let each attempt at a write begin its life
-/// anew, so replicas may have ends that are some attempts apart.
+/// Whether these are the same values, with the same ends. The released version let each attempt at a write begin its
+/// life anew, so replicas may have ends that are some attempts apart.
 fn same(one: &Values, other: &Values) -> bool {
     const ATTEMPTS: u64 = 60_000;
     let ends = |one: &Option<u64>, other: &Option<u64>| match (one, other) {

@@ -1,5 +1,5 @@
-//! Examples of any message, made from its type alone: a serde format that reads nothing and gives values from a seed, so that
-//! every variant of every enum inside it comes up. Knows no message.
+//! Examples of any message, made from its type alone: a serde format that reads nothing and gives values from a seed,
+//! so that every variant of every enum inside it comes up. Knows no message.
 
 use std::collections::BTreeSet;
 

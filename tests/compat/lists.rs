@@ -1,5 +1,5 @@
-//! The lists of what a released version offered, in the folder of its commit: one thing a line, each as text that says all that
-//! a user relies on.
+//! The lists of what a released version offered, in the folder of its commit: one thing a line, each as text that says
+//! all that a user relies on.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

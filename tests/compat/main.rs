@@ -1,5 +1,5 @@
-//! What was released keeps working: programs, scripts, configurations, data and clusters of the version in [`lists::RELEASED`],
-//! with today's program.
+//! What was released keeps working: programs, scripts, configurations, data and clusters of the version in
+//! [`lists::RELEASED`], with today's program.
 //!
 //! `d87af99` has what that version offered, one thing a line. At a release the lists are written anew, by
 //! `DYNAMOMINI_RECORD=1 cargo test --all-features --test compat`; until then nothing on them may go away.

@@ -1,4 +1,5 @@
-//! What scripts read: every key of what `--json` prints, with its kind of value, exit statuses, HTTP routes and metrics.
+//! What scripts read: every key of what `--json` prints, with its kind of value, exit statuses, HTTP routes and
+//! metrics.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -13,7 +14,8 @@ use crate::processes::Cluster;
 use crate::processes::eventually;
 use crate::processes::program;
 
-/// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows `<<` is typed in.
+/// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows
+/// `<<` is typed in.
 const ASKED: &[&str] = &[
     "put k v --json",
     "put k w --json --node n2",

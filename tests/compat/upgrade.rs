@@ -1,5 +1,5 @@
-//! A rolling upgrade of three nodes under checked load, with clients of both versions; with a node that is killed on the way, and
-//! with the way back before the last step.
+//! A rolling upgrade of three nodes under checked load, with clients of both versions; with a node that is killed on
+//! the way, and with the way back before the last step.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -53,8 +53,8 @@ async fn switch(cluster: &mut Cluster, node: usize, program: &str) {
     cluster.whole().await;
 }
 
-/// Goes back to the released version as docs/upgrading.md says where it does not read what today's has stored: the others fill the
-/// node again.
+/// Goes back to the released version as docs/upgrading.md says where it does not read what today's has stored: the
+/// others fill the node again.
 async fn back(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
     let store = Path::new(cluster.text(node, "dir")).join("data/store");

@@ -33,8 +33,8 @@ fn is_there(found: &Final, key: &str, value: &str) -> bool {
     found.get(key).is_some_and(|values| values.iter().any(|(one, _)| one == value))
 }
 
-/// A value that was acknowledged is there unless another write, acknowledged or not, may have seen it or replaced whatever was
-/// there, or it was to expire.
+/// A value that was acknowledged is there unless another write, acknowledged or not, may have seen it or replaced
+/// whatever was there, or it was to expire.
 fn acknowledged_writes_are_there(history: &History, found: &Final, _: u64) -> Vec<String> {
     let over_all = |one: &Write| {
         let others = history.writes.iter().filter(|other| other.key == one.key && other.time != one.time);
@@ -159,7 +159,8 @@ mod tests {
         Final::from([("k".to_owned(), values)])
     }
 
-    /// "a" was replaced by "b", of which the client was told; whether "c" was written is not known, and "d" was refused.
+    /// "a" was replaced by "b", of which the client was told; whether "c" was written is not known, and "d" was
+    /// refused.
     fn history() -> History {
         let writes = vec![
             write(Some("a"), &[], Outcome::Acknowledged),

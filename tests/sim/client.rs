@@ -1,4 +1,5 @@
-//! The client library under faults of the network, in virtual time: nothing is wrong, nothing fails, and little is late.
+//! The client library under faults of the network, in virtual time: nothing is wrong, nothing fails, and little is
+//! late.
 
 use std::time::Duration;
 
@@ -117,7 +118,8 @@ async fn slowness(cluster: &Cluster, slow: Slow) {
     }
 }
 
-/// What 4000 gets under slowness took, at the median, the 99th percentile and in the worst case, and what the client did.
+/// What 4000 gets under slowness took, at the median, the 99th percentile and in the worst case, and what the client
+/// did.
 fn under(seed: u64, slow: Slow, r: u8, hedging: Option<Hedging>) -> ([Duration; 3], ClientMetrics) {
     simulate(seed, 0.1, move |simulation: Simulation| async move {
         const REQUESTS: u32 = 4_000;

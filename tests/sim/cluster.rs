@@ -1,5 +1,5 @@
-//! Whole clusters: real nodes and real clients over the simulated network, on memory or on simulated disks, and what can be
-//! done to them. Judges nothing.
+//! Whole clusters: real nodes and real clients over the simulated network, on memory or on simulated disks, and what
+//! can be done to them. Judges nothing.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -199,7 +199,8 @@ impl Cluster {
         panic!("{name} does not say how it is")
     }
 
-    /// Starts a node on what a storage held at some time, with whatever could tell that it was then; or with an empty one.
+    /// Starts a node on what a storage held at some time, with whatever could tell that it was then; or with an empty
+    /// one.
     pub(crate) async fn start_node_on(&mut self, number: usize, copy: Option<MemoryCopy>) {
         self.kept.remove(&number);
         self.run_node(number, copy, false).await;

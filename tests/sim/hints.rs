@@ -1,5 +1,5 @@
-//! Hints outlive deliveries that fail: none goes before the owner has what it is for. Beyond their budget they collapse to
-//! marks, of which the same is true, and nothing is refused for that.
+//! Hints outlive deliveries that fail: none goes before the owner has what it is for. Beyond their budget they collapse
+//! to marks, of which the same is true, and nothing is refused for that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -157,8 +157,8 @@ async fn converged_by_layout(cluster: &Cluster) {
     }
 }
 
-/// Half of the cluster is away, hints have hardly any room, and those who stand in are killed while they keep marks, and while
-/// they deliver what is under them; in some seeds after a change of owners.
+/// Half of the cluster is away, hints have hardly any room, and those who stand in are killed while they keep marks,
+/// and while they deliver what is under them; in some seeds after a change of owners.
 async fn collapses(simulation: Simulation) {
     let mut rng = simulation.rng("hints");
     let hints_max = Some(rng.random_range(0..4));

@@ -1,5 +1,5 @@
-//! A copy of a write that is taken up late, when the key was written many times since, or deleted: whatever held it, nothing
-//! returns that was replaced or had expired, and nothing goes that came later.
+//! A copy of a write that is taken up late, when the key was written many times since, or deleted: whatever held it,
+//! nothing returns that was replaced or had expired, and nothing goes that came later.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::replicas::converged;
 use crate::world::{Simulation, asked_for, each, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
-/// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client waits before it
-/// sends a second copy.
+/// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client
+/// waits before it sends a second copy.
 const SLACK: Duration = Duration::from_millis(10);
 
 /// How much happens.
@@ -110,7 +110,8 @@ async fn values(client: &Client, key: &str) -> Option<Vec<String>> {
     Some(found.siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned()).collect())
 }
 
-/// Node 2 holds copies of writes, and gives them up when they are long replaced. Returns for how many keys all was acknowledged.
+/// Node 2 holds copies of writes, and gives them up when they are long replaced. Returns for how many keys all was
+/// acknowledged.
 async fn play(cluster: &Cluster, holder: Holder, size: Size) -> usize {
     let first = match holder {
         Holder::Forwarded => cluster.pinned(1, 4).await,
@@ -185,8 +186,8 @@ fn a_put_that_was_passed_on_changes_nothing() {
     try_holder(Holder::Forwarded);
 }
 
-/// The first copy is answered late, and the second is stored by a node that reaches no other, and then is away for long. Somebody
-/// who knows nothing of that replaces the value, and the others forget all that they have in memory.
+/// The first copy is answered late, and the second is stored by a node that reaches no other, and then is away for
+/// long. Somebody who knows nothing of that replaces the value, and the others forget all that they have in memory.
 #[test]
 fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_name_goes_after_it() {
     const NAMES: &str = "dynamomini_repeated_write_names";
@@ -242,7 +243,8 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
     });
 }
 
-/// The client's attempts go to the three owners, of which only the first hears it, answers late, and then hears it no more.
+/// The client's attempts go to the three owners, of which only the first hears it, answers late, and then hears it no
+/// more.
 #[test]
 fn a_notice_that_does_not_reach_the_node_that_answered_is_given_to_another() {
     simulate(1, 0.0, |simulation| async move {

@@ -36,8 +36,9 @@ mod transport;
 mod unfailing;
 mod watch;
 
-/// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the scenario with
-/// every kind of fault. `SIM_LOG=FILE` writes every packet and event to a file, so that two runs that differ can be compared.
+/// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the
+/// scenario with every kind of fault. `SIM_LOG=FILE` writes every packet and event to a file, so that two runs that
+/// differ can be compared.
 #[test]
 fn seed_from_environment() {
     let seed = std::env::var("SIM_SEED").map_or(1, |text| text.parse().expect("SIM_SEED is a number"));

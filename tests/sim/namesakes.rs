@@ -1,5 +1,5 @@
-//! Two processes with the name and the certificate of one member: the one that the others know stays, whatever its clock once
-//! said, and has nothing to make up for afterwards.
+//! Two processes with the name and the certificate of one member: the one that the others know stays, whatever its
+//! clock once said, and has nothing to make up for afterwards.
 
 use std::time::Duration;
 

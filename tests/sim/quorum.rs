@@ -1,5 +1,5 @@
-//! Whole clusters without storage faults: real nodes and real clients over the simulated network, judged by what a user may
-//! rely on. Faults of disks and clocks: see `storms`.
+//! Whole clusters without storage faults: real nodes and real clients over the simulated network, judged by what a user
+//! may rely on. Faults of disks and clocks: see `storms`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -176,8 +176,8 @@ fn nothing_acknowledged_is_lost_over_many_seeds() {
     }
 }
 
-/// How many replicas hold a value at the moment when a read of two of them is answered, of which only one has it, and a second
-/// later.
+/// How many replicas hold a value at the moment when a read of two of them is answered, of which only one has it, and a
+/// second later.
 async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, usize) {
     let cluster = Cluster::start(simulation.clone(), Conditions::default(), 3).await;
     let client = cluster.pinned(1, 1).await;

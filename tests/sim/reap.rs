@@ -1,4 +1,5 @@
-//! Dropping dead records in simulated clusters: in the end none is left, none comes back, and nothing that lives is lost.
+//! Dropping dead records in simulated clusters: in the end none is left, none comes back, and nothing that lives is
+//! lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::world::{EPOCH_MS, Simulation, seeds, simulate};
 
 /// When dead records may be dropped.
 const AFTER: Duration = Duration::from_secs(600);
-/// By then they are, if nobody is away: one pass finds them old enough, and a member may have been busy at the one before.
+/// By then they are, if nobody is away: one pass finds them old enough, and a member may have been busy at the one
+/// before.
 const GONE_AFTER: Duration = Duration::from_secs(2_400);
 const KEYS: usize = 24;
 
@@ -240,8 +242,9 @@ async fn shown(clients: &[Client], keys: &[String]) -> Option<String> {
     None
 }
 
-/// Keys that are deleted or expire, on nodes whose clocks are wrong by more than the age at which records are dropped, and
-/// one of which is away for a while: once gone by every clock they are gone for good, and what was written after them stays.
+/// Keys that are deleted or expire, on nodes whose clocks are wrong by more than the age at which records are dropped,
+/// and one of which is away for a while: once gone by every clock they are gone for good, and what was written after
+/// them stays.
 async fn skewed(simulation: Simulation) {
     let mut rng = simulation.rng("skew");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
@@ -318,8 +321,9 @@ fn wide(
     record::encode(&ClusterHash::new(&cluster.info.cluster), &storage_key.key, &state)
 }
 
-/// What an owner says of what was dropped rests on this, that all owners held the same before. Here one of them has a value
-/// that the others cannot take over. Were anything dropped beside it, the others would take the value for dropped, too.
+/// What an owner says of what was dropped rests on this, that all owners held the same before. Here one of them has a
+/// value that the others cannot take over. Were anything dropped beside it, the others would take the value for
+/// dropped, too.
 #[test]
 fn nothing_is_dropped_where_owners_hold_different_things() {
     simulate(970, 0.1, |simulation| async move {

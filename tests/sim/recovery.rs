@@ -1,5 +1,5 @@
-//! Storages that go back in time: put back to older copies, whole, or lost; none of what the others have dropped returns,
-//! none of what was acknowledged is lost, and no read is answered from the past.
+//! Storages that go back in time: put back to older copies, whole, or lost; none of what the others have dropped
+//! returns, none of what was acknowledged is lost, and no read is answered from the past.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -127,8 +127,8 @@ enum When {
     Running,
 }
 
-/// What a reader of a single replica is shown that is older than what he had, from the first moment on; and whether the node
-/// was seen to catch up.
+/// What a reader of a single replica is shown that is older than what he had, from the first moment on; and whether the
+/// node was seen to catch up.
 async fn read_one(
     cluster: &Cluster,
     (client, pinned): (&Client, &Client),
@@ -265,7 +265,8 @@ fn a_storage_that_is_put_back_among_the_forgetful_is_found_out() {
     assert!(wrong.iter().any(|text| text.contains("shows")), "what was deleted did not return: {wrong:#?}");
 }
 
-/// The mark has not been raised since the copy was made, and nothing was dropped: only what others saw in the storage tells.
+/// The mark has not been raised since the copy was made, and nothing was dropped: only what others saw in the storage
+/// tells.
 #[test]
 fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
     for seed in seeds(2_600, 2) {
@@ -325,8 +326,8 @@ fn a_killed_node_that_kept_all_answers_at_once_under_its_epoch() {
     });
 }
 
-/// A write that only one node has, since the others were cut off, outlives that its storage goes back to a copy with it,
-/// though others have dropped records before and after.
+/// A write that only one node has, since the others were cut off, outlives that its storage goes back to a copy with
+/// it, though others have dropped records before and after.
 #[test]
 fn a_write_that_only_an_older_copy_holds_is_not_lost() {
     simulate(2_100, 0.1, |simulation| async move {
@@ -401,8 +402,8 @@ fn a_node_with_a_new_disk_answers_no_reads_until_it_is_filled() {
     }
 }
 
-/// A node that was started for the first time and lost its disk at once, be it before it could tell anybody how far its storage
-/// had come, is not taken for one that had nothing yet.
+/// A node that was started for the first time and lost its disk at once, be it before it could tell anybody how far its
+/// storage had come, is not taken for one that had nothing yet.
 #[test]
 fn a_node_that_loses_its_disk_within_its_first_second_catches_up() {
     for seed in seeds(2_250, 20) {

@@ -165,8 +165,8 @@ fn a_batch_of_overwrites_leaves_the_last_value_of_each_key() {
     });
 }
 
-/// A record and what its readers are given name the nodes that coordinated writes, and a few of the last writes: no more of
-/// them, however many clients write however often.
+/// A record and what its readers are given name the nodes that coordinated writes, and a few of the last writes: no
+/// more of them, however many clients write however often.
 #[test]
 fn neither_records_nor_contexts_grow_with_writers_or_writes() {
     simulate(1, 0.1, |simulation| async move {

@@ -12,8 +12,8 @@ use dynamomini::view::ClusterView;
 
 use crate::cluster::Cluster;
 
-/// How long a cluster may take to come together once all is healed. Comparisons that fail wait half a minute at most, and
-/// a tree that was just compared is compared again within the interval and its spread.
+/// How long a cluster may take to come together once all is healed. Comparisons that fail wait half a minute at most,
+/// and a tree that was just compared is compared again within the interval and its spread.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
 
 pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;
@@ -29,8 +29,8 @@ pub(crate) async fn records(engine: &Engine, buckets: impl Iterator<Item = Bucke
     records
 }
 
-/// Whether each owner of each partition holds the same, nobody else holds anything, and no hint is left. Otherwise what is
-/// wrong.
+/// Whether each owner of each partition holds the same, nobody else holds anything, and no hint is left. Otherwise what
+/// is wrong.
 pub(crate) async fn difference(cluster: &Cluster) -> Option<String> {
     difference_by(cluster, &ClusterView::new(cluster.info.clone()).unwrap()).await
 }

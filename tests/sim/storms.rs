@@ -1,5 +1,5 @@
-//! Every kind of fault together: loss, cuts, one-way cuts, crashes, power cuts, disks that are slow, full, damaged, lost, put
-//! back or lie, and clocks that jump, as the seed says. Then all is healed, and what `checks` says must hold.
+//! Every kind of fault together: loss, cuts, one-way cuts, crashes, power cuts, disks that are slow, full, damaged,
+//! lost, put back or lie, and clocks that jump, as the seed says. Then all is healed, and what `checks` says must hold.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -351,7 +351,8 @@ fn one_seed_gives_one_trace_with_every_kind_of_fault() {
     assert_eq!(run(7), run(7), "seed 7: the runs differ");
 }
 
-/// The budget is what the promise rests on: W nodes that lose what they acknowledged lose writes, and the checks must say so.
+/// The budget is what the promise rests on: W nodes that lose what they acknowledged lose writes, and the checks must
+/// say so.
 #[test]
 fn as_many_lost_disks_as_acknowledged_a_write_are_found_out() {
     let wrong = simulate(1, 0.1, |simulation| async move {

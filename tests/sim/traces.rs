@@ -57,7 +57,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Spans {
 fn a_request_is_one_tree_of_spans_at_the_client_and_at_each_node_under_one_number() {
     simulate(3, 0.0, |simulation: Simulation| async move {
         let spans = Spans::default();
-        // With one subscriber alone, whoever first reaches a span on another thread, without any, would decide that nobody wants it.
+        // With one subscriber alone, whoever first reaches a span on another thread, without any, would decide that
+        // nobody wants it.
         let _another = tracing::Dispatch::new(tracing_subscriber::registry());
         let _here = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;

@@ -122,7 +122,8 @@ async fn scenario(simulation: Simulation) -> Outcome {
     Outcome { trace: network.trace(), answered, failed, log: network.log() }
 }
 
-/// A large request that is given up while the path is cut; the bytes of requests that the node got once the path was whole again.
+/// A large request that is given up while the path is cut; the bytes of requests that the node got once the path was
+/// whole again.
 async fn given_up(simulation: Simulation) -> (String, u64) {
     let network = Network::new(&simulation, Conditions::default());
     let server = start(&simulation, &network, "dynamomini://node/n1", 1);
@@ -241,7 +242,8 @@ fn plain_datagrams_cross_the_network_too() {
     assert_eq!(received, (("10.0.0.1:9".parse().unwrap(), b"gossip".to_vec()), Duration::from_millis(7)));
 }
 
-/// Sends so much there and back over a path, one after another; how long that took, and the share of packets lost there.
+/// Sends so much there and back over a path, one after another; how long that took, and the share of packets lost
+/// there.
 fn transfer(path: Conditions, megabytes: u32) -> (Duration, f64) {
     simulate(1, 0.0, move |simulation| async move {
         let network = Network::new(&simulation, path);

@@ -1,5 +1,5 @@
-//! Nothing fails, and nothing waits for long, while a quorum can be reached: of conditional writes beside a silent owner, of
-//! sessions beside one that only clients reach, of requests that meet a node which is no member any more.
+//! Nothing fails, and nothing waits for long, while a quorum can be reached: of conditional writes beside a silent
+//! owner, of sessions beside one that only clients reach, of requests that meet a node which is no member any more.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Watching keys while nodes crash, are cut off, stand still and have wrong clocks, and while whoever watches is interrupted: in the
-//! end the last that was told of each key is what the cluster holds.
+//! Watching keys while nodes crash, are cut off, stand still and have wrong clocks, and while whoever watches is
+//! interrupted: in the end the last that was told of each key is what the cluster holds.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Certificates for tests, benches and simulations, made in memory; shared by `#[path]`, since it knows nothing of the crate. Keys come from a seed, so that a simulation gets the same ones each time.
+//! Certificates for tests, benches and simulations, made in memory; shared by `#[path]`, since it knows nothing of the
+//! crate. Keys come from a seed, so that a simulation gets the same ones each time.
 
 use rcgen::BasicConstraints;
 use rcgen::CertificateParams;

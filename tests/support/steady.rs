@@ -1,6 +1,6 @@
-//! A steady load whose every answer is checked: requests begin at their times whatever becomes of those before (open loop),
-//! in one task. Each key is written again and again, each time under the context of the write before, and read in between; a
-//! read must find exactly what was acknowledged last. It starts nothing and stops nothing.
+//! A steady load whose every answer is checked: requests begin at their times whatever becomes of those before (open
+//! loop), in one task. Each key is written again and again, each time under the context of the write before, and read
+//! in between; a read must find exactly what was acknowledged last. It starts nothing and stops nothing.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending};

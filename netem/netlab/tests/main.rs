@@ -1,4 +1,5 @@
-//! The lab as its users run it: links are what their words say, cuts cut, a node moves under load, and nothing is left behind.
+//! The lab as its users run it: links are what their words say, cuts cut, a node moves under load, and nothing is left
+//! behind.
 //!
 //! Takes root, and skips itself loudly without. Bounds are those of counting; latencies have room for a busy machine.
 #![allow(clippy::disallowed_methods, clippy::print_stderr, clippy::unwrap_used, missing_docs)]
@@ -36,9 +37,9 @@ fn said(folder: &Path, arguments: &[&str]) -> String {
     String::from_utf8(done(netlab(folder, arguments)).stdout).unwrap()
 }
 
-/// Today's `dynamomini`, beside the lab's program, where that looks for it: cargo does not build the programs of other packages for a
-/// test. Nothing is left to do where all tests are run; the example is there because only with one cargo gives the dependencies the
-/// features that tests need.
+/// Today's `dynamomini`, beside the lab's program, where that looks for it: cargo does not build the programs of other
+/// packages for a test. Nothing is left to do where all tests are run; the example is there because only with one cargo
+/// gives the dependencies the features that tests need.
 static PROGRAM: LazyLock<()> = LazyLock::new(|| {
     let own = std::env::current_exe().unwrap();
     let profile = match own.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {

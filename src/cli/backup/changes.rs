@@ -1,7 +1,7 @@
 //! What a backup adds to those before it: keys whose records are different, and keys that are gone.
 //!
-//! Both sides are in the same order, so they are compared as they are read: the cluster tells digests, and only the records of
-//! what differs are asked for.
+//! Both sides are in the same order, so they are compared as they are read: the cluster tells digests, and only the
+//! records of what differs are asked for.
 
 use bytes::Bytes;
 
@@ -42,8 +42,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Compares a page of digests that ends at `end`; `None` is the end of the namespace. What was saved of namespaces that are
-    /// no more stays as it was.
+    /// Compares a page of digests that ends at `end`; `None` is the end of the namespace. What was saved of namespaces
+    /// that are no more stays as it was.
     pub(super) async fn compare(
         &mut self,
         asker: &Asker<'_>,

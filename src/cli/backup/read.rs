@@ -147,7 +147,8 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Opens a folder of backups as of the one with this number, by default the last; or a single file, or standard input for `-`.
+    /// Opens a folder of backups as of the one with this number, by default the last; or a single file, or standard
+    /// input for `-`.
     pub(crate) fn open(place: &Path, number: Option<u32>, force: bool) -> anyhow::Result<Self> {
         if place.is_dir() {
             return Ok(Self::of(&folder::chain(place, number)?, force));

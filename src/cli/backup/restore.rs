@@ -279,7 +279,8 @@ impl Bringing<'_> {
     }
 }
 
-/// The next records to be sent together, encoded for the cluster that they go to. One that did not fit waits for the next call.
+/// The next records to be sent together, encoded for the cluster that they go to. One that did not fit waits for the
+/// next call.
 fn next(
     source: &mut Source,
     wanted: &Wanted,

@@ -1,4 +1,5 @@
-//! `dynamomini backup verify`: reads backups as they will be read, and compares files with what was written down of them.
+//! `dynamomini backup verify`: reads backups as they will be read, and compares files with what was written down of
+//! them.
 
 use std::path::Path;
 use std::path::PathBuf;

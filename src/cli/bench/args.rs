@@ -19,7 +19,8 @@ use crate::limits;
 use crate::types::Invalid;
 use crate::types::parse_span;
 
-/// Operations under way unless something else is said: in a closed loop, and in an open one, where they are only a bound.
+/// Operations under way unless something else is said: in a closed loop, and in an open one, where they are only a
+/// bound.
 const IN_FLIGHT_CLOSED: usize = 64;
 const IN_FLIGHT_OPEN: usize = 1_024;
 /// How long a run takes that names neither time nor count.

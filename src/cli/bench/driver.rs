@@ -1,7 +1,7 @@
 //! The measuring core: begins operations as the schedule says, and records how each ended.
 //!
-//! One driver for each client, and one task for each driver: operations under way are futures inside it, which costs less
-//! than a task for each. It knows nothing of clusters.
+//! One driver for each client, and one task for each driver: operations under way are futures inside it, which costs
+//! less than a task for each. It knows nothing of clusters.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -93,8 +93,8 @@ impl<T: Target> Driver<T> {
                 () = wait(&mut self.pacer, wake), if wake.is_some() => {}
             }
         }
-        // What a target that stalled kept from being begun is told, and not passed over in silence. Where there is room for more,
-        // what is due now is late by nothing but the end.
+        // What a target that stalled kept from being begun is told, and not passed over in silence. Where there is room
+        // for more, what is due now is late by nothing but the end.
         let has_room = !over && under_way.len() < self.in_flight;
         self.recorder.lock().unsent = if has_room { 0 } else { self.schedule.late(Instant::now()) };
     }

@@ -72,8 +72,8 @@ pub(super) struct Measured {
     pub(super) interrupted: bool,
 }
 
-/// Runs a workload on these targets, one driver each; the moments of an open loop are met exactly, or as tokio's clock does.
-/// `interrupt` ends it early, and what was measured until then counts.
+/// Runs a workload on these targets, one driver each; the moments of an open loop are met exactly, or as tokio's clock
+/// does. `interrupt` ends it early, and what was measured until then counts.
 ///
 /// # Errors
 /// When a driver panicked.

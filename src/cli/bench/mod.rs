@@ -1,8 +1,8 @@
 //! `dynamomini bench`: load on a cluster through the client library, and what came of it.
 //!
-//! Pure parts (`mix`, `popularity`, `sizes`, `data`, `workload`, `schedule`) say what is asked for and when; `driver` and
-//! `measure` do it to any [`target::Target`]; `cluster` is the one of them that is real. It decides nothing about data:
-//! whether a cluster keeps what it promises under faults is for the tests to show.
+//! Pure parts (`mix`, `popularity`, `sizes`, `data`, `workload`, `schedule`) say what is asked for and when; `driver`
+//! and `measure` do it to any [`target::Target`]; `cluster` is the one of them that is real. It decides nothing about
+//! data: whether a cluster keeps what it promises under faults is for the tests to show.
 
 mod args;
 

@@ -1,7 +1,7 @@
 //! Waking at the moments of an open loop, to within a tenth of a millisecond.
 //!
-//! tokio's own timers wake at the next whole millisecond or later, which an open loop would count as the target's delay.
-//! So a thread beats the time; it costs one wait of the system's for each beat.
+//! tokio's own timers wake at the next whole millisecond or later, which an open loop would count as the target's
+//! delay. So a thread beats the time; it costs one wait of the system's for each beat.
 
 use std::sync::Arc;
 use std::sync::Condvar;

@@ -1,4 +1,5 @@
-//! The line of time of a run as a picture: latencies on a logarithmic scale, operations a second below, failures in red.
+//! The line of time of a run as a picture: latencies on a logarithmic scale, operations a second below, failures in
+//! red.
 //!
 //! Plain SVG, made by hand: it needs no scripts and no fonts but the reader's own.
 

@@ -1,7 +1,7 @@
 //! What the processes of a cluster on this machine use: processor time and memory, by what the kernel says of them.
 //!
-//! Their ids come from the `cluster.json` that `dev` keeps beside the client's configuration. Without it nothing is known
-//! and nothing is shown: the nodes may be anywhere.
+//! Their ids come from the `cluster.json` that `dev` keeps beside the client's configuration. Without it nothing is
+//! known and nothing is shown: the nodes may be anywhere.
 
 use std::fs;
 use std::path::Path;
@@ -106,7 +106,8 @@ fn read_stat(line: &str) -> Option<Stat> {
     let (head, rest) = line.rsplit_once(") ")?;
     let (_, program) = head.split_once(" (")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    // Counted from the state, which proc(5) calls the third field: utime is the 14th, stime the 15th, starttime the 22nd.
+    // Counted from the state, which proc(5) calls the third field: utime is the 14th, stime the 15th, starttime the
+    // 22nd.
     let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
     Some(Stat { program: program.to_owned(), ticks: number(14)? + number(15)?, started: number(22)? })
 }

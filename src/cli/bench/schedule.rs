@@ -1,5 +1,5 @@
-//! When operations begin. Closed: as soon as there is room. Open: at moments fixed beforehand, whatever the target does,
-//! and an operation that begins late counts from the moment at which it should have begun.
+//! When operations begin. Closed: as soon as there is room. Open: at moments fixed beforehand, whatever the target
+//! does, and an operation that begins late counts from the moment at which it should have begun.
 //!
 //! Pure: what time it is, is an argument.
 

@@ -61,8 +61,8 @@ impl Serialize for Failures {
     }
 }
 
-/// Does something with all keys, batch by batch, so many batches at once, and hands each batch's result over as it comes.
-/// False when ^C ended it early.
+/// Does something with all keys, batch by batch, so many batches at once, and hands each batch's result over as it
+/// comes. False when ^C ended it early.
 pub(super) async fn walk<T, F: Future<Output = T>>(
     data: &DataSet,
     keys: u64,

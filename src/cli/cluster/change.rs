@@ -29,8 +29,8 @@ use crate::wire::layout::Despite;
 const TRIES: u32 = 3;
 /// How long one node may take to say how it is.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long the nodes may take to agree on a change: the one before it may have to be completed first, and two that are asked for
-/// at once spoil each other's attempts, which are slow on busy machines.
+/// How long the nodes may take to agree on a change: the one before it may have to be completed first, and two that are
+/// asked for at once spoil each other's attempts, which are slow on busy machines.
 const AGREEMENT: Duration = Duration::from_secs(30);
 
 /// Shows what a change would do.
@@ -100,8 +100,8 @@ async fn carry_out(context: &Context, client: &Client, asked: &Asked, order: &Or
     }
 }
 
-/// Has the change agreed on. A node that was lost before it answered may have had it done, so that is looked at before another
-/// one is asked.
+/// Has the change agreed on. A node that was lost before it answered may have had it done, so that is looked at before
+/// another one is asked.
 async fn agreed(client: &Client, change: &Change, despite: Despite) -> anyhow::Result<Layout> {
     let mut tries = TRIES;
     loop {

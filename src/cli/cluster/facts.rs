@@ -18,8 +18,8 @@ use crate::wire::tasks::Task;
 use crate::wire::tasks::TaskKind;
 use crate::wire::tasks::TaskOrder;
 
-/// Bytes a second that a node is taken to fetch where nothing was measured: nodes without optimisation, which shared two busy
-/// cores, did 2 to 5 MiB of records of 1 KiB.
+/// Bytes a second that a node is taken to fetch where nothing was measured: nodes without optimisation, which shared
+/// two busy cores, did 2 to 5 MiB of records of 1 KiB.
 const RATE_ASSUMED: u64 = 4 << 20;
 /// Bytes from which on a copying says how fast this cluster is.
 const TELLING: u64 = 4 << 20;

@@ -67,7 +67,8 @@ impl Waited {
     }
 }
 
-/// All that members say of the layout: the latest, whether all that answer have confirmed it, what the leader waits for.
+/// All that members say of the layout: the latest, whether all that answer have confirmed it, what the leader waits
+/// for.
 pub(super) struct Heard {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
@@ -98,7 +99,8 @@ pub(super) async fn hear(client: &Client) -> anyhow::Result<Heard> {
     Ok(Heard { confirmed, obstacles: obstacles.into_iter().collect(), layout, shown })
 }
 
-/// Waits until a change that began with this version is done or given up, and everybody that answers works by the outcome.
+/// Waits until a change that began with this version is done or given up, and everybody that answers works by the
+/// outcome.
 pub(crate) async fn wait(
     client: &Client,
     change: &Change,

@@ -76,8 +76,8 @@ pub(super) enum Wish<F: clap::Args> {
         #[command(flatten)]
         flags: F,
     },
-    /// Cut every partition in two, for a cluster that has outgrown them: half of the data gets other owners, once, and from
-    /// then on joins and leaves move less.
+    /// Cut every partition in two, for a cluster that has outgrown them: half of the data gets other owners, once, and
+    /// from then on joins and leaves move less.
     Split {
         #[command(flatten)]
         flags: F,
@@ -125,8 +125,8 @@ pub(super) struct Order {
     /// Also when the plan is not safe.
     #[arg(long)]
     pub(super) force: bool,
-    /// Have one node decide it alone, with `remove` and `replace`, when most members that own data are gone for good and no
-    /// majority can agree any more. Not for members that are only cut off: both sides would go on.
+    /// Have one node decide it alone, with `remove` and `replace`, when most members that own data are gone for good
+    /// and no majority can agree any more. Not for members that are only cut off: both sides would go on.
     #[arg(long)]
     pub(super) without_majority: bool,
     #[command(flatten)]

@@ -45,7 +45,8 @@ pub(super) fn clear(layout: &Layout) -> anyhow::Result<()> {
     folder::remove(&layout.add_answer())
 }
 
-/// What is asked for now, if anything is. A request that cannot be read is answered so: it is no reason to end a cluster.
+/// What is asked for now, if anything is. A request that cannot be read is answered so: it is no reason to end a
+/// cluster.
 pub(super) fn requested(layout: &Layout) -> Option<Added> {
     let path = layout.add_request();
     let read = || -> anyhow::Result<Option<Added>> {
@@ -87,8 +88,8 @@ pub(super) struct Adopter<'a> {
 }
 
 impl Adopter<'_> {
-    /// Makes everything that one more node needs, and tells what the cluster is with it. Until that is kept, the cluster is
-    /// what it was.
+    /// Makes everything that one more node needs, and tells what the cluster is with it. Until that is kept, the
+    /// cluster is what it was.
     pub(super) fn prepare(&mut self, layout: &Layout, wanted: Added) -> anyhow::Result<(Spec, NodeEntry)> {
         let index = self.spec.total();
         if index >= limits::DEV_NODES_MAX {

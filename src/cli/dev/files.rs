@@ -46,8 +46,8 @@ const SEEDS: usize = 3;
 
 /// Settings that suit nodes which share one machine; those of the user go over them. Packets as large as loopback takes
 /// save much of the cost of sending; a connection to a node that was killed is given up soon, but not while a busy
-/// machine makes a living one wait; threads beyond one for each core only take turns; and the caches of all nodes must fit
-/// into memory beside each other.
+/// machine makes a living one wait; threads beyond one for each core only take turns; and the caches of all nodes must
+/// fit into memory beside each other.
 fn suited(nodes: u16) -> [(&'static str, u64); 5] {
     let nodes = u64::from(nodes.max(1));
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);

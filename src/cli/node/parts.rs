@@ -67,8 +67,8 @@ pub(super) fn gossip(config: &NodeConfig, endpoint: &Endpoint, admin: SocketAddr
     })
 }
 
-/// Where others reach the admin listener of a node whose data plane they reach at `quic`: nowhere, if it serves this host
-/// alone and they may be on another.
+/// Where others reach the admin listener of a node whose data plane they reach at `quic`: nowhere, if it serves this
+/// host alone and they may be on another.
 fn reachable(admin: SocketAddr, quic: &HostPort) -> Option<String> {
     let here = |host: &str| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     match admin.ip() {

@@ -3,7 +3,8 @@
 use crate::config::NodeConfig;
 use crate::resp::{Redis, Settings, Users};
 
-/// Takes the port, if one is configured, and reads the users. Before the node starts: once it has joined, nothing is left to fail.
+/// Takes the port, if one is configured, and reads the users. Before the node starts: once it has joined, nothing is
+/// left to fail.
 pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, Settings)>> {
     let Some(told) = &config.redis else { return Ok(None) };
     let settings = Settings {

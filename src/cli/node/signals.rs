@@ -1,4 +1,5 @@
-//! What tells a node to end: signals, and the end of the process that started it. From the beginning on, also while it waits.
+//! What tells a node to end: signals, and the end of the process that started it. From the beginning on, also while it
+//! waits.
 
 use tokio::signal::unix::Signal;
 use tokio::signal::unix::SignalKind;

@@ -1,6 +1,7 @@
 //! What a node waits for while it starts: it is told to the log, to `/health/ready` and to systemd.
 //!
-//! A server, a network, a clock or room on a disk may still come, as after a reboot, so none of them is a reason to end.
+//! A server, a network, a clock or room on a disk may still come, as after a reboot, so none of them is a reason to
+//! end.
 
 use std::io;
 use std::time::Duration;
@@ -78,7 +79,8 @@ impl Startup {
         if let Some(desk) = &self.desk {
             desk.waits_for(Some(why.to_owned()));
         }
-        // It counts as started: whoever starts or upgrades the service is not to hang until others have done their part.
+        // It counts as started: whoever starts or upgrades the service is not to hang until others have done their
+        // part.
         tell_systemd(&[NotifyState::Ready, NotifyState::Status(&format!("waits: {}", why.replace('\n', " ")))]);
         self.waits_for = Some(why.to_owned());
     }

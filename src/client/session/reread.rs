@@ -1,4 +1,5 @@
-//! A read that came back behind what its session has seen: the owners are asked one by one, and what they say is joined.
+//! A read that came back behind what its session has seen: the owners are asked one by one, and what they say is
+//! joined.
 //!
 //! Which of them has what was seen, no quorum tells: it may be one that the others cannot reach, while this client can.
 

@@ -1,4 +1,5 @@
-//! The description of the cluster for a node that was not given the list of its members: learnt from the seeds, and kept.
+//! The description of the cluster for a node that was not given the list of its members: learnt from the seeds, and
+//! kept.
 //!
 //! It says who owns data. A node that is not in it takes part in gossip without owning any.
 
@@ -73,7 +74,8 @@ impl Founding {
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }
 
-    /// Asks the seeds, for ever if nothing is kept from before, and tells why it takes long, whenever the reasons change.
+    /// Asks the seeds, for ever if nothing is kept from before, and tells why it takes long, whenever the reasons
+    /// change.
     ///
     /// # Errors
     /// When there is nobody to ask, a seed is of another cluster, or the file cannot be used.

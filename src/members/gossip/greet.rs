@@ -2,7 +2,8 @@
 //! they do not understand each other's datagrams, and tell where those go.
 //!
 //! Everybody connected is greeted once, again when the keyring changes or a certificate is lacking, and now and then.
-//! Seeds are greeted wherever their names lead, for ever; but not anew at an address to which a member's connection leads.
+//! Seeds are greeted wherever their names lead, for ever; but not anew at an address to which a member's connection
+//! leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -30,11 +31,11 @@ const TICK: Duration = Duration::from_millis(250);
 const CALM: u32 = 40;
 /// Longest wait for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Time between greetings of members about whom nothing is known to have changed, one after another; and between those of a
-/// seed.
+/// Time between greetings of members about whom nothing is known to have changed, one after another; and between those
+/// of a seed.
 const AGAIN: Duration = Duration::from_secs(30);
-/// The same where a member answered that is connected since, but elsewhere: somebody else may have the address by now. And between
-/// attempts to reach a seed that is gone, while other members are connected.
+/// The same where a member answered that is connected since, but elsewhere: somebody else may have the address by now.
+/// And between attempts to reach a seed that is gone, while other members are connected.
 const MUCH_LATER: Duration = Duration::from_secs(600);
 /// Longest pause after the first attempt to reach a seed, and after any.
 const SEED_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -79,8 +80,8 @@ impl Gossip {
         }
     }
 
-    /// The same to one member. One that was greeted over this connection, and to whom nothing is new since, has the certificates:
-    /// they are most of a greeting, and greetings are most of what idle connections carry.
+    /// The same to one member. One that was greeted over this connection, and to whom nothing is new since, has the
+    /// certificates: they are most of a greeting, and greetings are most of what idle connections carry.
     fn hello_to(&self, node: NodeId, want_all: bool) -> Hello {
         let digest = self.keys.digest();
         let is_up_to_date = {
@@ -294,7 +295,8 @@ pub(crate) async fn seek(gossip: Arc<Gossip>, seed: String) {
                 tracing::warn!(seed, "nobody of the cluster answers at this seed; it is tried for ever");
             }
             let pause = backoff.next(&mut rng);
-            // A seed that is started again looks for the members itself, and each attempt to reach one that is gone costs kilobytes.
+            // A seed that is started again looks for the members itself, and each attempt to reach one that is gone
+            // costs kilobytes.
             if complained && gossip.knows_others() { MUCH_LATER } else { pause }
         };
         pause(wait).await;
@@ -303,7 +305,8 @@ pub(crate) async fn seek(gossip: Arc<Gossip>, seed: String) {
 
 /// Greets whoever is at a seed's addresses now. Returns whether it leads to the cluster.
 ///
-/// Members that are connected are greeted over their connection. One more for each greeting would be most of what an idle node sends.
+/// Members that are connected are greeted over their connection. One more for each greeting would be most of what an
+/// idle node sends.
 async fn visit(gossip: &Gossip, seed: &str, answered: &mut Answered) -> bool {
     let addresses = match link::resolve(seed).await {
         Ok(addresses) => addresses,

@@ -157,8 +157,8 @@ pub(crate) struct Gossip {
     /// Room for requests over connections.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) started: Instant,
-    /// This process stood still. What it finds in its queues has waited there for as long, and its sender may have gone on
-    /// elsewhere.
+    /// This process stood still. What it finds in its queues has waited there for as long, and its sender may have gone
+    /// on elsewhere.
     pub(crate) stood_still: Lately,
     /// Some member's clock is ahead: what was written before may have later stamps than what this node writes now.
     pub(crate) late_clock: Lately,
@@ -260,8 +260,8 @@ impl Gossip {
         }
     }
 
-    /// Hands something to the task that owns the state machine, and waits for room in its queue: for gossip's own tasks.
-    /// Without that task it is lost, as the node is ending.
+    /// Hands something to the task that owns the state machine, and waits for room in its queue: for gossip's own
+    /// tasks. Without that task it is lost, as the node is ending.
     pub(crate) async fn order(&self, order: Order) {
         if self.orders.send(order).await.is_err() {
             tracing::debug!("gossip has ended");
@@ -277,8 +277,8 @@ impl Gossip {
         }
     }
 
-    /// Asks the task that owns the state machine. `None` when it does not answer soon: it has not begun, has too much to
-    /// do, or is ending.
+    /// Asks the task that owns the state machine. `None` when it does not answer soon: it has not begun, has too much
+    /// to do, or is ending.
     pub(crate) async fn ask<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
         let answer = async {
             // Until then nobody reads the queue, and questions that nobody waits for any more would fill it.

@@ -1,9 +1,9 @@
 //! Whether another process runs under this node's name: looked for before this one tells anybody that it is there.
 //!
-//! The other members know where the one of this name was last. If somebody answers there who has run for longer, that one
-//! is the member, whatever either clock says, and this process ends without having taken anything from it. If nobody answers, it
-//! may be that only this process cannot reach it: then the others go on hearing from it. Two that begin while the cluster is split
-//! find out by their records, later: see [`crate::swim`].
+//! The other members know where the one of this name was last. If somebody answers there who has run for longer, that
+//! one is the member, whatever either clock says, and this process ends without having taken anything from it. If
+//! nobody answers, it may be that only this process cannot reach it: then the others go on hearing from it. Two that
+//! begin while the cluster is split find out by their records, later: see [`crate::swim`].
 
 use std::time::Duration;
 

@@ -99,7 +99,8 @@ impl Gossip {
         })
     }
 
-    /// Everything about the members. Their part in owning data is what this node's layout says, whatever they have heard.
+    /// Everything about the members. Their part in owning data is what this node's layout says, whatever they have
+    /// heard.
     pub(crate) async fn report(&self) -> Result<MembersReport, ServeError> {
         let portrait = self.portrait().await?;
         let view = self.views.latest();

@@ -151,8 +151,8 @@ fn clocks(gossip: &Gossip) -> Vec<i64> {
     gossip.met.lock().unwrap_or_else(PoisonError::into_inner).values().map(|met| met.ahead_ms).collect()
 }
 
-/// How far a clock is ahead of the median of itself and others, of which each is so far ahead of it. Its own counts like theirs:
-/// of three, two that agree are right.
+/// How far a clock is ahead of the median of itself and others, of which each is so far ahead of it. Its own counts
+/// like theirs: of three, two that agree are right.
 fn offset_among(mut ahead: Vec<i64>) -> i32 {
     ahead.push(0);
     ahead.sort_unstable();

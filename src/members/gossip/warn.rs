@@ -34,8 +34,8 @@ pub(crate) struct Warnings {
 }
 
 impl Warnings {
-    /// Compares a member's record with this node's own; settings wait for [`Warnings::ripen`]. Its certificate is valid since
-    /// `begins_s` and waits for [`Warnings::renewals`]. Returns how many new warnings were given.
+    /// Compares a member's record with this node's own; settings wait for [`Warnings::ripen`]. Its certificate is valid
+    /// since `begins_s` and waits for [`Warnings::renewals`]. Returns how many new warnings were given.
     pub(crate) fn look(&mut self, now: Duration, own: &Record, record: &Record, begins_s: Option<i64>) -> usize {
         let node = record.node();
         let name = &record.name;
@@ -71,8 +71,8 @@ impl Warnings {
         given
     }
 
-    /// Warns of settings that still differ a while after they were told. `record` gives what a member says of itself now. Returns
-    /// how many new warnings were given.
+    /// Warns of settings that still differ a while after they were told. `record` gives what a member says of itself
+    /// now. Returns how many new warnings were given.
     pub(crate) fn ripen(
         &mut self,
         now: Duration,
@@ -97,8 +97,8 @@ impl Warnings {
         given
     }
 
-    /// Warns of certificates that should have been renewed; `record` gives what a member says of itself now. Returns how many new
-    /// warnings were given.
+    /// Warns of certificates that should have been renewed; `record` gives what a member says of itself now. Returns
+    /// how many new warnings were given.
     pub(crate) fn renewals(&mut self, wall_ms: u64, record: impl Fn(NodeId) -> Option<Arc<Record>>) -> usize {
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
         let late: Vec<NodeId> = self.renewed_by.extract_if(.., |_, by| now_s > *by).map(|(node, _)| node).collect();

@@ -101,7 +101,8 @@ async fn a_restarted_node_is_noticed_at_once_by_its_stateless_reset() {
     let client = endpoint(material(CLIENT));
     let link = link(&client, vec![address.to_string()]);
     ask_link(&link, b"hello").await.unwrap();
-    // Killed: its tasks are dropped where they stand and nobody is told, since what they still send comes from elsewhere.
+    // Killed: its tasks are dropped where they stand and nobody is told, since what they still send comes from
+    // elsewhere.
     server.rebind(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     world.kill();
     drop((server, env));

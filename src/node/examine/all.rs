@@ -1,5 +1,5 @@
-//! What this node finds when it asks all members how they are and what they did: for metrics, health checks and the page.
-//! Many who look at once share one round of questions.
+//! What this node finds when it asks all members how they are and what they did: for metrics, health checks and the
+//! page. Many who look at once share one round of questions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +22,8 @@ use crate::wire::rpc::{Reply, Request};
 const FRESH: Duration = Duration::from_secs(4);
 /// The same of the last hour, which changes by half minutes.
 const HOUR_FRESH: Duration = Duration::from_secs(15);
-/// How old findings are when metrics have them looked for again: of a hundred nodes, each is scraped and asks all others.
+/// How old findings are when metrics have them looked for again: of a hundred nodes, each is scraped and asks all
+/// others.
 const SCRAPED_FRESH: Duration = Duration::from_secs(30);
 /// Longest wait for one member: more than it waits for its own storage.
 const PATIENCE: Duration = Duration::from_millis(2_500);
@@ -88,8 +89,8 @@ pub(crate) async fn examination(core: &Arc<Core>) -> Arc<Examination> {
     core.rounds.examined.within(FRESH, Box::pin(examine(core))).await
 }
 
-/// The same for metrics, which must not wait for a member that is silent: what was found last. When that is old, it is looked
-/// for again behind them.
+/// The same for metrics, which must not wait for a member that is silent: what was found last. When that is old, it is
+/// looked for again behind them.
 pub(crate) async fn last_examination(core: &Arc<Core>) -> Arc<Examination> {
     let Some((at, found)) = core.rounds.examined.last() else { return examination(core).await };
     if at.elapsed() >= SCRAPED_FRESH {
@@ -153,7 +154,8 @@ async fn add_up(core: &Core) -> Activity {
     Activity { parts: together(hours) }
 }
 
-/// Adds up what nodes did at about the same time. Each counts from moments of its own, and all their spells are as long.
+/// Adds up what nodes did at about the same time. Each counts from moments of its own, and all their spells are as
+/// long.
 fn together(hours: Vec<Vec<Spell>>) -> Vec<Spell> {
     let mut parts: BTreeMap<u64, Spell> = BTreeMap::new();
     for hour in hours {

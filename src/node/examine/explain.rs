@@ -1,5 +1,5 @@
-//! How a request goes: who is asked for it, who answers and when. Only for requests whose asker wants to know; to the others
-//! it costs one look at a number.
+//! How a request goes: who is asked for it, who answers and when. Only for requests whose asker wants to know; to the
+//! others it costs one look at a number.
 
 use tokio::time::Instant;
 
@@ -19,8 +19,8 @@ pub(crate) struct Explaining<'a> {
     arrived: Instant,
 }
 
-/// The request that is meant, and whether it is to be explained. That is for administrators: what others wrap is left as it
-/// is, and refused where all requests are checked.
+/// The request that is meant, and whether it is to be explained. That is for administrators: what others wrap is left
+/// as it is, and refused where all requests are checked.
 pub(crate) fn unwrapped<E>(from: &Identity, decoded: Result<Traced, E>) -> (Result<Traced, E>, bool) {
     match decoded {
         Ok(Traced { request: Request::Examine(ExamineRequest::Explain(work)), trace, layout })

@@ -1,8 +1,8 @@
 //! What is kept under a bucket hint: all that this node holds of a bucket, which its target may lack.
 //!
-//! What both own is compared by its hash trees, and what the target lacks is sent. What this node only keeps for others is
-//! delivered record by record, as if each had a hint. The bucket hint goes last, and only if it was not renewed meanwhile: so
-//! whatever breaks this off, it is begun again. Which hints collapse to bucket hints is not decided here.
+//! What both own is compared by its hash trees, and what the target lacks is sent. What this node only keeps for others
+//! is delivered record by record, as if each had a hint. The bucket hint goes last, and only if it was not renewed
+//! meanwhile: so whatever breaks this off, it is begun again. Which hints collapse to bucket hints is not decided here.
 
 use std::sync::Arc;
 
@@ -51,8 +51,8 @@ pub(super) async fn deliver(
     repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
 }
 
-/// Delivers what this node keeps of a tree that others own. It forgets what arrived if that is all that it can hold of it:
-/// what it owned before goes only by comparison with all owners.
+/// Delivers what this node keeps of a tree that others own. It forgets what arrived if that is all that it can hold of
+/// it: what it owned before goes only by comparison with all owners.
 async fn deliver_kept(
     repairer: &Arc<Repairer>,
     view: &ClusterView,

@@ -1,8 +1,8 @@
 //! Hinted handoff: what an owner missed is sent to it once it is back.
 //!
 //! The write path makes hints, for one record or for a whole bucket (see [`crate::replica::hint_record`]), and
-//! [`crate::replica::hints`] counts them and says which. This delivers them, paced, one page after another, and [`bucket`] what
-//! is kept under bucket hints. A node that only stood in forgets the record with its last hint.
+//! [`crate::replica::hints`] counts them and says which. This delivers them, paced, one page after another, and
+//! [`bucket`] what is kept under bucket hints. A node that only stood in forgets the record with its last hint.
 
 mod bucket;
 mod page;
@@ -121,7 +121,8 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
     took
 }
 
-/// Whether hints can be delivered to a target now. What a storage that went back holds for others may have been dropped since.
+/// Whether hints can be delivered to a target now. What a storage that went back holds for others may have been dropped
+/// since.
 fn takes_hints(base: &Base, target: NodeId) -> bool {
     base.peer(target).is_connected() && base.replica.is_whole()
 }

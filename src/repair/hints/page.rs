@@ -1,4 +1,5 @@
-//! Delivering one page of hints: their records as they are now, and then forgetting the hints. When that is done is not known here.
+//! Delivering one page of hints: their records as they are now, and then forgetting the hints. When that is done is not
+//! known here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -115,7 +116,8 @@ async fn hints(
                 hints.push(Delivery { storage_key, hint_digest, record: None, drop_with });
             }
         } else if hint.is_none() && record.is_some() {
-            // Its place says all that is needed to make it anew; without a record it has nothing to hand over, and goes.
+            // Its place says all that is needed to make it anew; without a record it has nothing to hand over, and
+            // goes.
             tracing::warn!(%target, bucket = %storage_key.bucket, "a damaged hint is made anew");
             let place = hint_record::storage_key(target, &storage_key);
             base.replica.hint(storage_key, vec![place]).await?;

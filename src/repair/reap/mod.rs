@@ -4,8 +4,8 @@
 //!
 //! 1. each owner has just this record, on disk, and everybody else has nothing of it, nobody has a hint for it, and
 //!    whoever has nothing will take nothing that the record has seen;
-//! 2. all work has ended that any member had begun before ([`in_flight`](crate::replica::in_flight)): from then on nobody has
-//!    an older state of the record in memory, and nobody can have read one since;
+//! 2. all work has ended that any member had begun before ([`in_flight`](crate::replica::in_flight)): from then on
+//!    nobody has an older state of the record in memory, and nobody can have read one since;
 //! 3. the first is still so, in the same lives of all members.
 //!
 //! A single member that is away holds up all of this: it may have what nobody knows. Time decides nothing here; the age

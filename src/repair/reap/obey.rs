@@ -104,8 +104,8 @@ async fn step(base: &Base, key: DeadRecord, dropping: bool) -> Result<bool, Serv
     base.replica.reap(Reap { storage_key, partition: tree.partition, owners, step, seen: key.seen }).await
 }
 
-/// Whether the storage is well. It need not keep what it has flushed, as Redis does not, which syncs by rules of its own: one
-/// that comes back with less is noticed, and catches up.
+/// Whether the storage is well. It need not keep what it has flushed, as Redis does not, which syncs by rules of its
+/// own: one that comes back with less is noticed, and catches up.
 pub(super) fn keeps(base: &Base) -> bool {
     matches!(base.replica.health(), Health::Ok | Health::Slow { .. })
 }

@@ -1,7 +1,7 @@
 //! One round: the same dead records, asked about at every member, and dropped at their owners.
 //!
-//! This is the proof itself, and knows the members only as [`Members`]: those of the cluster are in [`super::cluster`], those
-//! of a model, in which everything happens in any order, in the tests.
+//! This is the proof itself, and knows the members only as [`Members`]: those of the cluster are in [`super::cluster`],
+//! those of a model, in which everything happens in any order, in the tests.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ pub(crate) trait Members {
     /// Whether what was agreed on since the beginning still counts.
     fn counts(&self) -> Result<(), String>;
 
-    /// Asks a member whether it has just these records, or nothing where it owns none; in a life that is given, has it drop
-    /// them. One answer for each record.
+    /// Asks a member whether it has just these records, or nothing where it owns none; in a life that is given, has it
+    /// drop them. One answer for each record.
     async fn order(
         &self,
         member: NodeId,

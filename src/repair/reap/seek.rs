@@ -1,4 +1,5 @@
-//! Finding dead records: reading the partitions of which this node is the first owner, at the pace of all work in the background.
+//! Finding dead records: reading the partitions of which this node is the first owner, at the pace of all work in the
+//! background.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Whole rounds of dropping, in a model of a cluster: replicas that decide as they do, records in memory and on their way,
-//! restarts, a storage that went back, and everything in any order between the steps of a round. Nothing that was deleted may
-//! come back, however late, and nothing that was written may be taken for dropped. Each part of the proof is left out, one at
-//! a time, which must be found.
+//! Whole rounds of dropping, in a model of a cluster: replicas that decide as they do, records in memory and on their
+//! way, restarts, a storage that went back, and everything in any order between the steps of a round. Nothing that was
+//! deleted may come back, however late, and nothing that was written may be taken for dropped. Each part of the proof
+//! is left out, one at a time, which must be found.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -275,8 +275,8 @@ impl World {
         self.pieces.push(Piece { from, to, record, hint, delivers, sent: false, open: true });
     }
 
-    /// Somebody reads a record to send it: to an owner, to one that stands in, or from that one to whom it is for; or an owner reads
-    /// what is there, to repair another one.
+    /// Somebody reads a record to send it: to an owner, to one that stands in, or from that one to whom it is for; or
+    /// an owner reads what is there, to repair another one.
     fn read(&mut self) {
         let stands_in = self.stored(STRANGER).is_some() && self.rng.random_bool(0.5);
         let from = if stands_in { STRANGER } else { self.rng.random_range(0..=STRANGER) };
@@ -371,8 +371,8 @@ impl World {
         self.pieces.retain(|piece| piece.from != at && (piece.to != at || !piece.sent));
     }
 
-    /// The storage of an owner went back, and it asks the others what they have dropped: what lies before the frontier of one
-    /// of them that has not seen it.
+    /// The storage of an owner went back, and it asks the others what they have dropped: what lies before the frontier
+    /// of one of them that has not seen it.
     fn catch_up(&mut self, at: usize) {
         self.restart(at);
         let of = storage_key();
@@ -396,8 +396,8 @@ impl World {
         }
     }
 
-    /// So much time passes that whatever is in a connection has arrived or not, and what was dropped is remembered no more.
-    /// How long somebody works is not bounded by any time.
+    /// So much time passes that whatever is in a connection has arrived or not, and what was dropped is remembered no
+    /// more. How long somebody works is not bounded by any time.
     fn lapse(&mut self) {
         self.pieces.retain(|piece| piece.open);
         (0..self.nodes.len()).for_each(|at| self.forget_dropped_keys(at));
@@ -463,8 +463,8 @@ impl World {
         }
     }
 
-    /// Everything ends and comes together. Of what is still on its way one record with a value arrives, if there is any, and the
-    /// rest is lost. Whether each owner shows what was written and not replaced.
+    /// Everything ends and comes together. Of what is still on its way one record with a value arrives, if there is
+    /// any, and the rest is lost. Whether each owner shows what was written and not replaced.
     fn shows_what_it_must(&mut self) -> bool {
         if self.rng.random_bool(0.5) {
             self.lapse();
@@ -560,8 +560,8 @@ impl Model {
     }
 }
 
-/// Plays one history: twice something is written, deleted, and dropped if all agree; in the end a storage may go back. Whether all is as it must be in the end,
-/// and how many copies were dropped.
+/// Plays one history: twice something is written, deleted, and dropped if all agree; in the end a storage may go back.
+/// Whether all is as it must be in the end, and how many copies were dropped.
 fn play(seed: u64, plant: Plant) -> (bool, usize) {
     let model = Model(RefCell::new(World::new(seed, plant)));
     for _ in 0..2 {

@@ -39,8 +39,8 @@ use crate::wire::sync::TreeId;
 const GRACE: Duration = Duration::from_secs(60);
 /// Longest wait for an answer.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Trees of which others are asked at the same time what they have dropped: small questions, which mostly are all there is, and
-/// beside requests each answer may take long.
+/// Trees of which others are asked at the same time what they have dropped: small questions, which mostly are all there
+/// is, and beside requests each answer may take long.
 const CHECKED_AT_ONCE: usize = 128;
 /// Trees that are walked at the same time, since something of them was dropped.
 const WALKED_AT_ONCE: usize = 16;
@@ -150,7 +150,8 @@ async fn fill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     loop {
         check_same_start(&repairer.replica, start_id)?;
         let pairs = pairs(repairer);
-        // Where partitions were cut or copies changed meanwhile, there are other trees. They are given to nobody until they are checked.
+        // Where partitions were cut or copies changed meanwhile, there are other trees. They are given to nobody until
+        // they are checked.
         if !repairer.replica.gate().unchecked(pairs.iter().map(|(tree, _)| *tree).collect()).is_empty() {
             return Ok(());
         }
@@ -193,8 +194,8 @@ async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of them
-/// share the work.
+/// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of
+/// them share the work.
 fn pairs(base: &Base) -> Vec<Pair> {
     let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));

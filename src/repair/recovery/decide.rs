@@ -127,7 +127,8 @@ async fn ask_all(repairer: &Repairer) -> (Seen, bool) {
 /// `lacks` says that a record is missing that was seen in it.
 fn judge(stored: Option<&Own>, epoch_kept: bool, known: &[Checkpoint], lacks: bool) -> Option<&'static str> {
     match stored {
-        // Of a node that nobody has seen, this is the first start. It may have taken writes before it told anybody of itself.
+        // Of a node that nobody has seen, this is the first start. It may have taken writes before it told anybody of
+        // itself.
         None => (lacks || !known.is_empty()).then_some("its storage was lost"),
         Some(stored) if lacks || known.iter().any(|known| known.is_beyond(&stored.checkpoint)) => Some(PUT_BACK),
         Some(_) if !epoch_kept => Some("its storage may have lost writes"),
@@ -154,8 +155,9 @@ async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), S
     let lacks = last_seen_writes::lacks(base, &seen.held).await?;
     let reason = judge(stored.as_ref(), stored.is_some_and(|stored| stored.epoch == epoch), &seen.checkpoints, lacks);
 
-    // An older copy may have named versions since, and have acknowledged others. Who has seen a later version of the same epoch
-    // counts them as seen, so that this node would remove them wherever they are. Whoever does not answer may be the one that knows.
+    // An older copy may have named versions since, and have acknowledged others. Who has seen a later version of the
+    // same epoch counts them as seen, so that this node would remove them wherever they are. Whoever does not answer
+    // may be the one that knows.
     let in_doubt = reason.is_some() || !is_complete;
     if in_doubt && stored.is_some_and(|stored| stored.epoch == epoch && stored.served) {
         let why = reason.unwrap_or("not everybody could say how far this storage had come");
@@ -234,8 +236,8 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
     Ok(true)
 }
 
-/// Tells everybody how far the storage has come who does not know it; they say what they knew before. A process that is not
-/// the member, or not yet, tells nothing: the storage that the others have seen is another one's.
+/// Tells everybody how far the storage has come who does not know it; they say what they knew before. A process that is
+/// not the member, or not yet, tells nothing: the storage that the others have seen is another one's.
 async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
     if !repairer.gossip.is_the_member() {
         return;
@@ -267,8 +269,8 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
     }
 }
 
-/// Goes beyond what a member was told since it last said what it saw of this node: that was another process under this node's
-/// name, and this storage has not changed.
+/// Goes beyond what a member was told since it last said what it saw of this node: that was another process under this
+/// node's name, and this storage has not changed.
 async fn outdo(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _keeping = repairer.recovery.keeping.lock().await;
     let Known { epoch, serves: served, marked_at, .. } = repairer.replica.gate().known();
@@ -329,8 +331,8 @@ pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Che
     answered.await.map_err(|error: StoreError| storage_error(&error))
 }
 
-/// Keeps how far the members' storages had come when something was dropped, before it is dropped here. A node that was seen
-/// but is no member has missed it: that is kept, too.
+/// Keeps how far the members' storages had come when something was dropped, before it is dropped here. A node that was
+/// seen but is no member has missed it: that is kept, too.
 pub(crate) async fn keep(repairer: &Repairer, checkpoints: &[(NodeId, Checkpoint)]) -> Result<(), StoreError> {
     let _keeping = repairer.recovery.keeping.lock().await;
     let epoch = repairer.replica.epoch();

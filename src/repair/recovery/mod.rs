@@ -1,12 +1,12 @@
-//! A disk may be put back to an older copy. A node that went on with it would serve old values, bring deleted keys back, and give
-//! new writes the names of lost ones.
+//! A disk may be put back to an older copy. A node that went on with it would serve old values, bring deleted keys
+//! back, and give new writes the names of lost ones.
 //!
 //! Checking the files does not help: an older copy is intact. So each node tells the others how far its
-//! storage has come ([`Checkpoint`]), they keep it on their disks, and remember what they saw in it since ([`last_seen_writes`]); a
-//! node that starts asks what they last saw of it before it answers reads and names versions ([`decide`]). One that is
-//! behind, or that knows by itself that it may have lost writes, takes a new epoch and *catches up* ([`catch_up`]): what
-//! the others have dropped since leaves it, what they lack stays, and once its trees were brought together with theirs it
-//! answers reads again. Nothing here moves records by itself but for that.
+//! storage has come ([`Checkpoint`]), they keep it on their disks, and remember what they saw in it since
+//! ([`last_seen_writes`]); a node that starts asks what they last saw of it before it answers reads and names versions
+//! ([`decide`]). One that is behind, or that knows by itself that it may have lost writes, takes a new epoch and
+//! *catches up* ([`catch_up`]): what the others have dropped since leaves it, what they lack stays, and once its trees
+//! were brought together with theirs it answers reads again. Nothing here moves records by itself but for that.
 
 pub(super) mod catch_up;
 pub(super) mod decide;

@@ -1,5 +1,5 @@
-//! The answering side of an exchange. Everything a peer sends is bounded and checked; nothing is remembered but that the
-//! partition is busy.
+//! The answering side of an exchange. Everything a peer sends is bounded and checked; nothing is remembered but that
+//! the partition is busy.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Reading the storage for the trees: at once what is not known, and over and over, slowly, what is, so that a tree or a
-//! record that went wrong does not stay so.
+//! Reading the storage for the trees: at once what is not known, and over and over, slowly, what is, so that a tree or
+//! a record that went wrong does not stay so.
 //!
 //! What a page means is decided in [`crate::merkle`]; this reads, paces, and says what was found.
 
@@ -19,8 +19,8 @@ use crate::types::PartitionId;
 
 /// Pause when the storage cannot be read.
 const REST: Duration = Duration::from_secs(2);
-/// Further pause after a page of a partition that is only checked, in times of what the page took; one that is not known
-/// yet is read as fast as work in the background may go.
+/// Further pause after a page of a partition that is only checked, in times of what the page took; one that is not
+/// known yet is read as fast as work in the background may go.
 const PAUSE_KNOWN: u32 = 19;
 
 /// Reads, over and over.

@@ -82,8 +82,8 @@ pub(crate) enum Purpose {
     HandOver,
 }
 
-/// How soon what this node and a peer exchange is to be there. A copy is missing while one of them catches up, and while
-/// others are to own what a member had that was given up.
+/// How soon what this node and a peer exchange is to be there. A copy is missing while one of them catches up, and
+/// while others are to own what a member had that was given up.
 pub(super) fn haste(base: &Base, peer: NodeId) -> Haste {
     let catches_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
     Haste::urgent_if(catches_up || base.view().layout().dead().next().is_some())

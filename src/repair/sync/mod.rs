@@ -2,8 +2,8 @@
 //! together.
 //!
 //! Always on and paced: what was compared least recently comes first, one exchange at a time, and after each a pause in
-//! proportion to what it took. A peer that is back, a partition that was read anew: these only change the order. What nodes
-//! stand in for is not compared; that is the hints' to deliver.
+//! proportion to what it took. A peer that is back, a partition that was read anew: these only change the order. What
+//! nodes stand in for is not compared; that is the hints' to deliver.
 
 pub(crate) mod answer;
 mod busy;
@@ -45,8 +45,8 @@ const SPREAD: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
 pub(crate) struct SyncState {
     schedule: Mutex<Schedule>,
     owned: Mutex<Arc<[PartitionId]>>,
-    /// Partitions whose trees are kept: those that are owned, or all where owners have changed, since this node may have to
-    /// fetch or to hand over any.
+    /// Partitions whose trees are kept: those that are owned, or all where owners have changed, since this node may
+    /// have to fetch or to hand over any.
     known: Mutex<Arc<[PartitionId]>>,
     busy: Busy,
     /// Room for pages that are put together for peers.
@@ -194,8 +194,8 @@ pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) 
     (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
 }
 
-/// Brings a tree of this node together with a peer's, since this node lost what it held. True once all that the peer had is
-/// here; records that cannot be taken over are left to later comparisons.
+/// Brings a tree of this node together with a peer's, since this node lost what it held. True once all that the peer
+/// had is here; records that cannot be taken over are left to later comparisons.
 pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
     match (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,

@@ -17,7 +17,8 @@ use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// How long a peer has been connected before trees are compared with it: hints bring most of what it missed more cheaply.
+/// How long a peer has been connected before trees are compared with it: hints bring most of what it missed more
+/// cheaply.
 const SETTLING: Duration = Duration::from_secs(2);
 /// Pause after comparisons that found nothing, in times of what they took.
 const PAUSE_EQUAL: u32 = 9;

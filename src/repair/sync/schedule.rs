@@ -70,8 +70,8 @@ impl Schedule {
         }
     }
 
-    /// The trees were equal, with this root if that is known. The next comparison comes after the interval and a bit that
-    /// spreads them.
+    /// The trees were equal, with this root if that is known. The next comparison comes after the interval and a bit
+    /// that spreads them.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, spread: Duration) {
         self.calm_until = None;
         if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
@@ -92,8 +92,8 @@ impl Schedule {
         self.comparisons.values().all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
     }
 
-    /// Passes over a comparison that is due when this side's tree is what it was when both were equal, and that is not long
-    /// ago: if the other side's is not, that one asks. Returns whether it does.
+    /// Passes over a comparison that is due when this side's tree is what it was when both were equal, and that is not
+    /// long ago: if the other side's is not, that one asks. Returns whether it does.
     pub(crate) fn pass_over(&mut self, peer: NodeId, tree: TreeId, root: u128, now: Instant) -> bool {
         let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) else { return false };
         let fresh = comparison.verified.is_some_and(|verified| now < verified + limits::SYNC_INTERVAL_UNCHANGED);

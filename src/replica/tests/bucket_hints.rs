@@ -113,7 +113,8 @@ fn a_repeated_write_keeps_what_was_to_go_with_its_first_hint() {
     }
 }
 
-/// A stand-in counts under its storage's epoch, like everybody, so what keeps others from naming a dot twice keeps it, too.
+/// A stand-in counts under its storage's epoch, like everybody, so what keeps others from naming a dot twice keeps it,
+/// too.
 #[test]
 fn a_stand_in_whose_storage_went_back_to_an_older_copy_names_no_dot_again() {
     for bucket_hints in [true, false] {
@@ -245,8 +246,8 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is written, delivered and broken off, in whatever order: no write that an owner lacks is forgotten, no dot
-    /// is given twice, and in the end the owners have all, and the stand-in nothing but the floor of its counts.
+    /// Whatever is written, delivered and broken off, in whatever order: no write that an owner lacks is forgotten, no
+    /// dot is given twice, and in the end the owners have all, and the stand-in nothing but the floor of its counts.
     #[test]
     fn what_is_kept_under_hints_and_bucket_hints_reaches_its_owners_and_then_goes(acts in acts()) {
         let mut world = World::new();

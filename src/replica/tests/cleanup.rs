@@ -87,7 +87,8 @@ fn a_write_in_the_same_batch_stays_on_whichever_side_of_the_shedding_it_is() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A key that is owned and cleaned up in turns, over restarts too: no dot is given twice, whatever comes back from others.
+    /// A key that is owned and cleaned up in turns, over restarts too: no dot is given twice, whatever comes back from
+    /// others.
     #[test]
     fn shedding_again_and_again_names_no_two_values_alike(steps in prop::collection::vec(0_u8..5, 1..30)) {
         let mut bench = Bench::new(1);

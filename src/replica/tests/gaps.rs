@@ -6,7 +6,8 @@ use crate::env::Env;
 use crate::replica::Replica;
 use crate::store::Disk;
 
-/// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing record.
+/// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing
+/// record.
 async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     let disk = Disk::new([1; 32]);
     let storage_key = key("a");
@@ -46,7 +47,8 @@ async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     is_named
 }
 
-/// The version that replaced a write may have been here only. Once it is gone, the name would take away the last there is.
+/// The version that replaced a write may have been here only. Once it is gone, the name would take away the last there
+/// is.
 #[tokio::test(start_paused = true)]
 async fn stored_names_outlast_a_crash_but_not_a_gap() {
     assert!(is_named_after(|_, _| ()).await);

@@ -1,6 +1,6 @@
-//! Writes that are sent twice, in a model of a cluster: any copy of a request may lie somewhere while its key is written again and
-//! again, and is taken up in the end. What was replaced must not return, and what was written after must not go. Each part of
-//! the answer is left out, one at a time, which must be found.
+//! Writes that are sent twice, in a model of a cluster: any copy of a request may lie somewhere while its key is
+//! written again and again, and is taken up in the end. What was replaced must not return, and what was written after
+//! must not go. Each part of the answer is left out, one at a time, which must be found.
 
 use std::collections::BTreeSet;
 
@@ -74,8 +74,8 @@ struct World {
     dated: bool,
     /// Whether nodes restart, which empties their memories.
     restarts: bool,
-    /// Whether only as many requests are sent twice as records have room for, and it is always the second copy that is answered.
-    /// Then no read ever shows what was replaced.
+    /// Whether only as many requests are sent twice as records have room for, and it is always the second copy that is
+    /// answered. Then no read ever shows what was replaced.
     few: bool,
     sent_twice: usize,
     /// Copies that lie at some node.
@@ -330,8 +330,9 @@ impl World {
         }
     }
 
-    /// Whether everything ends with what must be there, at each node, and nothing was shown that had been replaced. Where more
-    /// requests were sent twice than records have room for, that may happen until replicas have told each other.
+    /// Whether everything ends with what must be there, at each node, and nothing was shown that had been replaced.
+    /// Where more requests were sent twice than records have room for, that may happen until replicas have told each
+    /// other.
     fn ends_well(&mut self) -> bool {
         let went_back = self.went_back && self.restarts && self.few;
         self.bring_all_back();
@@ -399,7 +400,8 @@ fn an_answer_without_one_of_its_parts_is_found_out() {
     assert_eq!(unnoticed.collect::<Vec<_>>(), [], "these are left out, and nothing went wrong");
 }
 
-/// A node that reached nobody has replaced an acknowledged write, and then loses the record: the write is all that is left.
+/// A node that reached nobody has replaced an acknowledged write, and then loses the record: the write is all that is
+/// left.
 #[test]
 fn a_name_takes_nothing_away_once_the_record_that_replaced_its_write_is_damaged() {
     let mut world = World::new(0, Plant::Nothing);

@@ -94,8 +94,8 @@ pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
     })
 }
 
-/// Sees to it that nobody believes the file any more, also after a power cut: it is emptied, and then removed. One of the
-/// two is enough.
+/// Sees to it that nobody believes the file any more, also after a power cut: it is emptied, and then removed. One of
+/// the two is enough.
 fn invalidate(path: &Path) -> io::Result<()> {
     let emptied = match File::options().write(true).truncate(true).open(path) {
         Ok(file) => file.sync_all(),

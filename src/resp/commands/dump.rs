@@ -1,4 +1,5 @@
-//! What a key holds as bytes that can be kept elsewhere and written back. They are this project's own: Redis reads none of them.
+//! What a key holds as bytes that can be kept elsewhere and written back. They are this project's own: Redis reads none
+//! of them.
 
 use ring::digest;
 

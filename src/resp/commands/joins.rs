@@ -1,5 +1,5 @@
-//! Commands that join several sorted sets into one, or take from the first of several keys that holds something. Each key is read
-//! or changed by itself.
+//! Commands that join several sorted sets into one, or take from the first of several keys that holds something. Each
+//! key is read or changed by itself.
 
 use std::collections::BTreeMap;
 
@@ -149,7 +149,8 @@ impl Wanted {
     }
 }
 
-/// Joins the keys among these words, and says whether scores are wanted. What keys hold is judged before the words behind them.
+/// Joins the keys among these words, and says whether scores are wanted. What keys hold is judged before the words
+/// behind them.
 async fn joined(
     ask: &CommandScope,
     words: &[Bytes],

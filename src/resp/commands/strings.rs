@@ -46,8 +46,8 @@ pub(in crate::resp) async fn getrange(ask: CommandScope, words: Words) -> Answer
     Ok(Reply::Bulk(bytes.slice(part)))
 }
 
-/// A part of a string. As in Redis, a last place before the beginning is the first one, but of two places from the end in the wrong
-/// order nothing is taken.
+/// A part of a string. As in Redis, a last place before the beginning is the first one, but of two places from the end
+/// in the wrong order nothing is taken.
 pub(super) fn part(first: i64, last: i64, length: usize) -> Range<usize> {
     let is_before = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
     if first < 0 && last < 0 && first > last { 0..0 } else { span(first, if is_before { 0 } else { last }, length) }

@@ -1,6 +1,7 @@
 //! Making room: what still counts of the oldest file is written again with the newest, a little with each batch.
 //!
-//! Always the oldest file, so that a deletion that is met there can be left out: nothing older is left that it could hide.
+//! Always the oldest file, so that a deletion that is met there can be left out: nothing older is left that it could
+//! hide.
 
 use std::io;
 
@@ -47,8 +48,8 @@ impl Log {
         index.used() > index.live() + index.live() / 2 + slack
     }
 
-    /// The records that count among the next so many bytes of the oldest file. They are to be written with the next frame.
-    /// Should that fail, they are found again when the rest of the file is done.
+    /// The records that count among the next so many bytes of the oldest file. They are to be written with the next
+    /// frame. Should that fail, they are found again when the rest of the file is done.
     pub(super) fn clean(&mut self, shared: &Shared, bytes: u64) -> Vec<Moved> {
         let mut moved = Vec::new();
         let mut seen = 0;
@@ -167,8 +168,8 @@ impl Cleaner {
     }
 }
 
-/// Reads a record as it is to be written again: `None` when there is none any more, `Some(None)` when its value is lost. A disk
-/// that fails to read may do better later; but one that never does must not hold up everything.
+/// Reads a record as it is to be written again: `None` when there is none any more, `Some(None)` when its value is
+/// lost. A disk that fails to read may do better later; but one that never does must not hold up everything.
 fn read(shared: &Shared, bucket: Bucket, key: &[u8], failures: &mut u32) -> io::Result<Option<Option<Bytes>>> {
     let found = shared.read().find(bucket, key);
     let read = match found {

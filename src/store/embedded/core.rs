@@ -253,7 +253,8 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Writes again some of what the oldest file still holds, where no batch does it by the way. Returns whether there is more.
+    /// Writes again some of what the oldest file still holds, where no batch does it by the way. Returns whether there
+    /// is more.
     pub(super) fn make_room(&self) -> Result<bool, StoreError> {
         let mut log = self.writer();
         self.check_open()?;
@@ -273,7 +274,8 @@ impl EngineCore {
         Ok(true)
     }
 
-    /// After trouble, finds out whether the disk works again: what was not on it is written anew, and there is room for more.
+    /// After trouble, finds out whether the disk works again: what was not on it is written anew, and there is room for
+    /// more.
     pub(super) fn recover(&self) {
         if self.pulse.trouble().is_none() || self.closed.load(Ordering::Acquire) {
             return;
@@ -333,7 +335,8 @@ impl EngineCore {
         closed.map_err(|error| unavailable(&error))
     }
 
-    /// After a failure that another file did not help against: says what is wrong, and returns the error for the caller.
+    /// After a failure that another file did not help against: says what is wrong, and returns the error for the
+    /// caller.
     pub(super) fn failed(&self, error: &io::Error) -> StoreError {
         if error.kind() == ErrorKind::InvalidInput {
             return StoreError::Misuse(error.to_string());

@@ -46,7 +46,8 @@ pub(crate) trait DiskFile: Send + Sync {
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
     /// Writes from this place on. Only a sync that succeeds makes it safe from a power cut.
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes what was written safe. After a failure nobody knows what of it is, and a later success says nothing about it.
+    /// Makes what was written safe. After a failure nobody knows what of it is, and a later success says nothing about
+    /// it.
     fn sync(&self) -> io::Result<()>;
 }
 

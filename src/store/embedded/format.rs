@@ -1,8 +1,8 @@
 //! The log byte by byte: the head of a file, and frames.
 //!
 //! Pure: bytes in, values out. Whatever the bytes are, reading them ends, and takes nothing for whole that is not. All
-//! numbers are little-endian, checksums XXH3 with 64 bits. The first frame of a file lies at 4096, and each begins at a multiple
-//! of 8.
+//! numbers are little-endian, checksums XXH3 with 64 bits. The first frame of a file lies at 4096, and each begins at a
+//! multiple of 8.
 //!
 //! | head of a file, at 0 and at 2048 | bytes | |
 //! |---|---|---|

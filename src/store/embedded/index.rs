@@ -1,5 +1,5 @@
-//! Where each record lies: all keys in memory, in order, and of the values those that were used lately or are not on disk
-//! yet.
+//! Where each record lies: all keys in memory, in order, and of the values those that were used lately or are not on
+//! disk yet.
 //!
 //! It learns what it knows from frames alone, in the order in which they were written: at the start those that are read
 //! back, later each batch. It reads no file.

@@ -1,6 +1,6 @@
-//! The keys of a file that is full, in a file beside it: heads and entries of its frames without their values, each with its
-//! place. A start reads these instead of the whole log. They are a help, no more: one that is missing, old or damaged is
-//! passed over.
+//! The keys of a file that is full, in a file beside it: heads and entries of its frames without their values, each
+//! with its place. A start reads these instead of the whole log. They are a help, no more: one that is missing, old or
+//! damaged is passed over.
 
 use std::io;
 
@@ -42,8 +42,8 @@ pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chai
     keys.write(written, &piece)
 }
 
-/// Calls `each` with place, head, and head and entries as bytes, of each frame of a file, if its keys are all there. Returns
-/// whether they are.
+/// Calls `each` with place, head, and head and entries as bytes, of each frame of a file, if its keys are all there.
+/// Returns whether they are.
 pub(super) fn read(
     disk: &dyn Disk,
     log: &str,

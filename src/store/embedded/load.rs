@@ -1,6 +1,7 @@
 //! Reading the log at the start: which files count, what they hold, and what is missing.
 //!
-//! Nothing is written. What was not surely on disk when all ended is kept in memory, too, for the next file to begin with.
+//! Nothing is written. What was not surely on disk when all ended is kept in memory, too, for the next file to begin
+//! with.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -195,8 +196,8 @@ impl Loading<'_> {
         }
 
         let mut reader = Reader::new(file)?;
-        // All frames that a later file follows were synced before that one was begun; in the newest, frames tell it of those
-        // before them.
+        // All frames that a later file follows were synced before that one was begun; in the newest, frames tell it of
+        // those before them.
         let mut durable = chain.last.unwrap_or(chain.follows);
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {

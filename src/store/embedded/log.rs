@@ -1,8 +1,8 @@
 //! The log: frames are appended to one file after another, and files whose records all lie elsewhere are used again.
 //!
-//! A file to which a write or a sync failed is never appended to again: the system may hold as clean what the disk never
-//! got. What was in it and not surely on disk is still in memory, and the next file begins with it. That is also how a
-//! storage goes on after a sudden end.
+//! A file to which a write or a sync failed is never appended to again: the system may hold as clean what the disk
+//! never got. What was in it and not surely on disk is still in memory, and the next file begins with it. That is also
+//! how a storage goes on after a sudden end.
 
 use std::io;
 use std::io::ErrorKind;
@@ -110,8 +110,8 @@ pub(super) struct Spare {
 }
 
 impl Log {
-    /// Appends a frame of these entries, all or none, and tells the index. It is on disk when this returns, if it is to be
-    /// synced.
+    /// Appends a frame of these entries, all or none, and tells the index. It is on disk when this returns, if it is to
+    /// be synced.
     pub(super) fn append<'a>(
         &mut self,
         shared: &Shared,

@@ -1,8 +1,8 @@
 //! The embedded engine: an append-only log in files that are used again, and an index of all keys in memory.
 //!
-//! Each batch is one frame: written at the end of the newest file, synced if [`Durability`] says so, and only then told to the
-//! index. What still counts of the oldest file is written again, a little with each batch, until that file can be the next one.
-//! `docs/design/stored-form.md` has the reasons, and `format` the bytes.
+//! Each batch is one frame: written at the end of the newest file, synced if [`Durability`] says so, and only then told
+//! to the index. What still counts of the oldest file is written again, a little with each batch, until that file can
+//! be the next one. `docs/design/stored-form.md` has the reasons, and `format` the bytes.
 //!
 //! | module | what it is |
 //! |---|---|
@@ -74,8 +74,8 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
 pub struct EmbeddedOptions {
     /// When writes are safe.
     pub durability: Durability,
-    /// Memory for values that were used lately, in bytes. The keys of all records are in memory beside it, and of values up to
-    /// [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not synced yet.
+    /// Memory for values that were used lately, in bytes. The keys of all records are in memory beside it, and of
+    /// values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not synced yet.
     pub cache_bytes: usize,
 }
 

@@ -152,8 +152,8 @@ impl Opening {
     }
 }
 
-/// Begins a file for this session, with what was not surely on disk when the last one ended. Where there is no room, the
-/// storage is read until there is.
+/// Begins a file for this session, with what was not surely on disk when the last one ended. Where there is no room,
+/// the storage is read until there is.
 fn begin(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
     let begun = log.begin(&core.shared, 0, Need::Upkeep);

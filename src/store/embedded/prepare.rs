@@ -1,5 +1,5 @@
-//! What is done beside the writes, so that they need not wait for it: the next files are made, the keys of full ones are
-//! written down, and files that are not needed are removed.
+//! What is done beside the writes, so that they need not wait for it: the next files are made, the keys of full ones
+//! are written down, and files that are not needed are removed.
 
 use std::io;
 use std::sync::Arc;

@@ -139,7 +139,8 @@ async fn wiped_forgotten_and_older_copies_get_a_new_epoch() {
     let closed = killed(dir.path());
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
 
-    // An older copy of the storage beside today's position file, taken while running or when closed, from another boot or not.
+    // An older copy of the storage beside today's position file, taken while running or when closed, from another boot
+    // or not.
     for (older, position_file) in [(&running, dir.path()), (&closed, dir.path()), (&running, closed.path())] {
         let mixed = killed(older.path());
         fs::copy(position_file.join("store.memo"), mixed.path().join("store.memo")).unwrap();

@@ -1,5 +1,5 @@
-//! Going through the frames of a file from its beginning: those that follow each other, and behind damage those that still
-//! can be found.
+//! Going through the frames of a file from its beginning: those that follow each other, and behind damage those that
+//! still can be found.
 
 use std::io;
 
@@ -111,8 +111,9 @@ impl<'a> Reader<'a> {
         Ok(listed.is_some_and(format::is_whole).then_some(head))
     }
 
-    /// Looks behind a place that is no frame for the next one that counts. In the newest file that is one by which those
-    /// before it were on disk: else it may lie behind others that a power cut took, and then it does not count either.
+    /// Looks behind a place that is no frame for the next one that counts. In the newest file that is one by which
+    /// those before it were on disk: else it may lie behind others that a power cut took, and then it does not count
+    /// either.
     fn search(&mut self, from: u64, chain: Chain, last: u64) -> io::Result<Option<(u64, FrameHead)>> {
         let mut at = from.next_multiple_of(ALIGNMENT);
         while let Some(head) = self.bytes(at, HEAD as u64)? {

@@ -103,7 +103,8 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     if let Some(password) = password {
         login = login.set_password(password);
     } else if login.username().is_some() && login.password().is_none() {
-        // Without any password the client would not log in, and be the default user; a user without one takes every one.
+        // Without any password the client would not log in, and be the default user; a user without one takes every
+        // one.
         login = login.set_password("");
     }
 
@@ -379,7 +380,8 @@ impl Link {
         connector.seen.fetch_max(commits, Ordering::AcqRel);
         connector.facts = facts;
         if let Err(error) = self.save_position(connector, false).await {
-            // The next open will find that position file and database do not fit, and renew the epoch: safe, if needless.
+            // The next open will find that position file and database do not fit, and renew the epoch: safe, if
+            // needless.
             tracing::warn!(%error, path = %self.position_file.path().display(), "writing the storage's position file");
         }
 

@@ -116,8 +116,8 @@ impl Redis {
         Ok(values.into_iter().map(|value| Held::from(value).into()).collect())
     }
 
-    /// The records, if this engine knows them without asking the server. It is the next write, or [`Redis::get_many`] of
-    /// nothing, that says whether they are still there.
+    /// The records, if this engine knows them without asking the server. It is the next write, or [`Redis::get_many`]
+    /// of nothing, that says whether they are still there.
     pub(super) fn remember(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         self.link.remember(storage_keys)
     }

@@ -208,8 +208,8 @@ impl Scripts {
         cmd
     }
 
-    /// Carries out these commands as one write if nobody has changed the meta hash since this connection last watched it; then
-    /// watches it anew and reads it.
+    /// Carries out these commands as one write if nobody has changed the meta hash since this connection last watched
+    /// it; then watches it anew and reads it.
     pub(super) fn transaction(&self, commands: Vec<Cmd>) -> Pipeline {
         let mut pipeline = Pipeline::with_capacity(commands.len() + 5);
         pipeline.cmd("MULTI");

@@ -111,8 +111,8 @@ impl Facts {
         Ok(())
     }
 
-    /// Whether a watched key counts as changed whenever its database is replaced: before version 7 not by a replication into
-    /// memory.
+    /// Whether a watched key counts as changed whenever its database is replaced: before version 7 not by a replication
+    /// into memory.
     pub(super) fn notices_every_change(&self) -> bool {
         self.major() >= 7
     }

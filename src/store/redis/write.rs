@@ -1,8 +1,8 @@
 //! Writing: by a script, or without one where a batch only replaces what this session has written.
 //!
-//! A script costs the server more than all else, since Lua hashes every byte that it is given. Without one the sentinel is
-//! guarded by `WATCH`: after each such batch the meta hash is watched and read, and the next is carried out only if nobody
-//! has changed the hash since.
+//! A script costs the server more than all else, since Lua hashes every byte that it is given. Without one the sentinel
+//! is guarded by `WATCH`: after each such batch the meta hash is watched and read, and the next is carried out only if
+//! nobody has changed the hash since.
 
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
@@ -61,8 +61,8 @@ impl Link {
         self.current().is_some_and(|session| *session.watch() == Watch::On)
     }
 
-    /// Writes a batch, which was checked or not, see [`Held`]. Without an epoch given, any will do that holds from beginning to
-    /// end.
+    /// Writes a batch, which was checked or not, see [`Held`]. Without an epoch given, any will do that holds from
+    /// beginning to end.
     pub(super) async fn write(
         &self,
         epoch: Option<Epoch>,
@@ -140,8 +140,8 @@ impl Link {
         *session.watch() == Watch::On
     }
 
-    /// Carries out commands if the meta hash is still as it was when it was last watched, and watches it anew. Returns which
-    /// of them added something; `None` when nothing was carried out.
+    /// Carries out commands if the meta hash is still as it was when it was last watched, and watches it anew. Returns
+    /// which of them added something; `None` when nothing was carried out.
     async fn transact(&self, session: &mut Session, commands: Vec<Cmd>) -> Result<Option<Vec<bool>>, Failure> {
         session.stop_watching();
         let seen = session.seen();

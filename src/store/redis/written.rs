@@ -1,7 +1,7 @@
 //! What a session has written, as far as there is room: whoever changes such a record need not read it before.
 //!
-//! A record is known from the server's acknowledgement on, until the next write of it begins. So a write whose answer never
-//! comes leaves nothing behind that may be wrong.
+//! A record is known from the server's acknowledgement on, until the next write of it begins. So a write whose answer
+//! never comes leaves nothing behind that may be wrong.
 
 use crate::store::Held;
 use crate::store::Mutation;
@@ -36,7 +36,8 @@ impl Written {
         }
     }
 
-    /// A batch was written, and no other since that might have changed its records. As [`Held`] says, it was checked or not.
+    /// A batch was written, and no other since that might have changed its records. As [`Held`] says, it was checked or
+    /// not.
     pub(super) fn keep(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
             match mutation {

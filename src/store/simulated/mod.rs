@@ -1,8 +1,9 @@
-//! A disk for simulations and tests: the embedded engine runs on it as on a real one, and it fails as its seed and the test
-//! want. Only tests have it (feature `simulation`).
+//! A disk for simulations and tests: the embedded engine runs on it as on a real one, and it fails as its seed and the
+//! test want. Only tests have it (feature `simulation`).
 //!
-//! It outlives the engines that are opened on it, as a disk outlives the processes of its host. What a process reads is what
-//! the system remembers; what a power cut leaves is what was synced, and of the rest any sectors, whole or not at all.
+//! It outlives the engines that are opened on it, as a disk outlives the processes of its host. What a process reads is
+//! what the system remembers; what a power cut leaves is what was synced, and of the rest any sectors, whole or not at
+//! all.
 
 mod files;
 #[cfg(test)]
@@ -45,13 +46,15 @@ const FILE_MIN: u64 = 32 * 1024;
 pub struct DiskFaults {
     /// Least and most time that a call takes; none by default.
     pub slow: Option<(Duration, Duration)>,
-    /// Probability that a write or a sync fails. Of what it was for any part may be on the disk, and none is tried again.
+    /// Probability that a write or a sync fails. Of what it was for any part may be on the disk, and none is tried
+    /// again.
     pub failing_writes: f64,
     /// Probability that a read fails.
     pub failing_reads: f64,
     /// Syncs say that they are done and do nothing: a power cut may take what was "synced".
     pub lying_syncs: bool,
-    /// There is no room: no file can grow, and on some disks, which promise more than they have, nothing can be written.
+    /// There is no room: no file can grow, and on some disks, which promise more than they have, nothing can be
+    /// written.
     pub full: bool,
 }
 
@@ -118,8 +121,8 @@ impl Disk {
         Self(Arc::new(Mutex::new(platter)))
     }
 
-    /// Opens the embedded engine on this disk, with no memory for values, so that all that is read is read here. Whatever had
-    /// the disk open before is a dead process from now on.
+    /// Opens the embedded engine on this disk, with no memory for values, so that all that is read is read here.
+    /// Whatever had the disk open before is a dead process from now on.
     ///
     /// # Errors
     /// As [`crate::store::Engine::open`].
@@ -188,8 +191,8 @@ impl Disk {
         DiskCopy { files: self.lock().files.clone() }
     }
 
-    /// Puts an older copy of the storage in its place; what the node notes beside it stays. The process that had it open is
-    /// ended.
+    /// Puts an older copy of the storage in its place; what the node notes beside it stays. The process that had it
+    /// open is ended.
     pub fn put_back(&self, copy: DiskCopy) {
         let platter = &mut *self.lock();
         platter.life += 1;

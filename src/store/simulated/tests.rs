@@ -1,5 +1,5 @@
-//! The embedded engine on a disk that fails: whatever happens, it holds what it acknowledged, or says by its epoch that it may
-//! not.
+//! The embedded engine on a disk that fails: whatever happens, it holds what it acknowledged, or says by its epoch that
+//! it may not.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -319,8 +319,8 @@ struct Model {
     engine: Engine,
     /// What it holds.
     now: Contents,
-    /// What it may hold after a power cut: the state of the last sync, those after it, and the one that a batch would have made
-    /// that failed.
+    /// What it may hold after a power cut: the state of the last sync, those after it, and the one that a batch would
+    /// have made that failed.
     later: Vec<Contents>,
     /// All values that each record ever had, and epochs that there were.
     ever: BTreeMap<(u32, Bytes), BTreeSet<Bytes>>,
@@ -433,8 +433,8 @@ async fn whatever_fails_what_was_acknowledged_is_there_and_batches_are_whole() {
     }
 }
 
-/// Flips, cuts, swaps and removes parts of files that were closed in order. Under the epoch that there was, each record is what
-/// it was, or is told to be lost.
+/// Flips, cuts, swaps and removes parts of files that were closed in order. Under the epoch that there was, each record
+/// is what it was, or is told to be lost.
 #[tokio::test(start_paused = true)]
 async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
     let (mut kept, mut renewed, mut refused) = (0, 0, 0);

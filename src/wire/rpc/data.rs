@@ -25,8 +25,8 @@ pub struct PutRequest {
     pub retry: bool,
 }
 
-/// A write of keys whose values are gone at a moment, or never, instead of after a time: so a value that is written again and
-/// again does not live longer by what each write takes.
+/// A write of keys whose values are gone at a moment, or never, instead of after a time: so a value that is written
+/// again and again does not live longer by what each write takes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct UntilRequest {
     /// The write. What it says of a time is for nodes that do not understand this.
@@ -91,9 +91,9 @@ pub struct KeyContext {
     pub position: u64,
     /// What has been seen.
     pub context: Context,
-    /// The writes whose values were read, and the reader's own, the latest last: at most [`limits::SUPERSEDED_MAX`]. A write
-    /// that was coordinated twice has two names, of which the context may cover one; by these the other is superseded too,
-    /// wherever it is.
+    /// The writes whose values were read, and the reader's own, the latest last: at most [`limits::SUPERSEDED_MAX`]. A
+    /// write that was coordinated twice has two names, of which the context may cover one; by these the other is
+    /// superseded too, wherever it is.
     pub wrote: Vec<RequestId>,
 }
 
@@ -108,7 +108,8 @@ impl KeyContext {
         names::note(&mut self.wrote, write);
     }
 
-    /// The same without the notes of what was sent twice: nodes that speak the first protocol only take such a name for another.
+    /// The same without the notes of what was sent twice: nodes that speak the first protocol only take such a name for
+    /// another.
     #[must_use]
     pub fn in_plain_names(mut self) -> Self {
         self.wrote.iter_mut().for_each(|name| *name = name.plain());

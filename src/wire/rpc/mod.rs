@@ -142,13 +142,13 @@ pub enum Request {
     Examine(ExamineRequest),
     /// Protocol 2, administrators only: whole records, for backups.
     Backup(BackupRequest),
-    /// Protocol 2, peers only: [`Request::Replace`] for records that are sent at the same time for several requests, each with
-    /// the number of its own. [`Reply::Replaced`] answers it.
+    /// Protocol 2, peers only: [`Request::Replace`] for records that are sent at the same time for several requests,
+    /// each with the number of its own. [`Reply::Replaced`] answers it.
     Together(Vec<(TraceId, ReplicaWrite)>),
     /// Protocol 2: what has changed of the keys with a prefix.
     Changes(ChangesRequest),
-    /// Protocol 2, peers only: digests of records that are asked for at the same time for several requests, each with the number
-    /// of its own. [`Reply::Fetch`] answers it.
+    /// Protocol 2, peers only: digests of records that are asked for at the same time for several requests, each with
+    /// the number of its own. [`Reply::Fetch`] answers it.
     Digests(Vec<(TraceId, StorageKeyRef)>),
 }
 

@@ -1,8 +1,9 @@
 //! Structure-aware fuzzing of all that gossip parses: for `FUZZ_SECONDS`, or a share of each test run.
 //!
-//! Messages of a cluster in trouble are cut, spliced, repeated, set to extremes and mixed. Outsiders send them to a sealed
-//! socket; an insider seals them with the right key. Nothing may crash, grow or stay: outsiders change nothing at all, an
-//! insider forges nobody's record, and a cluster that it lied to heals once it stops. No coverage is measured.
+//! Messages of a cluster in trouble are cut, spliced, repeated, set to extremes and mixed. Outsiders send them to a
+//! sealed socket; an insider seals them with the right key. Nothing may crash, grow or stay: outsiders change nothing
+//! at all, an insider forges nobody's record, and a cluster that it lied to heals once it stops. No coverage is
+//! measured.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -33,7 +34,8 @@ const SENT_MAX: usize = 40;
 /// Rounds after which a cluster that was lied to must heal.
 const ROUNDS: usize = 60;
 
-/// How long one of the tests goes on. The simulations run beside each other, so a test run spends little more than this.
+/// How long one of the tests goes on. The simulations run beside each other, so a test run spends little more than
+/// this.
 #[expect(clippy::disallowed_methods, reason = "fuzzing is bounded by real time")]
 fn time_is_up() -> impl Fn() -> bool {
     let seconds = std::env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS is a number"));

@@ -563,7 +563,8 @@ impl Net {
         }
     }
 
-    /// A host tells each other one at most once a second that a port is closed, as Linux does once it has told it a few times.
+    /// A host tells each other one at most once a second that a port is closed, as Linux does once it has told it a few
+    /// times.
     fn says_closed(&mut self, at: usize, to: usize) -> bool {
         let first = self.now + CLOSED_EVERY.mul_f64(self.rng.random());
         let next = self.hosts[at].says_closed.entry(to).or_insert(first);

@@ -1,4 +1,5 @@
-//! The paces that the settings name, each in the surroundings it is for. `figures` prints what the documentation states.
+//! The paces that the settings name, each in the surroundings it is for. `figures` prints what the documentation
+//! states.
 
 use std::time::Duration;
 

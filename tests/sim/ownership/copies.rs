@@ -43,8 +43,8 @@ impl Beside {
     }
 }
 
-/// Of three owners one remains, which may be the one that missed what the two others have acknowledged. `SIM_SEEDS` sets how
-/// many.
+/// Of three owners one remains, which may be the one that missed what the two others have acknowledged. `SIM_SEEDS`
+/// sets how many.
 #[test]
 fn what_the_last_owner_missed_is_fetched_before_it_is_read_alone() {
     for seed in seeds(750, 1) {

@@ -1,5 +1,5 @@
-//! Nodes that die for good while owners change: the change goes on without them where it safely can, and elsewhere the cluster
-//! says what to type, and whatever of it is typed brings the change to its end.
+//! Nodes that die for good while owners change: the change goes on without them where it safely can, and elsewhere the
+//! cluster says what to type, and whatever of it is typed brings the change to its end.
 
 use std::time::Duration;
 
@@ -163,8 +163,8 @@ fn a_node_that_dies_while_it_leaves_holds_nobody_up() {
     }
 }
 
-/// Where one owner is enough for an answer, one that is down may go on by the old layout, so it is waited for until it is
-/// removed: also one that was leaving, and while reads move.
+/// Where one owner is enough for an answer, one that is down may go on by the old layout, so it is waited for until it
+/// is removed: also one that was leaving, and while reads move.
 async fn loose(simulation: Simulation, dies: Dies, at: Stage) {
     let setup = Setup { nodes: dies.founders(), keeps: true, strict: true, loose: true, ..Setup::default() };
     let conditions = conditions(&mut simulation.rng("conditions"));

@@ -1,6 +1,7 @@
-//! A load of puts and gets, and what may be read while it goes on: each key has one writer, which writes rising numbers, so
-//! whatever is read must be no older than the last number that was acknowledged before the read began. Every put and get
-//! is tried again until it succeeds, which it must in time. Siblings are allowed: what counts is the highest.
+//! A load of puts and gets, and what may be read while it goes on: each key has one writer, which writes rising
+//! numbers, so whatever is read must be no older than the last number that was acknowledged before the read began.
+//! Every put and get is tried again until it succeeds, which it must in time. Siblings are allowed: what counts is the
+//! highest.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

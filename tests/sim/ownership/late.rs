@@ -1,5 +1,6 @@
-//! What comes late: a coordinator that has not heard of a change, a member that was removed and comes back with what it alone
-//! holds, owners that lose everything just when somebody else is about to drop it, a copy of a write that was replaced.
+//! What comes late: a coordinator that has not heard of a change, a member that was removed and comes back with what it
+//! alone holds, owners that lose everything just when somebody else is about to drop it, a copy of a write that was
+//! replaced.
 
 use std::time::Duration;
 
@@ -80,8 +81,8 @@ fn nothing_is_copied_while_a_coordinator_goes_by_the_layout_before() {
     }
 }
 
-/// Some keys lie at one owner only, as where one is enough for a write. It dies, is removed, and comes back: it owns nothing any
-/// more, and must not drop what nobody else has.
+/// Some keys lie at one owner only, as where one is enough for a write. It dies, is removed, and comes back: it owns
+/// nothing any more, and must not drop what nobody else has.
 async fn removed_and_back(simulation: Simulation) {
     let mut cluster = found(&simulation, 4, false).await;
     let client = cluster.client(1).await;
@@ -146,8 +147,8 @@ fn what_is_owned_no_more_is_dropped_only_when_its_owners_have_it() {
     simulate(1, 0.0, owners_that_lost_it);
 }
 
-/// A copy of a write that was replaced comes to an owner that has forgotten so, and to a node that is to own the key and is
-/// only written to as yet: that one tells the owner.
+/// A copy of a write that was replaced comes to an owner that has forgotten so, and to a node that is to own the key
+/// and is only written to as yet: that one tells the owner.
 async fn copy_of_a_replaced_write(simulation: Simulation) {
     let mut cluster = found(&simulation, 3, false).await;
     let client = cluster.client(1).await;

@@ -1,5 +1,5 @@
-//! Most members are gone for good, and no majority can agree on anything: an administrator has one node decide it alone. Nothing is
-//! lost that a survivor has, nor what the others acknowledged, should they only have been cut off.
+//! Most members are gone for good, and no majority can agree on anything: an administrator has one node decide it
+//! alone. Nothing is lost that a survivor has, nor what the others acknowledged, should they only have been cut off.
 
 use std::time::Duration;
 

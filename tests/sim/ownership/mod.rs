@@ -1,6 +1,7 @@
-//! Who owns data, and how many, changes while clients read and write, and things go wrong at each stage. Whatever happens: no read is older
-//! than what was acknowledged before it began, nothing acknowledged is lost, every request succeeds after some tries, and in
-//! the end all work by one layout, owners hold the same, and nobody else holds anything.
+//! Who owns data, and how many, changes while clients read and write, and things go wrong at each stage. Whatever
+//! happens: no read is older than what was acknowledged before it began, nothing acknowledged is lost, every request
+//! succeeds after some tries, and in the end all work by one layout, owners hold the same, and nobody else holds
+//! anything.
 
 mod copies;
 mod down;
@@ -433,8 +434,8 @@ fn a_cluster_grows_shrinks_and_serves_meanwhile() {
     });
 }
 
-/// A coordinator that is cut off while others carry through a change, and comes back with the layout from before: it must
-/// neither read from those who own nothing any more, nor write to them.
+/// A coordinator that is cut off while others carry through a change, and comes back with the layout from before: it
+/// must neither read from those who own nothing any more, nor write to them.
 async fn cut_off(simulation: Simulation, leaves_too: bool) {
     let mut cluster = found(&simulation, 6, false).await;
     let (one, probe) = (cluster.client(1).await, cluster.pinned(2, 4).await);
@@ -523,8 +524,8 @@ fn a_storage_that_is_lost_after_copying_is_filled_again_before_it_is_read() {
     });
 }
 
-/// Each key lies at two of three owners, as after writes that one of them missed, and no hint says so. Whoever is to own it
-/// must get it, whichever owner lacks it.
+/// Each key lies at two of three owners, as after writes that one of them missed, and no hint says so. Whoever is to
+/// own it must get it, whichever owner lacks it.
 async fn sparse(simulation: Simulation, to_one: bool) {
     let mut cluster = found(&simulation, 3, false).await;
     let client = cluster.client(1).await;

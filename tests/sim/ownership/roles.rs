@@ -20,8 +20,8 @@ fn owned(cluster: &Cluster, numbers: &[usize]) -> BTreeSet<PartitionId> {
     numbers.iter().flat_map(|number| ring.owned(ClusterHash::node_id(&node(*number)))).collect()
 }
 
-/// Two of six get a zone of their own, each told at another node, and so a copy of everything between them; then one of them
-/// gets half of its weight, and so fewer.
+/// Two of six get a zone of their own, each told at another node, and so a copy of everything between them; then one of
+/// them gets half of its weight, and so fewer.
 #[test]
 fn zones_and_weights_change_under_load_and_copies_move_as_they_say() {
     simulate(1, 0.0, |simulation: Simulation| async move {

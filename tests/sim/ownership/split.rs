@@ -1,4 +1,5 @@
-//! Partitions are cut in two while clients read and write, alone and together with a join, with each fault at each stage.
+//! Partitions are cut in two while clients read and write, alone and together with a join, with each fault at each
+//! stage.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The database in which earlier versions kept a storage: read as they left it, and made in one case only, as a sign for them.
+//! The database in which earlier versions kept a storage: read as they left it, and made in one case only, as a sign
+//! for them.
 
 use std::io;
 use std::io::ErrorKind;
@@ -71,8 +72,8 @@ impl From<fjall::Error> for Fault {
 }
 
 impl Old {
-    /// Opens the database in this directory. `None` when there is none: a creation that did not get far leaves files in which
-    /// nothing was ever written.
+    /// Opens the database in this directory. `None` when there is none: a creation that did not get far leaves files in
+    /// which nothing was ever written.
     pub(super) fn open(directory: &Path) -> Result<Option<Self>, Fault> {
         let intact = journal::trim(directory)? != Tail::Several;
         let version = directory.join("version").try_exists()?;

@@ -1,11 +1,11 @@
 //! The journals of an old database, looked through before it is opened.
 //!
-//! fjall calls itself broken when a power cut left holes in the batch that was being written, and forgets without a word what
-//! lies behind a damaged place. So the newest journal is cut here behind its last whole batch, and the caller is told when
-//! that lost more than one.
+//! fjall calls itself broken when a power cut left holes in the batch that was being written, and forgets without a
+//! word what lies behind a damaged place. So the newest journal is cut here behind its last whole batch, and the caller
+//! is told when that lost more than one.
 //!
-//! The format is that of fjall's third version: a batch is a start position with a count and a sequence number, that many
-//! items, and an end position with a checksum over the items; numbers are little-endian.
+//! The format is that of fjall's third version: a batch is a start position with a count and a sequence number, that
+//! many items, and an end position with a checksum over the items; numbers are little-endian.
 
 use std::fs;
 use std::fs::File;

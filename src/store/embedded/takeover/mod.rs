@@ -1,8 +1,8 @@
 //! Storages of earlier versions, which kept them in a database of fjall's: taken over at the first start.
 //!
-//! The records are copied into a log of their own, read back and compared; only then is the log put in its place and the
-//! database removed. Whatever interrupts this, the next start begins it again or ends it. Where the database was, a small one
-//! stays, by whose owner an earlier version sees that the storage is not for it any more.
+//! The records are copied into a log of their own, read back and compared; only then is the log put in its place and
+//! the database removed. Whatever interrupts this, the next start begins it again or ends it. Where the database was, a
+//! small one stays, by whose owner an earlier version sees that the storage is not for it any more.
 //!
 //! | there is | what happened | what is done |
 //! |---|---|---|
@@ -133,8 +133,8 @@ impl Takeover<'_> {
         Ok(Some(Warning::new(finding, remedy)))
     }
 
-    /// Writes all records into a new log, and at last the old seal. Returns how many there are, and how many places could not
-    /// be read.
+    /// Writes all records into a new log, and at last the old seal. Returns how many there are, and how many places
+    /// could not be read.
     fn copy(&self, old: &Old, trailer: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
         let Loaded { mut log, shared, .. } = self.load_copy()?;
         let none = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
