@@ -22,6 +22,7 @@ use crate::client::route::Routes;
 use crate::client::target::Target;
 use crate::env::Env;
 use crate::limits;
+use crate::meter::micros;
 use crate::net::NetError;
 use crate::net::link::LinkState;
 use crate::types::{Namespace, TraceId};
@@ -185,75 +186,34 @@ impl<'a> OperationDriver<'a> {
         }
     }
 
-    /// The writes that this reply acknowledges though their owners were not told of another copy.
-    fn notice(&self, operation: &impl Operation, attempt: &Attempt, reply: &Reply) -> Option<Request> {
-        let Reply::Put(outcomes) = reply else { return None };
-        if attempt.is_repeated || self.race.is_empty() && !self.record.maybe {
-            return None;
-        }
+    /// Whether this reply acknowledges a write whose owners were not told of another copy.
+    fn needs_notice(&self, attempt: &Attempt, reply: &Reply) -> bool {
+        let Reply::Put(outcomes) = reply else { return false };
+        let has_other_copy = !self.race.is_empty() || self.record.maybe;
         // Nodes of the first protocol keep no names.
-        if self.routes().meets_old_nodes() {
-            return None;
-        }
-
-        let (mut request, open) = operation.request();
-        let (Request::Put(put) | Request::Set(put)) = &mut request else { return None };
-        let is_written = |place: usize| {
-            let at = attempt.sent.as_ref().map_or(Some(place), |sent| sent.binary_search(&place).ok());
-            at.and_then(|at| outcomes.get(at)).is_some_and(Result::is_ok)
-        };
-        let mut places = open.unwrap_or_else(|| (0..put.items.len()).collect()).into_iter();
-        put.items.retain(|_| places.next().is_some_and(is_written));
-        (!put.items.is_empty()).then_some(request)
+        has_other_copy && !attempt.is_repeated && outcomes.iter().any(Result::is_ok) && !self.routes().meets_old_nodes()
     }
 
     /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the
-    /// name of a write for as long as that can be, but only if a copy tells them that there are several. So one that
-    /// does has to be answered, too: the second, or one more, first to the node that has just answered. Returns whether
-    /// one was.
-    async fn give_notice(&mut self, target: Arc<Target>, request: Request) -> bool {
-        let mut next = Some(target);
-        loop {
-            if let Some(target) = next.take().filter(|_| Instant::now() < self.call.deadline) {
-                self.send(target, Reason::Notice, (request.clone(), None), Instant::now());
-            }
-            if !self.race.attempts().any(|attempt| attempt.reason == Reason::Notice) {
-                return false;
-            }
+    /// name of a write for as long as that can be, but only if a copy tells them that there are several. So only the
+    /// answer to such a copy counts: to the second, or to one more, which goes to the node that has just answered.
+    fn give_notice(&mut self, operation: &mut impl Operation, attempt: Attempt) {
+        let took = self.heard(&attempt);
+        self.call.calls.patience.answered(self.size, took);
 
-            let Ok((attempt, answer)) = timeout_at(self.call.deadline, self.race.next()).await else { return false };
-            if attempt.sent.is_none() && answer.is_ok_and(|reply| reply.error().is_none()) {
-                return true;
-            }
-            if attempt.reason == Reason::Notice {
-                next = std::iter::from_fn(|| self.order.next()).find(|next| !self.race.has(next));
-            }
-        }
+        self.record.maybe |= operation.unanswered();
+        let why = "had the write stored, but could tell no quorum that it was sent twice";
+        self.record.tried.push(("this client".to_owned(), why.to_owned()));
+        self.start(operation, attempt.target, Reason::Notice, Instant::now());
     }
 
-    /// Takes a reply that acknowledges writes once their owners have this notice; true when everything is settled.
-    /// Without the notice nothing would keep the other copy from coming back one day, so the reply counts as lost.
-    async fn answered_after_notice(
-        &mut self,
-        operation: &mut impl Operation,
-        attempt: &Attempt,
-        reply: Reply,
-        notice: Request,
-    ) -> Result<bool, ClientError> {
-        let answered_us = self.routes().now_us();
-        let is_given = self.give_notice(attempt.target.clone(), notice).await;
-        // What is left to do is asked for anew: replies to other attempts may have been used up.
-        self.race = Race::default();
-        self.record.maybe |= operation.unanswered();
-        if is_given {
-            return self.answered(operation, attempt, reply, answered_us);
-        }
-
-        let why = "stored the write, but no quorum could be told that it was sent twice";
-        self.record.note(&attempt.target, why.to_owned());
-        self.sent = true;
-        self.pause(Instant::now());
-        Ok(false)
+    /// Notes that a node has answered. Returns how long it took.
+    fn heard(&self, attempt: &Attempt) -> Duration {
+        let now_us = self.routes().now_us();
+        let took = now_us.saturating_sub(attempt.started_us);
+        self.routes().heard(&attempt.target, now_us);
+        attempt.target.load.took(took, now_us / 1_000);
+        Duration::from_micros(took)
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
@@ -268,14 +228,11 @@ impl<'a> OperationDriver<'a> {
             };
 
             match ended {
+                Some((attempt, Ok(reply))) if self.needs_notice(&attempt, &reply) => {
+                    self.give_notice(operation, attempt)
+                }
                 Some((attempt, Ok(reply))) => {
-                    let is_settled = match self.notice(operation, &attempt, &reply) {
-                        Some(notice) => {
-                            Box::pin(self.answered_after_notice(operation, &attempt, reply, notice)).await?
-                        }
-                        None => self.answered(operation, &attempt, reply, self.routes().now_us())?,
-                    };
-                    if is_settled {
+                    if self.answered(operation, &attempt, reply)? {
                         return Ok(());
                     }
                 }
@@ -358,18 +315,14 @@ impl<'a> OperationDriver<'a> {
         (self.wake, self.due) = ((now + pause).min(self.call.deadline), Due::Again);
     }
 
-    /// Takes a reply that came at this time; true when everything is settled.
+    /// Takes a reply; true when everything is settled.
     fn answered(
         &mut self,
         operation: &mut impl Operation,
         attempt: &Attempt,
         reply: Reply,
-        now_us: u64,
     ) -> Result<bool, ClientError> {
-        let took = now_us.saturating_sub(attempt.started_us);
-        self.routes().heard(&attempt.target, now_us);
-        attempt.target.load.took(took, now_us / 1_000);
-
+        let took = self.heard(attempt);
         if !self.race.is_empty() {
             // Whatever is refused here may have been done there.
             self.record.maybe |= operation.unanswered();
@@ -377,13 +330,13 @@ impl<'a> OperationDriver<'a> {
         let taken = operation.take(&attempt.sent, reply);
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
             // A refusal comes fast, and must not make the node look as if its answers did.
-            attempt.target.load.took(OVERLOAD_US.max(took), now_us / 1_000);
+            attempt.target.load.took(OVERLOAD_US.max(micros(took)), self.routes().now_us() / 1_000);
             self.routes().meter.overloads.one();
         }
 
         match taken {
             Ok(None) => {
-                self.call.calls.patience.answered(self.size, Duration::from_micros(took));
+                self.call.calls.patience.answered(self.size, took);
                 match attempt.reason {
                     Reason::First | Reason::Notice => {}
                     Reason::Hedge => self.routes().meter.hedges_won.one(),
@@ -401,7 +354,7 @@ impl<'a> OperationDriver<'a> {
             return Ok(false);
         }
 
-        if self.call.once || self.call.calls.patience.may_retry(now_us) {
+        if self.call.once || self.call.calls.patience.may_retry(self.routes().now_us()) {
             self.routes().meter.retries.one();
             self.ask(operation, Reason::Retry)?;
         } else {
