@@ -10,8 +10,8 @@
 //!
 //! 1. Only a request that was sent twice has a twin. Each copy but the first says so, and its coordinator tells the
 //!    other owners before it writes (`coordinate::learn`). If the first copy is the one that is answered, the client
-//!    sends one more to one node after another, and reports success only once that is answered (`client::call`). So the
-//!    coordinator of an acknowledged write knows, and each owner that answered it.
+//!    sends one more, and reports success only once such a copy is answered (`client::call`). So the coordinator of an
+//!    acknowledged write knows, and each owner that answered it.
 //! 2. They store that *notice* no later than with the write ([`Replaced::storing`]).
 //! 3. They hold the write, so they see it replaced, and store its name in the batch that replaces it.
 //! 4. Stored names go only when it is proven that no copy is left (`repair::names`).
@@ -19,14 +19,15 @@
 //!    disks or given up the key meanwhile.
 //!
 //! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in
-//! memory, for [`limits::REPLACED_LASTS`]. That is also all that helps a client of 0.1.0, which sends no notice.
+//! memory, for [`limits::REPLACED_LASTS`]. That is also all that helps with a client or a node of 0.1.0, which
+//! know no notice.
 //!
 //! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under
 //! this epoch: whoever has that version has seen the write, and the write goes wherever that version comes, with or
 //! without its twin. When the storage may have lost something its epoch changes, and only the names stay that it still
 //! has. A damaged record may have been the only copy of that version, so the batch that overwrites it notes that the
-//! names of its key count no more. Where keys are damaged, too, nobody knows which records are missing, and no stored
-//! name of that storage counts any more.
+//! names of its key count no more. Where keys are damaged, too, nobody knows which records are missing, and no name
+//! counts that was stored before that was found.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -54,6 +54,8 @@ pub(crate) struct SentTwice {
     next: u64,
     /// No copy is left of the requests in entries below this number.
     needed_from: u64,
+    /// Where the storage has gaps, what ends each entry that was stored since they are known.
+    after_gaps: Option<Name>,
 }
 
 /// What one batch changes.
@@ -66,7 +68,8 @@ pub(crate) struct Update {
 
 impl SentTwice {
     pub(crate) async fn read(engine: &Engine, hash: &ClusterHash, node: NodeId) -> Result<Self, StoreError> {
-        let mut names = Self::default();
+        let after_gaps = engine.gaps().map(|gaps| hash.write(&[], u64::MAX, gaps));
+        let mut names = Self { after_gaps, ..Self::default() };
         let mut walk = Walk::system(engine, &system::sent_twice_prefix(node), limits::SCAN_PAGE_MAX);
         while let Some(page) = walk.next().await? {
             page.iter().for_each(|(key, value)| names.load(hash, key, value));
@@ -76,10 +79,16 @@ impl SentTwice {
 
     /// Takes in an entry that was found in the storage, behind all others.
     pub(crate) fn load(&mut self, hash: &ClusterHash, key: &[u8], value: &[u8]) {
-        if let Some(number) = system::sent_twice_number(key) {
-            // A damaged one keeps its place, so that its turn to go comes. Other owners have its names, too.
-            self.add(number, system::decode_names(hash, value).unwrap_or_default());
+        let Some(number) = system::sent_twice_number(key) else { return };
+        // A damaged one keeps its place, so that its turn to go comes. Other owners have its names, too.
+        let Some(mut names) = system::decode_names(hash, value) else { return self.add(number, Vec::new()) };
+
+        if self.after_gaps.is_some() && names.pop() != self.after_gaps {
+            // What replaced these requests may be among what is missing, and have been here only.
+            self.add(number, Vec::new());
+            return self.release(self.next);
         }
+        self.add(number, names);
     }
 
     pub(crate) fn has(&self, name: Name) -> bool {
@@ -105,13 +114,6 @@ impl SentTwice {
         self.needed_from = until.min(self.next);
     }
 
-    /// Forgets all names at once, and lets the next batches remove their entries.
-    pub(crate) fn disown(&mut self) {
-        self.names.clear();
-        self.entries.iter_mut().for_each(|(_, names)| names.clear());
-        self.release(self.next);
-    }
-
     /// What adds those of these names that are new, and removes some that were released.
     pub(crate) fn update(&self, mut added: Vec<Name>) -> Update {
         added.sort_unstable();
@@ -126,7 +128,7 @@ impl SentTwice {
         let remove = |(number, _): &(u64, _)| Mutation::Delete { slot: system::sent_twice_key(node, *number) };
         let add = (!update.added.is_empty()).then(|| Mutation::Put {
             slot: system::sent_twice_key(node, self.next),
-            value: system::encode_names(hash, &update.added),
+            value: system::encode_names(hash, &[&update.added[..], self.after_gaps.as_slice()].concat()),
         });
         self.entries.iter().take(update.removed).map(remove).chain(add).collect()
     }

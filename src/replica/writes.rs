@@ -148,15 +148,11 @@ impl Writer {
     /// Reads what the storage remembers of requests that were replaced, and forgets what is remembered of another
     /// epoch. False when the storage lost its own meanwhile.
     async fn read_sent_twice(&mut self, epoch: Epoch) -> Result<bool, ServeError> {
-        let mut names = match SentTwice::read(&self.engine, &self.hash, self.node).await {
+        let names = match SentTwice::read(&self.engine, &self.hash, self.node).await {
             Err(StoreError::EpochChanged) => return Ok(false),
             names => names.map_err(|error| storage_error(&error))?,
         };
 
-        if self.engine.has_gaps() {
-            // What replaced these requests may be among what is missing, and have been here only.
-            names.disown();
-        }
         self.replaced.lock().follow(epoch, names);
         self.names_read = Some(epoch);
         Ok(true)

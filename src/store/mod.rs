@@ -270,10 +270,10 @@ impl Engine {
         each!(self, engine => engine.epoch())
     }
 
-    /// Whether it may lack a batch, without a trace of its keys, and yet have later ones. Other losses take all from
-    /// some moment on.
-    pub(crate) fn has_gaps(&self) -> bool {
-        matches!(self, Self::Embedded(engine) if engine.has_gaps())
+    /// A name for the batches that it lacks, without a trace of their keys, though it has later ones; `None` where
+    /// there are none. Other losses take all from some moment on.
+    pub(crate) fn gaps(&self) -> Option<u64> {
+        if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
 
     /// Gives the storage a new epoch in place of this one because the node found it damaged; it is durable when this

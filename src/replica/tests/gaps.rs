@@ -34,16 +34,28 @@ async fn is_named_after(harm: impl FnOnce(&Disk, &StorageKey)) -> bool {
     apply(&before, &storage_key, second).await;
     assert!(before.was_replaced(&storage_key, request.sent_twice()).unwrap());
     write_another(&before).await;
+    // The last batch is copied at the next start: the gap is to lie before that.
+    write_another(&before).await;
 
     disk.kill();
     harm(&disk, &storage_key);
     let after = replica(&disk, &env);
     write_another(&after).await;
-    env.stop();
 
     let is_named = after.was_replaced(&storage_key, request).unwrap();
     let is_stored = after.replaced().lock().sent_twice.entries() > 0;
     assert_eq!(is_stored, is_named, "it would count again once the gap is cleaned away");
+
+    let later = RequestId { client: 2, sequence: 1 };
+    after.was_replaced(&storage_key, later.sent_twice()).unwrap();
+    write_another(&after).await;
+    disk.kill();
+    let again = replica(&disk, &env);
+    write_another(&again).await;
+    let kept = again.replaced().lock().sent_twice.len();
+    assert_eq!(kept, 1 + usize::from(is_named), "what was stored since the gap is known stays");
+
+    env.stop();
     is_named
 }
 

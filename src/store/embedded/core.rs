@@ -59,8 +59,8 @@ pub(crate) struct EngineCore {
     pub(super) env: Env,
     pub(super) pulse: Pulse,
     pub(super) opens: u64,
-    /// Whether frames were missing between others when it was opened.
-    pub(super) has_gaps: bool,
+    /// A checksum of where frames were missing between others when it was opened, if any were.
+    pub(super) gaps: Option<u64>,
     /// The machine's run, see [`epoch::succeed_on_disk`].
     pub(super) run: String,
     pub(super) epoch: AtomicU64,

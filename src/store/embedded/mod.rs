@@ -134,8 +134,8 @@ impl Embedded {
         self.core.epoch()
     }
 
-    pub(super) fn has_gaps(&self) -> bool {
-        self.core.has_gaps
+    pub(super) fn gaps(&self) -> Option<u64> {
+        self.core.gaps
     }
 
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {

@@ -23,7 +23,9 @@ use crate::store::embedded::EmbeddedOptions;
 use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::core::is_full;
 use crate::store::embedded::disk::Disk;
+use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::VERSION;
+use crate::store::embedded::format::checksum;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
@@ -100,7 +102,7 @@ impl Opening {
             env: self.env,
             pulse: Pulse::default(),
             opens: trailer.position.opens,
-            has_gaps: !log.gaps.is_empty(),
+            gaps: digest(&log.gaps),
             run: self.run,
             epoch: AtomicU64::new(trailer.position.epoch.0),
             commits: AtomicU64::new(trailer.position.commits),
@@ -150,6 +152,12 @@ impl Opening {
     fn file_error(&self, error: io::Error) -> OpenError {
         OpenError::File { path: self.folder.clone(), error }
     }
+}
+
+/// The same for as long as the same frames are missing.
+fn digest(gaps: &[Gap]) -> Option<u64> {
+    let of = |(before, behind): &Gap| checksum([before.to_le_bytes(), behind.to_le_bytes()].as_flattened());
+    gaps.iter().map(of).reduce(u64::wrapping_add)
 }
 
 /// Begins a file for this session, with what was not surely on disk when the last one ended. Where there is no room,
