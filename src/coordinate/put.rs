@@ -38,6 +38,6 @@ pub(crate) fn begin_put(table: &Arc<Table>, put: Put, scope: OwnedScope, answer:
             Err(error) => request.note(at, Err(error)),
         }
     }
-    drop(table);
+    table.close();
     request.release();
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use tracing::Span;
+use tracing::{Instrument, Span};
 
 use crate::coordinate::Coordinator;
 use crate::coordinate::entry::{Entry, Step, slow_storage};
@@ -44,20 +44,29 @@ impl Table {
 pub(super) struct Entering<'a> {
     table: &'a Arc<Table>,
     bunches: MutexGuard<'a, Vec<Bunch>>,
+    /// Whether a task is on its way already.
+    has_turn: bool,
 }
 
 impl<'a> Entering<'a> {
     pub(super) fn new(table: &'a Arc<Table>) -> Self {
-        Self { table, bunches: table.lock() }
+        let bunches = table.lock();
+        Self { table, has_turn: !bunches.is_empty(), bunches }
+    }
+
+    /// Sees to it that what was added goes its way.
+    pub(super) fn close(self) {
+        let needs_turn = !self.has_turn && !self.bunches.is_empty();
+        // A runtime that is going down drops the task at once, which takes the lock.
+        drop(self.bunches);
+        if needs_turn {
+            // It runs when whoever is busy here has read all that came.
+            self.table.coordinator.env.spawn("puts", Turn(Some(self.table.clone())).run());
+        }
     }
 
     /// Adds an entry with the version that is to be named for it.
     pub(super) fn add(&mut self, entry: Entry, mint: Mint) {
-        if self.bunches.is_empty() {
-            // It runs when whoever is busy here has read all that came.
-            self.table.coordinator.env.spawn("puts", Turn(Some(self.table.clone())).run());
-        }
-
         let deadline = entry.scope().deadline;
         let is_alike = |bunch: &&mut Bunch| bunch.deadline <= deadline && deadline <= bunch.deadline + bunch.slack;
         let alike = self.bunches.iter_mut().rev().take(LOOKED_AT).find(is_alike);
@@ -128,7 +137,7 @@ impl Bunch {
             tracing::enabled!(tracing::Level::DEBUG).then(|| entries.iter().map(Entry::storage_span).collect());
         let minted = tokio::select! {
             biased;
-            minted = replica.mint(mints) => minted,
+            minted = replica.mint(mints).instrument(tracing::debug_span!("puts", count = entries.len())) => minted,
             () = &mut timer => Err(slow_storage()),
         };
         drop(spans);

@@ -1,7 +1,7 @@
 //! The answering side of one connection: requests come in on lanes and bulk streams and go to a handler.
 //!
 //! It bounds what one peer may have under way, in requests and bytes, by not reading on; it knows no command. A
-//! handler that panics costs its request, nothing else.
+//! handler that panics costs the requests that it held, nothing else.
 
 use std::future::Future;
 use std::ops::Deref;

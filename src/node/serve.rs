@@ -172,12 +172,8 @@ impl Serve {
                 let _spans = merge::spans(asker.label, &writes);
                 Ok(Reply::Replaced(merge(writes.into_iter().map(|(_, write)| write).collect()).await))
             }
-            Request::Fetch { slots: storage_keys, digest_only } => {
-                self.fetch(storage_keys.into_iter(), digest_only, scope.deadline).await
-            }
-            Request::Digests(storage_keys) => {
-                self.fetch(storage_keys.into_iter().map(|(_, storage_key)| storage_key), true, scope.deadline).await
-            }
+            Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
+            Request::Digests(keys) => self.fetch(keys.into_iter().map(|(_, key)| key), true, scope.deadline).await,
             Request::WasReplaced { slot: storage_key, request } => {
                 core.replica.was_replaced(&core.places.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{PutOptions, SetOptions};
+use dynamomini::client::{BatchPut, CausalContext, PutOptions, SetOptions};
 use dynamomini::store::{DiskFaults, Durability};
 use dynamomini::types::Condition;
 use futures_util::future::{join, join_all};
@@ -12,9 +12,9 @@ use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::world::simulate;
 
-const SHORT: Duration = Duration::from_millis(200);
+const SHORT: Duration = Duration::from_millis(100);
 /// How long what holds the puts up takes.
-const HELD: Duration = Duration::from_millis(500);
+const HELD: Duration = Duration::from_millis(250);
 
 #[test]
 fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
@@ -46,13 +46,21 @@ fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
 }
 
 #[test]
-fn of_one_key_that_a_request_sets_more_often_than_fits_one_operation_the_last_value_stays() {
+fn of_one_key_that_a_request_writes_more_often_than_fits_one_operation_the_last_value_stays() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let setup = Setup { nodes: 3, last_wins: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let client = cluster.pinned(1, 1).await;
         client.set("warm", "w").await.unwrap();
 
-        for written in client.multi_set((0..300).map(|number| ("key", number.to_string()))).await {
+        let put = |number: u32| BatchPut {
+            key: "key".into(),
+            value: Some(number.to_string().into()),
+            context: CausalContext::default(),
+            ttl: None,
+            condition: None,
+        };
+        for written in client.multi_put((0..300).map(put).collect(), PutOptions::default()).await {
             written.unwrap();
         }
         let found = client.get("key").await.unwrap();
