@@ -7,8 +7,9 @@
 //!
 //! With `--wait` it says when it is ready and waits for a line, so that an instrument can be started that counts
 //! instructions: `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then
-//! `callgrind_control --instr=on`. Where that makes overwrites wait for more than 0.1 s they count as late, and take a
-//! fifth more: `coordinate::learn` is in the profile then.
+//! `callgrind_control --instr=on`. Overwrites that this holds up for 0.1 s count as late, and take far more. So slow
+//! the clock down, too: `faketime -m -f '+0 x0.125'` in front, and
+//! `--toggle-collect=clock_gettime --collect-atstart=yes` for valgrind, which leaves out what that adds.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;

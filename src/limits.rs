@@ -131,7 +131,10 @@ pub const QUIET_IDLE: Duration = Duration::from_secs(330);
 /// Longest time that a peer which takes no more requests may take to answer those it has.
 pub const DRAIN_MAX: Duration = Duration::from_secs(10);
 /// Shortest time between looks at connections on which something is awaited.
-pub const VIGIL_PAUSE_MIN: Duration = Duration::from_millis(20);
+pub const KEEPALIVE_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// The earlier name of [`KEEPALIVE_PAUSE_MIN`].
+#[deprecated(note = "use `KEEPALIVE_PAUSE_MIN`")]
+pub const VIGIL_PAUSE_MIN: Duration = KEEPALIVE_PAUSE_MIN;
 /// Bytes that a connection keeps of signs of life that nobody reads, their bookkeeping included.
 pub const SIGNS_OF_LIFE_BYTES: usize = 256;
 /// Bytes a peer may have under way on one connection before it must wait for the reader.

@@ -25,9 +25,9 @@ use dynamomini::net::endpoint::BindError;
 use dynamomini::net::tls::ring_provider;
 use dynamomini::node::Bounds;
 use dynamomini::node::Node;
-use dynamomini::node::Oversight;
 use dynamomini::node::OwnershipParts;
 use dynamomini::node::Parts;
+use dynamomini::node::ProcessHost;
 use dynamomini::node::Timeouts;
 use dynamomini::store::Engine;
 use dynamomini::store::StoreConfig;
@@ -133,7 +133,7 @@ impl Founded {
             trees,
             ownership: OwnershipParts::default(),
             gossip: gossip::on_loopback(quiet(), member, self.material(&format!("dynamomini://node/{}", member.name))),
-            oversight: Oversight { slow: Some(PATIENCE), ..Oversight::default() },
+            oversight: ProcessHost { slow: Some(PATIENCE), ..ProcessHost::default() },
         };
         Node::start(parts, &env).await.unwrap()
     }

@@ -87,7 +87,6 @@ impl Connect {
 /// All that it takes to connect.
 #[derive(Debug)]
 pub(crate) struct Access {
-    /// The configuration.
     pub(crate) config: ClientConfig,
     /// Its file, if there is one.
     pub(crate) file: Option<PathBuf>,

@@ -218,12 +218,14 @@ impl Asker {
         let targets = view.members().keys().filter_map(|node| Some((*node, self.target(&view, *node)?)));
         let asked: Vec<_> = targets.map(|(node, target)| self.ask(node, &target, None, BEGIN_PATIENCE)).collect();
 
-        let mut marks = Vec::new();
+        let mut node_cursors = Vec::new();
         let mut tried = Vec::new();
         let mut refusing = Vec::new();
         for (node, answer) in join_all(asked).await {
             match answer {
-                Ok(ChangesDone { onward: Onward::Told(mark), .. }) => marks.push(NodeCursor { node, ..mark }),
+                Ok(ChangesDone { onward: Onward::Told(node_cursor), .. }) => {
+                    node_cursors.push(NodeCursor { node, ..node_cursor })
+                }
                 Ok(_) => return Err(unexpected()),
                 // All that have to be upgraded are named together.
                 Err(Failed::Refused(ClientError::Refused(nodes))) => refusing.extend(nodes),
@@ -235,10 +237,12 @@ impl Asker {
             return Err(ClientError::Refused(refusing));
         }
 
-        let Some(earliest) = marks.iter().filter_map(|mark| mark.reach).map(|reach| reach.stamp).min() else {
+        let Some(earliest) =
+            node_cursors.iter().filter_map(|node_cursor| node_cursor.reach).map(|reach| reach.stamp).min()
+        else {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
-        let moment = Moment::new(earliest, marks);
+        let moment = Moment::new(earliest, node_cursors);
         Ok(Known { cluster: view.info().cluster.clone(), moment })
     }
 
@@ -347,9 +351,9 @@ impl Watch {
             match self.ready.pop_front()? {
                 Step::Change(key, found) => change = Some((key, found)),
                 // What is known after this change belongs to it.
-                Step::NodeCursor(mark) => {
+                Step::NodeCursor(node_cursor) => {
                     if let Some(known) = &mut self.returned {
-                        Arc::make_mut(known).moment.note(mark);
+                        Arc::make_mut(known).moment.note(node_cursor);
                     }
                 }
             }
@@ -411,21 +415,21 @@ impl Watch {
                     }
                 }
 
-                let mark = match done.onward {
-                    Onward::Told(mark) => {
+                let node_cursor = match done.onward {
+                    Onward::Told(node_cursor) => {
                         followed.reading = None;
-                        NodeCursor { node, ..mark }
+                        NodeCursor { node, ..node_cursor }
                     }
                     Onward::Read(reading) => {
-                        let reach = self.heard.of(node).and_then(|mark| mark.reach);
+                        let reach = self.heard.of(node).and_then(|node_cursor| node_cursor.reach);
                         let place = reading.then.place;
                         followed.reading = Some(reading);
                         NodeCursor { node, reach, place, unread: true }
                     }
                 };
 
-                self.heard.note(mark);
-                self.ready.push_back(Step::NodeCursor(mark));
+                self.heard.note(node_cursor);
+                self.ready.push_back(Step::NodeCursor(node_cursor));
                 self.ask(node, Duration::ZERO);
                 Ok(())
             }
@@ -571,13 +575,13 @@ mod tests {
 
     #[test]
     fn a_place_to_resume_from_has_a_text_form_that_is_short() {
-        let mark = |node: u64| NodeCursor {
+        let node_cursor = |node: u64| NodeCursor {
             node: NodeId(node << 50),
             reach: Some(Reach { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
             place: JournalOffset { journal_id: u64::MAX, number: 1_000 },
             unread: false,
         };
-        let moment = Moment::new(Stamp::at(1 << 41), [mark(1), mark(2), mark(3)]);
+        let moment = Moment::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
         let resume = Resume(Arc::new(Known { cluster: "demo".parse().unwrap(), moment }));
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());

@@ -113,23 +113,23 @@ async fn tell_until(
         return teller.read(reading.clone()).await;
     }
 
-    let mark = known.of(coordinator.id);
-    let mut place = mark.filter(|mark| !mark.unread).map(|mark| mark.place);
+    let node_cursor = known.of(coordinator.id);
+    let mut place = node_cursor.filter(|node_cursor| !node_cursor.unread).map(|node_cursor| node_cursor.place);
     loop {
         let mut news = std::pin::pin!(coordinator.replica.journal().news());
         // From here on no change is missed.
         news.as_mut().enable();
         let since = place.and_then(|place| coordinator.replica.changes_since(place, &teller.prefix));
         let Some(since) = since else {
-            return Ok(teller.begin_reading(mark));
+            return Ok(teller.begin_reading(node_cursor));
         };
 
         let more = since.more;
-        let (items, mark) = teller.remembered(since).await?;
+        let (items, node_cursor) = teller.remembered(since).await?;
         if !items.is_empty() || Instant::now() >= until {
-            return Ok(ChangesDone { items, onward: Onward::Told(mark), lacks_deletes: false });
+            return Ok(ChangesDone { items, onward: Onward::Told(node_cursor), lacks_deletes: false });
         }
-        place = Some(mark.place);
+        place = Some(node_cursor.place);
         if more {
             continue;
         }
@@ -190,7 +190,7 @@ impl Teller<'_> {
                 && size(&items) >= limits::SCAN_PAGE_BYTES
             {
                 let reach = entry.before.min(since.reach);
-                return Ok((items, self.mark(reach, *place)));
+                return Ok((items, self.node_cursor(reach, *place)));
             }
 
             let new = some.iter().filter(|(_, entry)| seen.insert(&entry.storage_key));
@@ -198,18 +198,18 @@ impl Teller<'_> {
             let storage_keys = new.map(|(_, entry)| (entry.storage_key.clone(), cause(entry.replaces)));
             items.extend(self.news(storage_keys.collect()).await?);
         }
-        Ok((items, self.mark(since.reach, since.next)))
+        Ok((items, self.node_cursor(since.reach, since.next)))
     }
 
-    fn mark(&self, reach: Reach, place: JournalOffset) -> NodeCursor {
+    fn node_cursor(&self, reach: Reach, place: JournalOffset) -> NodeCursor {
         NodeCursor { node: self.coordinator.id, reach: Some(reach), place, unread: false }
     }
 
     /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and
     /// told, is then told also if the asker is interrupted, and the record read again.
-    fn begin_reading(&self, mark: Option<&NodeCursor>) -> ChangesDone {
+    fn begin_reading(&self, node_cursor: Option<&NodeCursor>) -> ChangesDone {
         let then = now(self.coordinator);
-        let begun = mark.filter(|mark| mark.unread).map(|mark| mark.place);
+        let begun = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
         let begun = begun.filter(|place| self.coordinator.replica.changes_since(*place, b"").is_some());
         let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
@@ -219,8 +219,11 @@ impl Teller<'_> {
     /// Whether the asker knows a record that is read. What was written shortly before this node last told anything may
     /// have replaced here what it told then, so that is told again.
     fn knows(&self, state: &Siblings) -> bool {
-        let last =
-            self.known.of(self.coordinator.id).and_then(|mark| mark.reach).map_or(0, |reach| reach.stamp.wall_ms());
+        let last = self
+            .known
+            .of(self.coordinator.id)
+            .and_then(|node_cursor| node_cursor.reach)
+            .map_or(0, |reach| reach.stamp.wall_ms());
         let again = last.saturating_sub(AGAIN_MS).max(self.known.since.wall_ms());
         let latest = state.latest_stamp().unwrap_or_default().wall_ms();
         is_known(self.known, state) && (latest < again || latest > last)
@@ -274,7 +277,7 @@ impl Teller<'_> {
         let known = self
             .known
             .of(self.coordinator.id)
-            .and_then(|mark| mark.reach)
+            .and_then(|node_cursor| node_cursor.reach)
             .map_or(self.known.since, |reach| reach.stamp);
         let age = self.coordinator.env.wall_ms().saturating_sub(known.wall_ms());
         self.coordinator.reap_after.is_some_and(|after| age >= millis(after))

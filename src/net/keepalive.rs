@@ -203,7 +203,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
 
 /// How often to look, for signs of life at this pace and this patience.
 pub(crate) fn pause(keep_alive: Duration, patience: Duration) -> Duration {
-    keep_alive.min(patience / 3).max(limits::VIGIL_PAUSE_MIN)
+    keep_alive.min(patience / 3).max(limits::KEEPALIVE_PAUSE_MIN)
 }
 
 #[cfg(test)]

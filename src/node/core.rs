@@ -9,7 +9,7 @@ use crate::base::Base;
 use crate::coordinate::{Coordinator, Table};
 use crate::node::admission::Admission;
 use crate::node::examine::{Hour, Rounds};
-use crate::node::process_host::Oversight;
+use crate::node::process_host::ProcessHost;
 use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
@@ -35,7 +35,7 @@ pub(crate) struct Core {
     pub(crate) clients: Arc<Admission>,
     /// The door for what other nodes ask.
     pub(crate) nodes: Arc<Admission>,
-    pub(crate) oversight: Oversight,
+    pub(crate) process: ProcessHost,
     pub(crate) slow_log: SlowLog,
     /// What clients had this node do in the last hour.
     pub(crate) hour: Hour,

@@ -45,7 +45,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(peers(core));
     families.extend(gossip(&core.gossip).await);
     families.extend(network(&core.peers));
-    families.extend(core.oversight.host.usage().iter().flat_map(process));
+    families.extend(core.process.host.usage().iter().flat_map(process));
     families
 }
 

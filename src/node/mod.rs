@@ -28,7 +28,11 @@ pub use admission::Bounds;
 pub use examine::{Activity, Examination};
 pub use local::{Local, Party};
 pub use observer::{Observer, Overview, Share};
-pub use process_host::{Host, NoHost, Oversight};
+pub use process_host::{Host, NoHost, ProcessHost};
+
+/// The earlier name of [`ProcessHost`].
+#[deprecated(note = "use `ProcessHost`")]
+pub type Oversight = ProcessHost;
 pub use timeouts::Timeouts;
 
 use std::io;
@@ -104,7 +108,7 @@ pub struct Parts {
     /// How it takes part in who owns data.
     pub ownership: OwnershipParts,
     /// How it is watched.
-    pub oversight: Oversight,
+    pub oversight: ProcessHost,
     /// The file in which the hash trees are kept while the node is down. Without one, the storage is read at each
     /// start.
     pub trees: Option<PathBuf>,
@@ -134,7 +138,6 @@ pub enum StartError {
     /// The kept hash trees cannot be put out of use, so that a later start would believe them when they are old.
     #[error("the kept hash trees in {path} can be neither emptied nor removed ({error}): remove them by hand", path = path.display())]
     Trees {
-        /// The file.
         path: PathBuf,
         /// Why not.
         error: io::Error,
@@ -276,7 +279,7 @@ impl Node {
             gate: StartupGate::default(),
             clients: Admission::new(bounds),
             nodes: Admission::new(Bounds::NODES),
-            oversight,
+            process: oversight,
             slow_log: SlowLog::default(),
             hour: Hour::new(),
             rounds: Rounds::default(),

@@ -103,6 +103,6 @@ impl Observer {
     /// # Errors
     /// When there is no log to be changed; the text says so.
     pub fn log_filters(&self) -> Result<String, String> {
-        self.0.oversight.host.log_filters()
+        self.0.process.host.log_filters()
     }
 }

@@ -47,23 +47,23 @@ impl Host for NoHost {
     }
 }
 
-/// How a node is watched.
+/// The process around a node, and what it wants to hear of.
 #[derive(Clone)]
-pub struct Oversight {
-    /// The process around it.
+pub struct ProcessHost {
+    /// What it tells and can change.
     pub host: Arc<dyn Host>,
     /// Requests that take longer are logged; `None` logs none.
     pub slow: Option<Duration>,
 }
 
-impl Default for Oversight {
+impl Default for ProcessHost {
     fn default() -> Self {
         Self { host: Arc::new(NoHost), slow: None }
     }
 }
 
-impl std::fmt::Debug for Oversight {
+impl std::fmt::Debug for ProcessHost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Oversight").field("slow", &self.slow).finish_non_exhaustive()
+        f.debug_struct("ProcessHost").field("slow", &self.slow).finish_non_exhaustive()
     }
 }

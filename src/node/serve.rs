@@ -280,7 +280,7 @@ impl Serve {
 
     /// Sets the filters of the log, if they are given, and says which are in force.
     fn log(&self, from: &Identity, filters: Option<&str>) -> Result<String, ServeError> {
-        let host = &self.0.oversight.host;
+        let host = &self.0.process.host;
         if let Some(filters) = filters {
             if filters.len() > limits::LOG_FILTER_MAX {
                 let text = format!("log filters of {} bytes, the limit is {}", filters.len(), limits::LOG_FILTER_MAX);

@@ -123,7 +123,7 @@ impl Served {
 
         // What is asked for a backup rests as long as others need.
         let is_timed = !self.waits && *kind != Kind::Backup;
-        if !is_timed || core.oversight.slow.is_none_or(|slow| took <= slow) {
+        if !is_timed || core.process.slow.is_none_or(|slow| took <= slow) {
             return;
         }
 

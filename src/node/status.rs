@@ -35,7 +35,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         hints: core.replica.hint_budget().total(),
         peers: core.peers.status(&view),
         counters: core.meters.counters().map(|(name, _, count)| (name.to_owned(), count.get())).to_vec(),
-        process: core.oversight.host.usage(),
+        process: core.process.host.usage(),
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
         in_flight: core.meters.requests_open.get() as u64,
         not_ready: readiness::obstacles(core),

@@ -51,7 +51,7 @@ impl LastSeenWrites {
         self.note(node, |seen| seen.wrote = Some(storage_key.detached()));
     }
 
-    /// Forgets all: records are about to be dropped, and marks are raised for that.
+    /// Forgets all: records are about to be dropped, and checkpoints are written for that.
     pub(crate) fn clear(&self) {
         self.all().clear();
     }

@@ -59,8 +59,8 @@ struct State {
     /// How many renewals, on this node's own request, are under way.
     renewing: u32,
     own: Checkpoint,
-    /// Batches that had been written when the mark was last raised.
-    marked_at: u64,
+    /// Batches that had been written at the last checkpoint.
+    batches_at_checkpoint: u64,
     /// Trees that hold nothing any more that others have dropped. Known for as long as the storage loses nothing: a
     /// renewal of the epoch on this node's own request changes nothing of it.
     checked: BTreeSet<TreeId>,
@@ -74,8 +74,8 @@ pub(crate) struct Known {
     pub(crate) own: Checkpoint,
     /// Whether reads are answered.
     pub(crate) serves: bool,
-    /// Batches that had been written when its mark was last raised.
-    pub(crate) marked_at: u64,
+    /// Batches that had been written at the last checkpoint.
+    pub(crate) batches_at_checkpoint: u64,
     /// Whether this node is renewing the epoch itself.
     pub(crate) is_renewing: bool,
 }
@@ -97,7 +97,7 @@ impl ReadGate {
             epoch,
             renewing: 0,
             own: Checkpoint::default(),
-            marked_at: 0,
+            batches_at_checkpoint: 0,
             checked: BTreeSet::new(),
         };
         Self { serving: AtomicU64::new(0), state: Mutex::new(state), changed: Notify::new() }
@@ -142,7 +142,7 @@ impl ReadGate {
             epoch: state.epoch,
             own: state.own,
             serves: state.phase == Phase::Serving,
-            marked_at: state.marked_at,
+            batches_at_checkpoint: state.batches_at_checkpoint,
             is_renewing: state.renewing > 0,
         }
     }
@@ -224,10 +224,10 @@ impl ReadGate {
     }
 
     /// The storage has come further in the same life, after so many batches.
-    pub(crate) fn advance(&self, own: Checkpoint, marked_at: u64) {
+    pub(crate) fn advance(&self, own: Checkpoint, batches_at_checkpoint: u64) {
         let mut state = self.state();
         if state.own.start_id == own.start_id {
-            (state.own, state.marked_at) = (own, marked_at);
+            (state.own, state.batches_at_checkpoint) = (own, batches_at_checkpoint);
         }
     }
 

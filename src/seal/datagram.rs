@@ -1,9 +1,9 @@
 //! Sealing and opening.
 //!
 //! A datagram is a header, the sealed bytes, and a tag of 16 bytes. The header is version (1 byte), a mark of the
-//! cluster (2), the key's identifier (4), the sender (8), its boot (8) and a counter (6); it is authenticated together
-//! with the cluster's whole identifier. Each sender has a key of its own for each boot, derived from the cluster's by
-//! HKDF, and the counter is the nonce.
+//! cluster (2), the key's identifier (4), the sender (8), its process id (8) and a counter (6); it is authenticated
+//! together with the cluster's whole identifier. Each sender has a key of its own for each process, derived from the
+//! cluster's by HKDF, and the counter is the nonce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,13 +25,14 @@ pub const OVERHEAD: usize = HEADER + TAG;
 const COUNTER_MAX: u64 = (1 << 48) - 1;
 static ALGORITHM: &aead::Algorithm = &aead::CHACHA20_POLY1305;
 
-/// One life of a process. A later one has a higher number, so that datagrams of an earlier one can be told.
+/// Tells the processes of one node apart; in messages and metrics, its `boot`. A later one has a higher number, so that
+/// datagrams of an earlier one can be told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub struct Boot(pub u64);
+pub struct ProcessId(pub u64);
 
-impl Boot {
-    /// The boot that begins at this wall time, after `last`; the random bits keep two apart that cannot know of each
-    /// other, since the disk was lost and the clock went back.
+impl ProcessId {
+    /// Of a process that begins at this wall time, after `last`; the random bits keep two apart that cannot know of
+    /// each other, since the disk was lost and the clock went back.
     pub fn after(last: Option<Self>, wall_ms: u64, random: u16) -> Self {
         let now = (wall_ms << 16) | u64::from(random);
         Self(last.map_or(now, |last| now.max(last.0.saturating_add(1))))
@@ -58,12 +59,12 @@ impl Binding {
         [self.id[0], self.id[1]]
     }
 
-    /// The key of one sender in one boot.
-    fn derive(&self, key: &Key, sender: NodeId, boot: Boot) -> LessSafeKey {
+    /// The key of one sender in one process.
+    fn derive(&self, key: &Key, sender: NodeId, process_id: ProcessId) -> LessSafeKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &self.id).extract(&key.0);
         let sender = sender.0.to_be_bytes();
-        let boot = boot.0.to_be_bytes();
-        let info = [b"dynamomini gossip seal 1".as_slice(), &sender, &boot];
+        let process_id = process_id.0.to_be_bytes();
+        let info = [b"dynamomini gossip seal 1".as_slice(), &sender, &process_id];
         let okm = secret.expand(&info, ALGORITHM).expect("the length is the algorithm's own");
         LessSafeKey::new(UnboundKey::from(okm))
     }
@@ -79,12 +80,12 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Seals what this process sends. There must be one for each boot.
+/// Seals what this process sends. There must be one for each process.
 #[derive(Debug)]
 pub struct Sealer {
     binding: Binding,
     sender: NodeId,
-    boot: Boot,
+    process_id: ProcessId,
     counter: u64,
     using: Option<(KeyId, LessSafeKey)>,
     /// The keys of the ring, and since when they were here.
@@ -92,9 +93,9 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// A sealer for one boot of one node.
-    pub fn new(cluster: &ClusterName, sender: NodeId, boot: Boot) -> Self {
-        Self { binding: Binding::new(cluster), sender, boot, counter: 0, using: None, known: BTreeMap::new() }
+    /// A sealer for one process of one node.
+    pub fn new(cluster: &ClusterName, sender: NodeId, process_id: ProcessId) -> Self {
+        Self { binding: Binding::new(cluster), sender, process_id, counter: 0, using: None, known: BTreeMap::new() }
     }
 
     /// Chooses the key to seal with: the preferred one, but while another works not before it has been here for
@@ -114,7 +115,7 @@ impl Sealer {
         let lost = using.is_none_or(|id| keyring.key(id).is_none());
         self.using = match preferred {
             Some(id) if lost || settled(id) => keyring.key(id).map(|key| {
-                let derived = self.binding.derive(key, self.sender, self.boot);
+                let derived = self.binding.derive(key, self.sender, self.process_id);
                 (id, derived)
             }),
             Some(_) => return,
@@ -127,12 +128,12 @@ impl Sealer {
         self.using.as_ref().map(|(id, _)| *id)
     }
 
-    /// This process's boot.
-    pub fn boot(&self) -> Boot {
-        self.boot
+    /// This process's identifier.
+    pub fn boot(&self) -> ProcessId {
+        self.process_id
     }
 
-    /// Seals a message. `None` while there is no key, or when a boot has used up its counters.
+    /// Seals a message. `None` while there is no key, or when a process has used up its counters.
     pub fn seal(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (id, key) = self.using.as_ref()?;
         if self.counter > COUNTER_MAX {
@@ -145,7 +146,7 @@ impl Sealer {
         datagram.extend_from_slice(&self.binding.cluster_tag());
         datagram.extend_from_slice(&id.short());
         datagram.extend_from_slice(&self.sender.0.to_be_bytes());
-        datagram.extend_from_slice(&self.boot.0.to_be_bytes());
+        datagram.extend_from_slice(&self.process_id.0.to_be_bytes());
         datagram.extend_from_slice(&counter.to_be_bytes()[2..]);
         let associated = self.binding.associated(&datagram);
         datagram.extend_from_slice(message);
@@ -190,8 +191,8 @@ pub enum Refused {
 pub struct Opened {
     /// Who sent it.
     pub sender: NodeId,
-    /// The sender's boot.
-    pub boot: Boot,
+    /// The sender's process id.
+    pub boot: ProcessId,
     /// What it says.
     pub message: Vec<u8>,
 }
@@ -206,22 +207,22 @@ pub struct Opener {
 
 #[derive(Debug)]
 struct Sender {
-    boot: Boot,
+    process_id: ProcessId,
     window: Window,
     heard: Duration,
     key: Option<(KeyId, LessSafeKey)>,
 }
 
 impl Sender {
-    fn new(boot: Boot, heard: Duration) -> Self {
-        Self { boot, window: Window::default(), heard, key: None }
+    fn new(process_id: ProcessId, heard: Duration) -> Self {
+        Self { process_id, window: Window::default(), heard, key: None }
     }
 }
 
 struct Header {
     key: [u8; 4],
     sender: NodeId,
-    boot: Boot,
+    process_id: ProcessId,
     counter: u64,
 }
 
@@ -239,10 +240,10 @@ fn header(datagram: &[u8], binding: &Binding) -> Result<Header, Refused> {
     }
     let key = take::<4>(&mut rest)?;
     let sender = NodeId(u64::from_be_bytes(take(&mut rest)?));
-    let boot = Boot(u64::from_be_bytes(take(&mut rest)?));
+    let process_id = ProcessId(u64::from_be_bytes(take(&mut rest)?));
     let mut counter = [0; 8];
     counter[2..].copy_from_slice(&take::<6>(&mut rest)?);
-    Ok(Header { key, sender, boot, counter: u64::from_be_bytes(counter) })
+    Ok(Header { key, sender, process_id, counter: u64::from_be_bytes(counter) })
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Refused> {
@@ -257,11 +258,11 @@ impl Opener {
         Self { binding: Binding::new(cluster), own, senders: BTreeMap::new() }
     }
 
-    /// Learns by a trusted way which boot of a node is the present one, also when its clock went back meanwhile.
-    pub fn expect(&mut self, sender: NodeId, boot: Boot, now: Duration) {
-        if sender != self.own && self.senders.get(&sender).is_none_or(|known| known.boot != boot) {
+    /// Learns by a trusted way which process of a node is the present one, also when its clock went back meanwhile.
+    pub fn expect(&mut self, sender: NodeId, process_id: ProcessId, now: Duration) {
+        if sender != self.own && self.senders.get(&sender).is_none_or(|known| known.process_id != process_id) {
             self.room();
-            self.senders.insert(sender, Sender::new(boot, now));
+            self.senders.insert(sender, Sender::new(process_id, now));
         }
     }
 
@@ -283,23 +284,23 @@ impl Opener {
         }
         let known = self.senders.get(&header.sender);
         match known {
-            Some(known) if known.boot == header.boot && !known.window.is_fresh(header.counter) => {
+            Some(known) if known.process_id == header.process_id && !known.window.is_fresh(header.counter) => {
                 return Err(Refused::Replayed);
             }
-            // A boot that seems older is one after the clock went back only if the newer one is silent.
-            Some(known) if header.boot < known.boot && now < known.heard + limits::BOOT_SILENCE => {
+            // A process that seems older is one after the clock went back only if the newer one is silent.
+            Some(known) if header.process_id < known.process_id && now < known.heard + limits::BOOT_SILENCE => {
                 return Err(Refused::OldBoot);
             }
             _ => {}
         }
-        let cached = known.filter(|known| known.boot == header.boot).and_then(|known| known.key.as_ref());
+        let cached = known.filter(|known| known.process_id == header.process_id).and_then(|known| known.key.as_ref());
         let cached = cached.filter(|(id, _)| id.short() == header.key && keyring.key(*id).is_some());
         let (message, derived) = match cached {
             Some((_, key)) => (self.unseal(datagram, &header, key)?, None),
             None => self.unseal_with_any(datagram, &header, keyring)?,
         };
         self.note(&header, derived, now);
-        Ok(Opened { sender: header.sender, boot: header.boot, message })
+        Ok(Opened { sender: header.sender, boot: header.process_id, message })
     }
 
     fn unseal(&self, datagram: &[u8], header: &Header, key: &LessSafeKey) -> Result<Vec<u8>, Refused> {
@@ -323,7 +324,7 @@ impl Opener {
         let mut refused = Refused::UnknownKey;
         for (id, entry) in keyring.entries().filter(|(id, _)| id.short() == header.key) {
             let Some(key) = &entry.key else { continue };
-            let derived = self.binding.derive(key, header.sender, header.boot);
+            let derived = self.binding.derive(key, header.sender, header.process_id);
             match self.unseal(datagram, header, &derived) {
                 Ok(message) => return Ok((message, Some((id, derived)))),
                 Err(error) => refused = error,
@@ -336,9 +337,9 @@ impl Opener {
         if !self.senders.contains_key(&header.sender) {
             self.room();
         }
-        let sender = self.senders.entry(header.sender).or_insert_with(|| Sender::new(header.boot, now));
-        if sender.boot != header.boot {
-            *sender = Sender::new(header.boot, now);
+        let sender = self.senders.entry(header.sender).or_insert_with(|| Sender::new(header.process_id, now));
+        if sender.process_id != header.process_id {
+            *sender = Sender::new(header.process_id, now);
         }
         sender.heard = now;
         sender.window.note(header.counter);

@@ -27,7 +27,7 @@ fn ring_of(numbers: &[u8]) -> Keyring {
 }
 
 fn sealer(name: &str, sender: u64, boot: u64, ring: &Keyring) -> Sealer {
-    let mut sealer = Sealer::new(&cluster(name), NodeId(sender), Boot(boot));
+    let mut sealer = Sealer::new(&cluster(name), NodeId(sender), ProcessId(boot));
     sealer.follow(ring, NOW);
     sealer
 }
@@ -44,7 +44,7 @@ fn what_was_sealed_opens_once() {
     let datagram = sealer.seal(b"hello").unwrap();
     assert_eq!(datagram.len(), 5 + OVERHEAD);
     let opened = opener.open(&datagram, &ring, NOW).unwrap();
-    assert_eq!(opened, Opened { sender: NodeId(1), boot: Boot(1), message: b"hello".to_vec() });
+    assert_eq!(opened, Opened { sender: NodeId(1), boot: ProcessId(1), message: b"hello".to_vec() });
     assert_eq!(opener.open(&datagram, &ring, NOW), Err(Refused::Replayed));
 }
 
@@ -78,15 +78,15 @@ fn an_earlier_life_is_refused_until_the_later_one_is_silent_or_disowned() {
     assert_eq!(opener.open(&late, &ring, NOW), Err(Refused::OldBoot));
     opener.open(&late, &ring, NOW + limits::BOOT_SILENCE).unwrap();
     opener.open(&new.seal(b"4").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
-    opener.expect(NodeId(1), Boot(5), NOW + limits::BOOT_SILENCE);
+    opener.expect(NodeId(1), ProcessId(5), NOW + limits::BOOT_SILENCE);
     opener.open(&old.seal(b"5").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
 }
 
 #[test]
 fn boots_grow_also_when_the_clock_goes_back() {
-    let first = Boot::after(None, 1_000_000, 7);
-    let second = Boot::after(Some(first), 900_000, 9);
-    assert!(second > first && Boot::after(Some(second), 2_000_000, 0) > second);
+    let first = ProcessId::after(None, 1_000_000, 7);
+    let second = ProcessId::after(Some(first), 900_000, 9);
+    assert!(second > first && ProcessId::after(Some(second), 2_000_000, 0) > second);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn senders_are_bounded_and_the_silent_are_forgotten_first() {
     let first = sealer("a", 1_000_000, 1, &ring).seal(b"x").unwrap();
     opener.open(&first, &ring, NOW).unwrap();
     for sender in 1_000_001..1_000_001 + limits::GOSSIP_SENDERS_MAX as u64 {
-        opener.expect(NodeId(sender), Boot(1), NOW + Duration::from_secs(1));
+        opener.expect(NodeId(sender), ProcessId(1), NOW + Duration::from_secs(1));
     }
     assert_eq!(opener.senders(), limits::GOSSIP_SENDERS_MAX);
     assert!(opener.open(&first, &ring, NOW).is_ok(), "its sender was still remembered");

@@ -5,7 +5,7 @@ use crate::limits;
 
 const WORDS: usize = limits::REPLAY_WINDOW / 64;
 
-/// The counters seen of one sender in one boot.
+/// The counters seen of one sender in one process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Window {
     /// One above the highest counter seen.

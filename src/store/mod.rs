@@ -114,7 +114,7 @@ impl Mutation {
         }
     }
 
-    /// The same.
+    /// The earlier name of [`Mutation::storage_key`].
     #[deprecated(note = "use `Mutation::storage_key`")]
     pub fn slot(&self) -> &StorageKey {
         self.storage_key()

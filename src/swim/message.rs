@@ -181,7 +181,6 @@ impl Writer {
         self.max - self.bytes.len()
     }
 
-    /// The datagram.
     pub(super) fn finish(self) -> Vec<u8> {
         self.bytes
     }

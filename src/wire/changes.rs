@@ -63,44 +63,53 @@ pub struct Moment {
     /// When it began: what was coordinated before is no news.
     pub since: Stamp,
     /// Sorted by node.
-    marks: Vec<NodeCursor>,
+    node_cursors: Vec<NodeCursor>,
 }
 
 impl Moment {
     /// The beginning, at which these nodes have told where they are.
-    pub fn new(since: Stamp, marks: impl IntoIterator<Item = NodeCursor>) -> Self {
-        let mut moment = Self { since, marks: Vec::new() };
-        marks.into_iter().for_each(|mark| moment.note(mark));
+    pub fn new(since: Stamp, node_cursors: impl IntoIterator<Item = NodeCursor>) -> Self {
+        let mut moment = Self { since, node_cursors: Vec::new() };
+        node_cursors.into_iter().for_each(|node_cursor| moment.note(node_cursor));
         moment
     }
 
     /// Whether one that came from outside has the one form.
     pub fn is_valid(&self) -> bool {
-        self.marks.len() <= limits::MEMBERS_REMEMBERED_MAX && self.marks.is_sorted_by(|a, b| a.node < b.node)
+        self.node_cursors.len() <= limits::MEMBERS_REMEMBERED_MAX
+            && self.node_cursors.is_sorted_by(|a, b| a.node < b.node)
     }
 
-    /// The mark of a node.
+    /// The cursor of a node.
     pub fn of(&self, node: NodeId) -> Option<&NodeCursor> {
-        self.marks.binary_search_by_key(&node, |mark| mark.node).ok().map(|at| &self.marks[at])
+        self.node_cursors
+            .binary_search_by_key(&node, |node_cursor| node_cursor.node)
+            .ok()
+            .map(|at| &self.node_cursors[at])
     }
 
-    pub fn marks(&self) -> &[NodeCursor] {
-        &self.marks
+    pub fn node_cursors(&self) -> &[NodeCursor] {
+        &self.node_cursors
     }
 
     /// Takes what a node has told since. With more nodes than are remembered, further ones count as those without a
-    /// mark.
-    pub fn note(&mut self, mark: NodeCursor) {
-        match self.marks.binary_search_by_key(&mark.node, |mark| mark.node) {
-            Ok(at) => self.marks[at] = NodeCursor { reach: mark.reach.max(self.marks[at].reach), ..mark },
-            Err(at) if self.marks.len() < limits::MEMBERS_REMEMBERED_MAX => self.marks.insert(at, mark),
+    /// cursor.
+    pub fn note(&mut self, node_cursor: NodeCursor) {
+        match self.node_cursors.binary_search_by_key(&node_cursor.node, |node_cursor| node_cursor.node) {
+            Ok(at) => {
+                self.node_cursors[at] =
+                    NodeCursor { reach: node_cursor.reach.max(self.node_cursors[at].reach), ..node_cursor }
+            }
+            Err(at) if self.node_cursors.len() < limits::MEMBERS_REMEMBERED_MAX => {
+                self.node_cursors.insert(at, node_cursor)
+            }
             Err(_) => {}
         }
     }
 
     /// Whether a write was told, or what has replaced it.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
-        match self.of(dot.actor.node).and_then(|mark| mark.reach) {
+        match self.of(dot.actor.node).and_then(|node_cursor| node_cursor.reach) {
             Some(reach) => Reach::of(dot, stamp) <= reach,
             None => stamp.wall_ms().saturating_add(SLACK_MS) <= self.since.wall_ms(),
         }
@@ -158,7 +167,7 @@ mod tests {
     use crate::version::Actor;
     use crate::wire::golden::hex;
 
-    fn mark(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
+    fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
         let reach = Some(Reach { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
         NodeCursor { node: NodeId(node), reach, place: JournalOffset { journal_id: 1, number: 2 }, unread: false }
     }
@@ -171,7 +180,7 @@ mod tests {
     #[test]
     fn what_a_node_has_written_later_is_news_also_when_its_clock_went_back() {
         let began = Stamp::at(SLACK_MS + 1);
-        let moment = Moment::new(began, [mark(7, 2, 3, 100)]);
+        let moment = Moment::new(began, [node_cursor(7, 2, 3, 100)]);
         let includes = |node, epoch, start, stamp| moment.includes(dot(node, epoch, start), Stamp(stamp));
         assert!(includes(7, 2, 3, 100) && !includes(7, 2, 3, 101));
         assert!(includes(7, 2, 2, 900), "written before the last start");
@@ -180,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn marks_move_forwards_and_stay_sorted() {
-        let mut moment = Moment::new(Stamp(1), [mark(9, 1, 0, 5), mark(3, 1, 0, 5)]);
-        moment.note(mark(9, 1, 0, 4));
-        moment.note(mark(5, 1, 0, 4));
+    fn cursors_move_forwards_and_stay_sorted() {
+        let mut moment = Moment::new(Stamp(1), [node_cursor(9, 1, 0, 5), node_cursor(3, 1, 0, 5)]);
+        moment.note(node_cursor(9, 1, 0, 4));
+        moment.note(node_cursor(5, 1, 0, 4));
         assert!(moment.is_valid());
-        assert_eq!(moment.marks().iter().map(|mark| mark.node.0).collect::<Vec<_>>(), [3, 5, 9]);
-        assert_eq!(moment.of(NodeId(9)), Some(&mark(9, 1, 0, 5)));
-        let unsorted = Moment { since: Stamp(1), marks: vec![mark(2, 1, 0, 0), mark(1, 1, 0, 0)] };
+        assert_eq!(moment.node_cursors().iter().map(|node_cursor| node_cursor.node.0).collect::<Vec<_>>(), [3, 5, 9]);
+        assert_eq!(moment.of(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
+        let unsorted = Moment { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
         assert!(!unsorted.is_valid());
     }
 
@@ -197,15 +206,15 @@ mod tests {
         let prefix = Blob::copy(b"p");
         let begin = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
         assert_eq!(hex(&begin), "016e0170000001");
-        let mark = mark(7, 2, 3, 4);
+        let node_cursor = node_cursor(7, 2, 3, 4);
         let cursor = ScanCursor { bucket: Bucket(5), after: None };
-        let known = Some(Moment::new(Stamp(6), [mark]));
-        let reading = Some(Reading { then: mark, cursor });
+        let known = Some(Moment::new(Stamp(6), [node_cursor]));
+        let reading = Some(Reading { then: node_cursor, cursor });
         assert_eq!(
             hex(&ChangesRequest { known, reading, ..begin }),
             "016e01700106010701020304010200010701020304010200050001"
         );
-        let done = ChangesDone { items: Vec::new(), onward: Onward::Told(mark), lacks_deletes: false };
+        let done = ChangesDone { items: Vec::new(), onward: Onward::Told(node_cursor), lacks_deletes: false };
         assert_eq!(hex(&done), "0000070102030401020000");
     }
 }

@@ -20,7 +20,7 @@ use dynamomini::net::{
     BindConfig, Endpoint, EndpointKeys, Expect, Link, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
     tls,
 };
-use dynamomini::node::{Bounds, Node, Oversight, OwnershipParts, Parts, Timeouts};
+use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::store::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
 use dynamomini::swim;
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
@@ -242,7 +242,7 @@ impl Cluster {
             clock_drift: Duration::from_secs(60),
             ownership: OwnershipParts::default(),
             gossip,
-            oversight: Oversight::default(),
+            oversight: ProcessHost::default(),
             trees: None,
         };
         member.running = Some((Node::start(parts, &env).await.unwrap(), env));

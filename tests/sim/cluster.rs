@@ -16,7 +16,7 @@ use dynamomini::members::gossip::GossipParts;
 use dynamomini::meter::Value;
 use dynamomini::net::link::{Link, LinkSettings};
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socket, TlsMaterial, TransportSettings};
-use dynamomini::node::{Bounds, Node, Oversight, OwnershipParts, Parts, Timeouts};
+use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::store::{Disk, Durability, Engine, Memory, MemoryCopy, StoreConfig, StoreIdentity};
 use dynamomini::swim::Config;
 use dynamomini::transfer::Joining;
@@ -271,7 +271,7 @@ impl Cluster {
             bounds: self.setup.bounds_of.get(&number).copied().or(self.setup.bounds).unwrap_or(Bounds::CLIENTS),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
-            oversight: Oversight::default(),
+            oversight: ProcessHost::default(),
             trees: None,
         };
         let node = Node::start(parts, &world.env()).await.unwrap();

@@ -46,7 +46,6 @@ pub(super) struct Point {
     pub(super) p50_ms: Option<f64>,
     /// 99 % took no longer.
     pub(super) p99_ms: Option<f64>,
-    /// The longest.
     pub(super) max_ms: Option<f64>,
 }
 
@@ -66,7 +65,6 @@ pub(super) struct Measured {
     pub(super) total: Recorder,
     /// From the end of the warm-up to the end of the last operation.
     pub(super) elapsed: Duration,
-    /// The intervals.
     pub(super) points: Vec<Point>,
     /// Whether it was ended before its time.
     pub(super) interrupted: bool,

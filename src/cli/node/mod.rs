@@ -31,7 +31,7 @@ use crate::members::gossip::{Founding, GossipParts};
 use crate::members::keys;
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
-use crate::node::{Bounds, Node, Oversight, Parts};
+use crate::node::{Bounds, Node, Parts, ProcessHost};
 use crate::store::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
@@ -169,8 +169,8 @@ async fn start(
     let cluster = cluster(context, config, &endpoint, startup).await?;
     let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
     let engine = open(context, config, &cluster, startup).await?;
-    let oversight = Oversight { host: Arc::new(host.keeping(&config.data_dir)), slow: config.log.slow };
-    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, oversight), &context.env).await?;
+    let process = ProcessHost { host: Arc::new(host.keeping(&config.data_dir)), slow: config.log.slow };
+    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), &context.env).await?;
     desk.open(node.observer());
     let clients = context.env.child();
     if let Some((listener, settings)) = redis {
@@ -289,7 +289,7 @@ fn assemble(
     cluster: ClusterInfo,
     gossip: GossipParts,
     engine: Engine,
-    oversight: Oversight,
+    process: ProcessHost,
 ) -> Parts {
     let lanes = usize::try_from(config.lanes).unwrap_or(1);
     Parts {
@@ -303,7 +303,7 @@ fn assemble(
         clock_drift: CLOCK_DRIFT,
         ownership: parts::ownership(config, &gossip),
         gossip,
-        oversight,
+        oversight: process,
         trees: Some(config.data_dir.join(TREES)),
     }
 }

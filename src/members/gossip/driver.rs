@@ -51,7 +51,7 @@ const DECIDING: Duration = Duration::from_millis(200);
 const RESOLVE_MIN: Duration = Duration::from_millis(100);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
-/// The task.
+/// Takes part in gossip until the node stops, unless another process has its name.
 pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>, prepared: Prepared) {
     let Prepared { parts, file, kept, inbox } = prepared;
     let env = gossip.env.clone();
@@ -146,7 +146,7 @@ impl Driver {
         gossip.peers.follow(&gossip.views.latest());
 
         let mut driver = Self {
-            sealer: Sealer::new(&gossip.cluster, gossip.id, gossip.boot),
+            sealer: Sealer::new(&gossip.cluster, gossip.id, gossip.process_id),
             opener: Opener::new(&gossip.cluster, gossip.id),
             socket: parts.socket,
             swim,
@@ -282,7 +282,7 @@ impl Driver {
             }
             Order::Closed(address) => self.swim.handle(now, Input::Unreachable { address }),
             Order::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
-            Order::Expect(node, boot) => self.opener.expect(node, boot, now),
+            Order::Expect(node, process_id) => self.opener.expect(node, process_id, now),
             Order::Learnt => self.learn(),
             Order::Change(change) => match self.swim.update(now, change) {
                 Ok(changed) => self.unsaved |= changed,
@@ -554,7 +554,7 @@ impl Driver {
         }
 
         SavedMembers {
-            boot: Some(self.gossip.boot.0),
+            process_id: Some(self.gossip.process_id.0),
             incarnation: self.swim.own().record().incarnation,
             saved_ms: self.gossip.env.wall_ms(),
             members: snapshot.iter().map(|one| (Blob(one.signed.to_bytes().into()), one.alive)).collect(),
@@ -606,7 +606,7 @@ fn own_record(
     Record {
         cluster: view.hash().cluster_id(),
         name: gossip.name.clone(),
-        process_id: gossip.boot.0,
+        process_id: gossip.process_id.0,
         incarnation,
         rival: None,
         left: false,

@@ -19,7 +19,7 @@ use crate::members::gossip::orders::Order;
 use crate::members::peers::CallOptions;
 use crate::members::peers::encode;
 use crate::net::{Connection, Expect, Identity, link};
-use crate::seal::{Boot, Keyring};
+use crate::seal::{Keyring, ProcessId};
 use crate::types::{NodeId, NodeName};
 use crate::wire::blob::{self, Blob};
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
@@ -70,7 +70,7 @@ impl Gossip {
 
         Hello {
             cluster: self.cluster.clone(),
-            boot: self.boot.0,
+            boot: self.process_id.0,
             gossip: address.map(|address| address.to_string()).unwrap_or_default(),
             wall_ms: self.env.wall_ms(),
             keyring: SecretBlob(Blob(keyring.into())),
@@ -123,7 +123,7 @@ impl Gossip {
             self.greet.notify_one();
         }
 
-        self.tell(Order::Expect(node, Boot(hello.boot)));
+        self.tell(Order::Expect(node, ProcessId(hello.boot)));
         if changed.1 || self.notary.progress().0 != before || !hello.credentials.is_empty() {
             self.tell(Order::Learnt);
         }

@@ -17,8 +17,8 @@ const FRESH_MS: u64 = 30_000;
 /// What is kept.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SavedMembers {
-    /// The last boot of this node.
-    pub(crate) boot: Option<u64>,
+    /// Of the last process of this node.
+    pub(crate) process_id: Option<u64>,
     /// The incarnation of this node's record.
     pub(crate) incarnation: u64,
     /// When this was written, in milliseconds since the Unix epoch.

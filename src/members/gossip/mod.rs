@@ -57,7 +57,7 @@ use crate::members::peers::Peers;
 use crate::members::views::Views;
 use crate::net::tls::TlsError;
 use crate::net::{Datagrams, TlsMaterial};
-use crate::seal::Boot;
+use crate::seal::ProcessId;
 use crate::store::StateFile;
 use crate::swim::{ClusterState, Config, StorageHealth};
 use crate::types::{ClusterName, NodeId, NodeName, Zone};
@@ -133,7 +133,7 @@ pub(crate) struct Gossip {
     pub(crate) id: NodeId,
     pub(crate) name: NodeName,
     pub(crate) cluster: ClusterName,
-    pub(crate) boot: Boot,
+    pub(crate) process_id: ProcessId,
     /// The cluster, which follows members that move.
     pub(crate) views: Arc<Views>,
     /// Those whom it finds, or loses.
@@ -189,7 +189,7 @@ impl Gossip {
 
         let (file, kept) = SavedMembers::load(parts.data_dir.as_deref())?;
         let random = env.rng("gossip/boot").random();
-        let boot = Boot::after(kept.boot.map(Boot), env.wall_ms(), random);
+        let process_id = ProcessId::after(kept.process_id.map(ProcessId), env.wall_ms(), random);
 
         let notary = CertificateNotary::new(cluster, &parts.material, &parts.provider, &env)?;
         notary.learn(&kept.credentials);
@@ -199,7 +199,7 @@ impl Gossip {
             id: ClusterHash::node_id(name),
             name: name.clone(),
             cluster: cluster.clone(),
-            boot,
+            process_id,
             views: views.clone(),
             peers: peers.clone(),
             keys: Arc::new(Keys::open(parts.data_dir.as_deref())?),

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::members::gossip::portrait::Portrait;
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
-use crate::seal::{Boot, KeyId};
+use crate::seal::{KeyId, ProcessId};
 use crate::swim::Record;
 use crate::types::NodeId;
 
@@ -27,7 +27,7 @@ pub(crate) enum Order {
     /// Addresses of members to begin with.
     Seeds(Vec<SocketAddr>),
     /// A connection showed which life of a node is the present one.
-    Expect(NodeId, Boot),
+    Expect(NodeId, ProcessId),
     /// The keyring or the credentials changed.
     Learnt,
     /// Change this member's record.

@@ -3,7 +3,6 @@
 use crate::meter::Counter;
 use crate::seal::Refused;
 
-/// The counts.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) opened: Counter,

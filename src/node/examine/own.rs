@@ -23,7 +23,7 @@ const DETOURS: u32 = 3;
 
 /// Looks at everything.
 pub(super) async fn checkup(core: &Core) -> Checkup {
-    let usage = core.oversight.host.usage();
+    let usage = core.process.host.usage();
     let working = |task: &Task| !task.state.has_ended();
     let Sights { quic, gossip, others } = core.gossip.sights().await.unwrap_or_default();
     let view = core.view();
@@ -37,7 +37,7 @@ pub(super) async fn checkup(core: &Core) -> Checkup {
         wall_ms: core.env.wall_ms(),
         not_ready: crate::node::readiness::obstacles(core),
         storage: storage(core).await,
-        disk: core.oversight.host.disk(),
+        disk: core.process.host.disk(),
         files: usage.map(|usage| OpenFiles { open: usage.open_files, most: usage.open_files_max }),
         settings: settings(core),
         overruled: views::overruled(&view),

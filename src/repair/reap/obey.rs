@@ -57,7 +57,7 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
     }
 
     let dropping = order.process_epoch.is_some();
-    // What was seen of these records is no evidence from here on; the marks that are raised below are.
+    // What was seen of these records is no evidence from here on; the checkpoints that are written below are.
     repairer.replica.last_seen_writes().clear();
     if dropping {
         recovery::keep(repairer, &order.checkpoints).await.map_err(|error| storage_error(&error))?;

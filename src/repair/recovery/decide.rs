@@ -33,12 +33,12 @@ const HALF: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(10);
 /// Longest wait for an answer.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often the mark is raised while there are writes.
-const MARK: Duration = Duration::from_secs(60);
+/// How often a checkpoint is written while there are writes.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a storage is not trusted that holds less than was seen in it.
 const PUT_BACK: &str = "its storage was put back to an older copy";
-/// The mark of a node that was no member when something was dropped: whatever it comes back with is behind.
+/// The sequence of a node that was no member when something was dropped: whatever it comes back with is behind.
 const MISSED: u64 = u64::MAX;
 
 /// Asks at the start; from then on tells everybody, and notices when the storage has lost something.
@@ -57,11 +57,11 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     resting(is_known).await;
 
     let mut told: BTreeMap<NodeId, Checkpoint> = BTreeMap::new();
-    let mut mark_at = Instant::now() + MARK;
+    let mut checkpoint_at = Instant::now() + CHECKPOINT_EVERY;
     loop {
         notice_loss(repairer).await;
-        if Instant::now() >= mark_at {
-            mark_at = Instant::now() + MARK;
+        if Instant::now() >= checkpoint_at {
+            checkpoint_at = Instant::now() + CHECKPOINT_EVERY;
             if let Err(error) = advance(repairer).await {
                 tracing::debug!(%error, "cannot write a checkpoint now");
             }
@@ -273,20 +273,20 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
 /// node's name, and this storage has not changed.
 async fn outdo(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _keeping = repairer.recovery.keeping.lock().await;
-    let Known { epoch, serves: served, marked_at, .. } = repairer.replica.gate().known();
+    let Known { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().known();
     let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
     match repairer.replica.keep_own_checkpoint(Own { checkpoint, epoch, served }).await {
-        Ok(()) => repairer.replica.gate().advance(checkpoint, marked_at),
+        Ok(()) => repairer.replica.gate().advance(checkpoint, batches_at_checkpoint),
         Err(error) => tracing::debug!(%error, "cannot save yet that another process had this node's name"),
     }
 }
 
-/// Raises the mark, if anything was written since it was last raised; on disk when this returns.
+/// Writes a checkpoint, if anything was written since the last; on disk when this returns.
 pub(crate) async fn advance(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _keeping = repairer.recovery.keeping.lock().await;
-    let Known { mut own, epoch, serves: served, marked_at, .. } = repairer.replica.gate().known();
+    let Known { mut own, epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().known();
     let batches = repairer.meters.store_batches.get();
-    if batches == marked_at && own.sequence > 0 {
+    if batches == batches_at_checkpoint && own.sequence > 0 {
         return Ok(own);
     }
 

@@ -1,8 +1,8 @@
 //! The records that this node saw last in each other storage: by these a storage that was put back is known for what it
-//! is even when its mark was not raised since the copy was made.
+//! is even when no checkpoint was written since the copy was made.
 //!
 //! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this
-//! process; what is older than the last mark needs no witness.
+//! process; what is older than the last checkpoint need not be kept.
 
 use crate::base::Base;
 use crate::replica::last_seen_writes::Seen;

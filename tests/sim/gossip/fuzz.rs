@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::limits;
-use dynamomini::seal::Boot;
 use dynamomini::seal::Key;
 use dynamomini::seal::Keyring;
 use dynamomini::seal::Opener;
+use dynamomini::seal::ProcessId;
 use dynamomini::seal::Sealer;
 use dynamomini::swim::Input;
 use dynamomini::swim::Swim;
@@ -123,8 +123,8 @@ fn outsiders_open_nothing_and_take_nobodys_place() {
     let mut ring = Keyring::default();
     ring.add(Key::new([7; 32]), 1).unwrap();
     let (sender, receiver) = (NodeId(11), NodeId(12));
-    let mut sealer = Sealer::new(&cluster, sender, Boot(5));
-    let mut foreign = Sealer::new(&other, sender, Boot(5));
+    let mut sealer = Sealer::new(&cluster, sender, ProcessId(5));
+    let mut foreign = Sealer::new(&other, sender, ProcessId(5));
     let mut opener = Opener::new(&cluster, receiver);
     sealer.follow(&ring, Duration::ZERO);
     foreign.follow(&ring, Duration::ZERO);
