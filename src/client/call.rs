@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument;
 
+use crate::client::choose::Standing;
 use crate::client::error::{ClientError, Unreachable};
 use crate::client::hedge::{Patience, Size};
 use crate::client::lives::Lives;
@@ -32,7 +33,7 @@ use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
 /// Most patience with one, however long its answer may take.
 const CONNECT_PATIENCE_MAX: Duration = Duration::from_millis(300);
-/// How long a slow write is not hedged for want of a connection to another owner.
+/// How long a request is not sent again for want of a connection to another owner.
 const HANDSHAKE_WAITED: Duration = Duration::from_secs(1);
 /// What a node that turns a request away counts as having taken for it, in microseconds.
 const OVERLOAD_US: u64 = 200_000;
@@ -406,7 +407,7 @@ impl<'a> OperationDriver<'a> {
         }
 
         let silent = self.race.is_silent();
-        if self.due == Due::Slow && !silent && !self.is_slow(now, now_us) {
+        if self.due == Due::Slow && (self.is_early(now, now_us) || !silent && !self.is_slow(now, now_us)) {
             return Ok(());
         }
 
@@ -457,7 +458,6 @@ impl<'a> OperationDriver<'a> {
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
         let left = match self.call.calls.patience.with_slow(self.size) {
-            Some(slow) if self.size.kind == Kind::Write => slow.max(self.repeated_write()).saturating_sub(waited),
             Some(slow) => slow.saturating_sub(waited),
             // Only silence counts; that is looked for again and again, at growing intervals.
             None => waited.max(PAUSE),
@@ -468,12 +468,28 @@ impl<'a> OperationDriver<'a> {
         left.is_zero()
     }
 
-    /// How long a second copy of a write takes at least: the way to another owner, its question to the others, and the
-    /// write. The first, which needs one of these round trips itself, is acknowledged no sooner once the second is out.
-    fn repeated_write(&self) -> Duration {
-        // Looked at again and again: the round trip is known as soon as a handshake ends.
-        let unknown = Duration::from_micros(self.routes().now_us().saturating_sub(self.race.latest_us())) + PAUSE;
-        self.order.nearest_trip().map_or(unknown.min(HANDSHAKE_WAITED), |trip| trip * 3)
+    /// Whether no answer can be expected yet, since the node has far to go to the other owners. It says nothing
+    /// meanwhile, and is not silent for that. If so, the next look is put off.
+    fn is_early(&mut self, now: Instant, now_us: u64) -> bool {
+        let trips = match self.size.kind {
+            Kind::Read => 1.5,
+            // As long as a second copy takes, which would hold up the first.
+            Kind::Write => 3.0,
+            Kind::Other => return false,
+        };
+        if !self.race.attempts().any(|attempt| attempt.target.standing() == Standing::Ready) {
+            return false;
+        }
+
+        let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
+        let expected = self.order.nearest_trip().map_or(HANDSHAKE_WAITED, |trip| trip.mul_f64(trips));
+        let left = expected.saturating_sub(waited);
+        if !left.is_zero() {
+            // Again and again: a handshake may end, or another request find the node dead.
+            self.wake = (now + left.min(waited.max(PAUSE))).min(self.call.deadline);
+            self.race.look(now_us);
+        }
+        !left.is_zero()
     }
 
     /// The error after all tries.

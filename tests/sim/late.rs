@@ -305,18 +305,22 @@ fn a_write_whose_notice_reaches_nobody_is_not_acknowledged() {
 
 /// A second copy would take longer than the first, and hold that one up.
 #[test]
-fn a_new_client_beside_one_of_far_nodes_sends_no_write_twice() {
+fn a_new_client_beside_one_of_far_nodes_sends_nothing_twice() {
     simulate(1, 0.0, |simulation| async move {
         let far = Conditions { latency: Duration::from_millis(100), ..Conditions::default() };
         let cluster = Cluster::start(simulation, far, 3).await;
         let near = Duration::from_micros(100);
         cluster.network.set_both(address(101).ip(), address(1).ip(), |link| link.latency = near);
+        // The nodes are no news to each other any more.
+        cluster.pinned(2, 1).await.set("warm", "w").await.unwrap();
         let client = cluster.client(1).await;
 
         for number in 0..20 {
             client.put(format!("key {number}"), "value", PutOptions::default()).await.unwrap();
+            assert!(client.get(format!("key {number}")).await.unwrap().exists());
         }
-        assert_eq!(client.metrics().hedges, 0);
+        let metrics = client.metrics();
+        assert_eq!((metrics.hedges, metrics.failovers), (0, 0));
     });
 }
 
