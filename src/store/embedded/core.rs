@@ -331,8 +331,10 @@ impl EngineCore {
         self.shared.write().clear();
         log.current = None;
         log.spares.clear();
-        drop(self.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
-        closed.map_err(|error| unavailable(&error))
+        // Closing is not enough: a child that is just being started has the file open, too.
+        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unlocked = lock.map_or(Ok(()), |lock| lock.unlock());
+        closed.and(unlocked).map_err(|error| unavailable(&error))
     }
 
     /// After a failure that another file did not help against: says what is wrong, and returns the error for the
