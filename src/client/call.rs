@@ -438,7 +438,7 @@ impl<'a> OperationDriver<'a> {
 
         if !allowed && self.due == Due::Slow {
             // Twice as long each time: many who wait for the budget must not keep each other busy.
-            let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
+            let waited = self.race.waited(now_us);
             self.wake = (now + waited.max(PAUSE)).min(self.call.deadline);
             self.race.look(now_us);
             return Ok(());
@@ -456,7 +456,7 @@ impl<'a> OperationDriver<'a> {
     /// Whether a node that is not silent has taken longer than answers take. If not, the next look is put off until it
     /// has.
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
-        let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
+        let waited = self.race.waited(now_us);
         let left = match self.call.calls.patience.with_slow(self.size) {
             Some(slow) => slow.saturating_sub(waited),
             // Only silence counts; that is looked for again and again, at growing intervals.
@@ -481,7 +481,7 @@ impl<'a> OperationDriver<'a> {
             return false;
         }
 
-        let waited = Duration::from_micros(now_us.saturating_sub(self.race.latest_us()));
+        let waited = self.race.waited(now_us);
         let expected = self.order.nearest_trip().map_or(HANDSHAKE_WAITED, |trip| trip.mul_f64(trips));
         let left = expected.saturating_sub(waited);
         if !left.is_zero() {

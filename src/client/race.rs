@@ -99,9 +99,10 @@ impl Race {
         self.attempts().any(|attempt| attempt.target.number == target.number)
     }
 
-    /// When the latest attempt began, by the client's clock.
-    pub(crate) fn latest_us(&self) -> u64 {
-        self.attempts().map(|attempt| attempt.started_us).max().unwrap_or(0)
+    /// How long the latest attempt has been under way at this time of the client's clock.
+    pub(crate) fn waited(&self, now_us: u64) -> Duration {
+        let latest_us = self.attempts().map(|attempt| attempt.started_us).max().unwrap_or(0);
+        Duration::from_micros(now_us.saturating_sub(latest_us))
     }
 
     /// Looks at what has come from the nodes, so that [`Race::is_silent`] can tell later.

@@ -9,7 +9,7 @@ use crate::coordinate::coordination::{Answer, Coordination, Outcomes, Put};
 use crate::coordinate::entry::{Entry, Step};
 use crate::coordinate::scope::{OwnedScope, RequestScope, Stages};
 use crate::coordinate::table::{Entering, Table};
-use crate::wire::rpc::ServeError;
+use crate::replica::stopped_midway;
 
 /// Writes each item, for whoever waits for it in a task.
 pub(crate) async fn put(table: &Arc<Table>, put: Put, scope: RequestScope<'_>) -> Outcomes {
@@ -17,8 +17,7 @@ pub(crate) async fn put(table: &Arc<Table>, put: Put, scope: RequestScope<'_>) -
     let answer = move |outcomes, stages: &Stages| drop(sender.send((outcomes, stages.clone())));
     begin_put(table, put, scope.to_owned(), Box::new(answer));
 
-    let stopped = |_| ServeError::Uncertain("the node was stopped in the middle of the write".to_owned());
-    let (outcomes, stages) = answered.await.map_err(stopped)?;
+    let (outcomes, stages) = answered.await.map_err(|_| stopped_midway())?;
     scope.stages.add(&stages);
     outcomes
 }

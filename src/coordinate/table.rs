@@ -1,7 +1,8 @@
 //! The puts that this node coordinates, as entries of a table: those that come at the same time go their way together.
 //!
-//! A *bunch* has one task, is one operation of the write loop with one answer, and has one timer. An entry that needs
-//! more than to be named, sent and acknowledged leaves its bunch, and goes on in a task of its own.
+//! They share one task. Those with about the same deadline are a *bunch*: one operation of the write loop, with one
+//! answer and one timer. An entry that needs more than to be named, sent and acknowledged leaves its bunch, and goes on
+//! in a task of its own.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

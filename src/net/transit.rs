@@ -4,6 +4,7 @@
 //! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever
 //! asked may have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of
 //! its handshake: one end counts from before it sent that, the other from when it came.
+//! Where that packet was late, too, they seem less late than they are.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

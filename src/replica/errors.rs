@@ -25,3 +25,8 @@ pub(super) fn leaves_open(error: &StoreError) -> bool {
 pub(super) fn write_error(error: &StoreError) -> ServeError {
     if leaves_open(error) { ServeError::Uncertain(format!("storage: {error}")) } else { storage_error(error) }
 }
+
+/// What is answered for a write that had begun when the node was stopped.
+pub(crate) fn stopped_midway() -> ServeError {
+    ServeError::Uncertain("the node was stopped in the middle of the write".to_owned())
+}

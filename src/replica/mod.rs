@@ -48,6 +48,7 @@ use tracing::Instrument;
 use crate::env::{Env, millis};
 use crate::limits;
 use crate::record::{self, RecordError};
+pub(crate) use crate::replica::errors::stopped_midway;
 use crate::replica::errors::stopping;
 use crate::replica::forgotten::Forgotten;
 use crate::replica::gauge::SizeGauge;
@@ -286,7 +287,6 @@ impl Replica {
         let (reply, answer) = oneshot::channel();
         let write = Write { op: op(reply), since: Instant::now() };
         let span = tracing::debug_span!("storage_write", op = write.op.label());
-        let killed = || ServeError::Uncertain("the node was stopped in the middle of the write".to_owned());
 
         let answered = async {
             // Boxed, since there is mostly room: the write itself is in the future that waits for some.
@@ -295,7 +295,7 @@ impl Replica {
                 Err(TrySendError::Full(write)) => Box::pin(self.writes.send(write)).await.map_err(|_| stopping())?,
                 Err(TrySendError::Closed(_)) => return Err(stopping()),
             }
-            answer.await.map_err(|_| killed())?
+            answer.await.map_err(|_| stopped_midway())?
         };
         answered.instrument(span).await
     }
