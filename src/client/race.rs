@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use crate::client::error::ClientError;
 use crate::client::lives::Lives;
-use crate::client::route::encode;
+use crate::client::route::{encode, encode_nothing};
 use crate::client::target::Target;
 use crate::limits;
 use crate::net::NetError;
@@ -151,7 +151,9 @@ async fn ask(target: Arc<Target>, patience: Duration, mut request: Traced, lives
 
     if let Some(lives) = lives {
         // A handshake may take long, and no node knows of that wait.
-        target.link.connection(deadline).await.map_err(Lost::Link)?;
+        let connection = target.link.connection(deadline).await.map_err(Lost::Link)?;
+        // Boxed, since most requests need no room for it.
+        Box::pin(connection.calibrate(deadline, encode_nothing)).await.map_err(Lost::Link)?;
         lives.shorten(&mut request.request);
     }
 

@@ -194,10 +194,7 @@ impl Routes {
             }
 
             target.link.retry_now();
-            let nothing =
-                Request::Get(GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false });
-            let nothing = Traced::untraced(nothing);
-            let answer = target.link.request(PROBE_PATIENCE, |frame| encode(&nothing, frame)).await;
+            let answer = target.link.request(PROBE_PATIENCE, encode_nothing).await;
 
             // Whatever it says, it speaks.
             if answer.is_ok() {
@@ -210,6 +207,12 @@ impl Routes {
             pause = pause.max(Target::pause(questions));
         }
     }
+}
+
+/// Appends a request of no consequence, which every version of a node answers.
+pub(crate) fn encode_nothing(frame: &mut BytesMut) {
+    let nothing = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
+    encode(&Traced::untraced(Request::Get(nothing)), frame);
 }
 
 /// Appends a request to a frame.

@@ -42,6 +42,7 @@ use crate::net::lane::Lane;
 use crate::net::pack;
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
+use crate::net::transit;
 
 /// What is sent to have a peer acknowledge something; nobody reads it.
 const SIGN_OF_LIFE: &[u8] = &[0];
@@ -63,6 +64,8 @@ struct Handle {
     /// Whether all lanes are used only while the path is a far one.
     by_distance: bool,
     is_far: AtomicBool,
+    /// Whether the peer can tell how late a request is.
+    is_calibrated: AtomicBool,
     env: Env,
 }
 
@@ -77,6 +80,8 @@ impl Drop for Handle {
 const LANES_FAR: usize = 16;
 /// Requests after which the length of the path is looked at again.
 const LOOK_EVERY: usize = 64;
+/// A peer that is always slow to answer is asked so often. It has the quickest of these to measure by then.
+const CALIBRATIONS: usize = 5;
 
 /// What the connection's tasks hold.
 pub(crate) struct Shared {
@@ -114,6 +119,7 @@ pub(crate) struct ConnectionParts {
 
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
+        let is_calibrated = transit::is_prompt(parts.begun.elapsed(), parts.quic.rtt());
         let party = parts.counters.census.join(Direction::Out, parts.peer.identity());
         let shared = Arc::new(Shared {
             party,
@@ -141,6 +147,7 @@ impl Connection {
             next_lane: AtomicUsize::new(0),
             by_distance,
             is_far: AtomicBool::new(false),
+            is_calibrated: AtomicBool::new(is_calibrated),
             env: parts.env,
         }))
     }
@@ -191,6 +198,26 @@ impl Connection {
             Ok(None) => Err(shared.lost("the connection was dropped")),
             Err(_) => Err(shared.lost("no reply came before the deadline")),
         }
+    }
+
+    /// Sees to it that the peer can tell how late requests are: unless the handshake was prompt, it is sent a request of
+    /// no consequence, which `encode` writes, until one is. See [`transit`].
+    pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
+        for _ in 0..CALIBRATIONS {
+            if self.0.is_calibrated.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+
+            let sent = Instant::now();
+            // Whatever became of this one, the caller's own request is not sent yet.
+            self.request_until(deadline, &encode).await.map_err(NetError::before_sending)?;
+            if transit::is_prompt(sent.elapsed(), self.peer().rtt()) {
+                break;
+            }
+        }
+
+        self.0.is_calibrated.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Like [`Connection::request`] for a body that exists already; a large one is not copied.

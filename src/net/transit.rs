@@ -4,7 +4,10 @@
 //! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever
 //! asked may have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of
 //! its handshake: one end counts from before it sent that, the other from when it came.
-//! Where that packet was late, too, they seem less late than they are.
+//!
+//! Where that packet was late, too, they would seem less late than they are. Only the asker can tell, by how long an
+//! answer took. So before a request whose time matters, it sees to it that one has come through promptly
+//! (`Connection::calibrate`). A request may still seem less late than it is, by what the quickest took, but not later.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -16,12 +19,23 @@ use crate::env::millis;
 /// How long the quickest counts. Clocks drift apart, and a path may become longer.
 const WINDOW: Duration = Duration::from_secs(60);
 
+/// Clocks are taken to drift apart by one part in so many at most: twice as fast as NTP slews one.
+const DRIFT: u32 = 1000;
+
+/// What the two ends may spend on a prompt exchange.
+const WORK: Duration = Duration::from_millis(2);
+
 /// Where the time of sending stands in a request's id.
 const TIME_BITS: u32 = 32;
 
 /// The id of a request that is sent now on a connection that was begun at `born`. That it was sent at 0 says nothing.
 pub(crate) fn stamped(count: u32, born: Instant) -> u64 {
     (u64::from(short(born.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
+}
+
+/// Whether nothing of an exchange that took so long was sent twice: that would have cost a round trip more.
+pub(crate) fn is_prompt(took: Duration, round_trip: Duration) -> bool {
+    took <= round_trip + round_trip / 2 + WORK
 }
 
 /// Milliseconds, which begin anew after 49 days. Only differences matter.
@@ -64,7 +78,9 @@ impl Transit {
         let mut quickest = self.quickest.lock().unwrap_or_else(PoisonError::into_inner);
         let age = arrived.saturating_duration_since(quickest.since);
         if age >= WINDOW {
-            let before = if age < 10 * WINDOW { quickest.now } else { difference };
+            // After a long silence, the old measure still shows a stall that is longer than the drift may be.
+            let drift = if age < 10 * WINDOW { 0 } else { short(age / DRIFT).cast_signed() };
+            let before = quickest.now.saturating_add(drift);
             *quickest = Quickest { since: arrived, now: difference, before };
         }
 
@@ -99,6 +115,17 @@ mod tests {
         assert_eq!([takes(100).await, takes(110).await], [0, 10]);
         tokio::time::advance(11 * WINDOW).await;
         assert_eq!([takes(300).await, transit.late(7, Instant::now()).as_millis()], [0, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_shows_after_a_long_silence_but_for_what_clocks_may_have_drifted() {
+        let sender = Instant::now();
+        let transit = Transit::new(sender);
+        tokio::time::advance(Duration::from_secs(970)).await;
+
+        let id = stamped(1, sender);
+        tokio::time::advance(Duration::from_secs(30)).await;
+        assert_eq!(transit.late(id, Instant::now()), Duration::from_secs(29));
     }
 
     #[tokio::test(start_paused = true)]

@@ -372,7 +372,17 @@ fn the_wait_for_a_connection_is_part_of_a_life() {
 
 #[test]
 fn the_first_request_of_a_connection_that_is_lost_for_a_while_does_not_live_longer() {
-    simulate(3, 0.0, |simulation| async move {
+    lose_the_first_request(false);
+}
+
+/// Nothing that the node has had of this client came in time, so it has nothing to measure by.
+#[test]
+fn the_first_request_does_not_live_longer_if_the_first_packet_of_the_handshake_was_lost_too() {
+    lose_the_first_request(true);
+}
+
+fn lose_the_first_request(and_the_first_packet: bool) {
+    simulate(3, 0.0, move |simulation| async move {
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
         let reader = cluster.client(2).await;
         // It learns of the cluster elsewhere, and connects to its node with the write.
@@ -380,9 +390,16 @@ fn the_first_request_of_a_connection_that_is_lost_for_a_while_does_not_live_long
         let lose = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
 
         let asked = Instant::now();
+        lose(and_the_first_packet);
         let loss = async {
-            // The first packet of the handshake is on its way by then.
-            tokio::time::sleep(Duration::from_micros(100)).await;
+            let step = || tokio::time::sleep(Duration::from_millis(1));
+            step().await;
+            lose(false);
+            // Until a first packet of the handshake is on its way.
+            while cluster.network.lost(address(101).ip(), address(2).ip()) == 1.0 {
+                step().await;
+            }
+
             lose(true);
             tokio::time::sleep(TTL / 8).await;
             lose(false);
