@@ -10,6 +10,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quinn::SendStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
@@ -125,7 +126,8 @@ impl Responder {
     /// Answers with what this comes to. Its first stretch, up to where it first waits, runs here.
     pub fn run(self, body: impl Future<Output = Bytes> + Send + 'static) {
         let replies = self.replies.clone();
-        replies.run(Box::pin(async move { self.send(body.await) }));
+        // An async block would have room for the body twice: as it is handed in, and as it is awaited.
+        replies.run(Box::pin(body.map(|body| self.send(body))));
     }
 
     pub(super) fn send_as(mut self, status: Status, body: Bytes) {
