@@ -68,11 +68,8 @@ fn next_unknown(
     tried: Option<PartitionId>,
     is_known: impl Fn(PartitionId) -> bool,
 ) -> Option<PartitionId> {
-    let is_behind = |partition: &PartitionId| tried.is_none_or(|tried| *partition > tried);
-    let mut unknown = owned.iter().copied().filter(|partition| !is_known(*partition));
-    // Mostly there are none.
-    let first = unknown.next()?;
-    Some(std::iter::once(first).chain(unknown).find(is_behind).unwrap_or(first))
+    let (before, behind) = owned.split_at(owned.partition_point(|partition| Some(*partition) <= tried));
+    behind.iter().chain(before).copied().find(|partition| !is_known(*partition))
 }
 
 /// Reads one partition to its end, or until what was read is of no use.
@@ -95,7 +92,12 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
         // What is not known cannot be compared.
         let haste = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
         repairer.pace.throttle_with(haste, &repairer.meters, worked).await;
-        env::pause(worked * pause).await;
+        if pause == 0 && page != Page::Stale {
+            // A timer takes a millisecond at least, which is far more than an empty partition.
+            tokio::task::yield_now().await;
+        } else {
+            env::pause(worked * pause).await;
+        }
 
         match page {
             Page::More => {}

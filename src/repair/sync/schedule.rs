@@ -3,7 +3,6 @@
 //! Pure: time is an argument. It knows nothing of what a comparison finds, nor whether a peer can be reached.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -37,12 +36,50 @@ struct Comparison {
     early: bool,
 }
 
+/// The comparisons with one peer. There may be a hundred thousand, so those that are due are found without a search.
+#[derive(Debug, Default)]
+struct WithPeer {
+    comparisons: BTreeMap<TreeId, Comparison>,
+    /// The same by when they are due: those that wait until then, and those that may come early.
+    queues: [BTreeSet<(Instant, TreeId)>; 2],
+}
+
+impl WithPeer {
+    /// Changes a comparison, if there is one, and its place in the queues.
+    fn change(&mut self, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
+        let Some(comparison) = self.comparisons.get_mut(&tree) else { return };
+        self.queues[usize::from(comparison.early)].remove(&(comparison.due, tree));
+        change(comparison);
+        self.queues[usize::from(comparison.early)].insert((comparison.due, tree));
+    }
+
+    fn first_due(&self) -> Option<Instant> {
+        self.queues.iter().filter_map(|queue| Some(queue.first()?.0)).min()
+    }
+
+    /// The trees that are due, or almost are, most overdue first: as many as one message carries.
+    fn soon(&self, now: Instant) -> Vec<TreeId> {
+        let mut trees = Vec::new();
+        for (queue, until) in self.queues.iter().zip([now, now + EARLY]) {
+            trees.extend(queue.iter().take_while(|(due, _)| *due <= until).take(limits::SYNC_ROOTS_MAX));
+        }
+
+        trees.sort_unstable();
+        trees.into_iter().take(limits::SYNC_ROOTS_MAX).map(|&(_, tree)| tree).collect()
+    }
+
+    /// Those of a partition, or all.
+    fn of(&self, partition: Option<PartitionId>) -> impl Iterator<Item = (&TreeId, &Comparison)> {
+        let first = TreeId { partition: partition.unwrap_or(PartitionId(0)), copies: Copies::settled(0) };
+        let from = self.comparisons.range(first..);
+        from.take_while(move |(tree, _)| partition.is_none_or(|partition| partition == tree.partition))
+    }
+}
+
 /// All comparisons that this node has to make, again and again.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    comparisons: BTreeMap<(NodeId, TreeId), Comparison>,
-    /// Until when none is due. `None` once any may have become due sooner than was found.
-    calm_until: Option<Instant>,
+    peers: BTreeMap<NodeId, WithPeer>,
 }
 
 /// How far the comparisons of some trees have come.
@@ -61,134 +98,116 @@ pub(crate) struct Progress {
 impl Schedule {
     /// Goes on with these comparisons; new ones are due at once.
     pub(crate) fn follow(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
-        self.calm_until = None;
-        self.comparisons.retain(|pair, _| wanted.contains(pair));
-        for pair in wanted {
-            let comparison =
-                Comparison { verified: None, taken: None, root: None, due: now, failures: 0, early: false };
-            self.comparisons.entry(*pair).or_insert(comparison);
+        let new = Comparison { verified: None, taken: None, root: None, due: now, failures: 0, early: false };
+        let before = std::mem::take(self);
+
+        for &(peer, tree) in wanted {
+            let comparison = before.get(peer, tree).copied().unwrap_or(new);
+            let with = self.peers.entry(peer).or_default();
+            with.comparisons.insert(tree, comparison);
+            with.queues[usize::from(comparison.early)].insert((comparison.due, tree));
+        }
+    }
+
+    fn get(&self, peer: NodeId, tree: TreeId) -> Option<&Comparison> {
+        self.peers.get(&peer)?.comparisons.get(&tree)
+    }
+
+    fn change(&mut self, peer: NodeId, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
+        if let Some(with) = self.peers.get_mut(&peer) {
+            with.change(tree, change);
         }
     }
 
     /// The trees were equal, with this root if that is known. The next comparison comes after the interval and a bit
     /// that spreads them.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, spread: Duration) {
-        self.calm_until = None;
-        if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
-            let due = now + limits::SYNC_INTERVAL + spread;
-            *comparison = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
-        }
+        let due = now + limits::SYNC_INTERVAL + spread;
+        let verified = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
+        self.change(peer, tree, |comparison| *comparison = verified);
     }
 
     /// An exchange that began then has brought all that the peer held.
     pub(crate) fn taken(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
-        if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
-            comparison.taken = Some(began);
-        }
+        self.change(peer, tree, |comparison| comparison.taken = Some(began));
     }
 
     /// Whether all is here that the other owners held then.
     pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
-        self.comparisons.values().all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
+        let mut all = self.peers.values().flat_map(|with| with.comparisons.values());
+        all.all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
     }
 
     /// Passes over a comparison that is due when this side's tree is what it was when both were equal, and that is not
     /// long ago: if the other side's is not, that one asks. Returns whether it does.
     pub(crate) fn pass_over(&mut self, peer: NodeId, tree: TreeId, root: u128, now: Instant) -> bool {
-        let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) else { return false };
+        let Some(comparison) = self.get(peer, tree) else { return false };
         let fresh = comparison.verified.is_some_and(|verified| now < verified + limits::SYNC_INTERVAL_UNCHANGED);
         let passes = fresh && comparison.root == Some(root);
         if passes {
-            comparison.due = now + limits::SYNC_INTERVAL;
+            self.change(peer, tree, |comparison| comparison.due = now + limits::SYNC_INTERVAL);
         }
         passes
     }
 
     /// They could not be compared, or are not equal yet; the more often in a row, the longer the pause.
     pub(crate) fn postpone(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
-        self.calm_until = None;
-        if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
+        self.change(peer, tree, |comparison| {
             comparison.due = now + PAUSE * (1 << comparison.failures.min(PAUSE_DOUBLED_MAX)) + spread;
             comparison.failures = comparison.failures.saturating_add(1);
             comparison.early = false;
-        }
+        });
     }
 
     /// One side is not ready to compare.
     pub(crate) fn later(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
-        self.calm_until = None;
-        if let Some(comparison) = self.comparisons.get_mut(&(peer, tree)) {
+        self.change(peer, tree, |comparison| {
             comparison.due = now + LATER + spread;
             comparison.early = false;
-        }
+        });
     }
 
     /// Makes comparisons due at once: of a partition or of all, with a peer or with all.
     pub(crate) fn hurry(&mut self, peer: Option<NodeId>, partition: Option<PartitionId>, now: Instant) {
-        self.calm_until = None;
-        for ((of, tree), comparison) in &mut self.comparisons {
-            if peer.is_none_or(|peer| peer == *of) && partition.is_none_or(|partition| partition == tree.partition) {
-                comparison.root = None;
-                comparison.due = comparison.due.min(now);
-                comparison.failures = 0;
+        for (_, with) in self.peers.iter_mut().filter(|(of, _)| peer.is_none_or(|peer| peer == **of)) {
+            let trees: Vec<TreeId> = with.of(partition).map(|(tree, _)| *tree).collect();
+            for tree in trees {
+                with.change(tree, |comparison| {
+                    comparison.root = None;
+                    comparison.due = comparison.due.min(now);
+                    comparison.failures = 0;
+                });
             }
         }
     }
 
     /// The peer with the comparison that is due longest, and the trees that are due with it or almost are, most overdue
     /// first: one message carries many.
-    pub(crate) fn next(&mut self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
-        if self.calm_until.is_some_and(|until| now < until) {
-            return None;
-        }
-        self.calm_until = self.comparisons.values().map(|comparison| comparison.due).min();
-
-        let mut known: BTreeMap<NodeId, bool> = BTreeMap::new();
-        let due = self.comparisons.iter().filter(|((peer, _), comparison)| {
-            comparison.due <= now && *known.entry(*peer).or_insert_with(|| usable(*peer))
-        });
-        let (_, peer) = due.map(|((peer, _), comparison)| (comparison.due, *peer)).min()?;
-
-        let with_peer = self.comparisons.range(all_with(peer));
-        let soon = with_peer
-            .filter(|(_, comparison)| comparison.due <= now || (comparison.early && comparison.due <= now + EARLY));
-        let mut trees: Vec<(Instant, TreeId)> = soon.map(|((_, tree), comparison)| (comparison.due, *tree)).collect();
-        trees.sort_unstable();
-        trees.truncate(limits::SYNC_ROOTS_MAX);
-        Some((peer, trees.into_iter().map(|(_, tree)| tree).collect()))
+    pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
+        let firsts = self.peers.iter().filter_map(|(peer, with)| Some((with.first_due()?, *peer)));
+        let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;
+        Some((peer, self.peers.get(&peer)?.soon(now)))
     }
 
     /// How many comparisons have failed again and again, by peer: with the pauses between, for ten minutes or so.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
-        let mut stuck = BTreeMap::new();
-        for ((peer, _), _) in self.comparisons.iter().filter(|(_, comparison)| comparison.failures >= STUCK) {
-            *stuck.entry(*peer).or_default() += 1;
-        }
-        stuck
+        let count = |with: &WithPeer| with.comparisons.values().filter(|one| one.failures >= STUCK).count() as u64;
+        self.peers.iter().map(|(peer, with)| (*peer, count(with))).filter(|(_, count)| *count > 0).collect()
     }
 
     /// How far the comparisons with a peer have come.
     pub(crate) fn with_peer(&self, peer: NodeId) -> Progress {
-        progress(self.comparisons.range(all_with(peer)).map(|(_, comparison)| comparison), None)
+        progress(self.peers.get(&peer).into_iter().flat_map(|with| with.comparisons.values()), None)
     }
 
     /// How far those of each tree have come.
     pub(crate) fn by_tree(&self, partition: Option<PartitionId>, since: Instant) -> BTreeMap<TreeId, Progress> {
         let mut comparisons: BTreeMap<TreeId, Vec<&Comparison>> = BTreeMap::new();
-        for ((_, tree), comparison) in &self.comparisons {
-            if partition.is_none_or(|partition| partition == tree.partition) {
-                comparisons.entry(*tree).or_default().push(comparison);
-            }
+        for (tree, comparison) in self.peers.values().flat_map(|with| with.of(partition)) {
+            comparisons.entry(*tree).or_default().push(comparison);
         }
         comparisons.into_iter().map(|(tree, comparisons)| (tree, progress(comparisons, Some(since)))).collect()
     }
-}
-
-/// The places of all comparisons with a peer.
-fn all_with(peer: NodeId) -> RangeInclusive<(NodeId, TreeId)> {
-    let first = TreeId { partition: PartitionId(0), copies: Copies::settled(0) };
-    let last = TreeId { partition: PartitionId(u32::MAX), copies: Copies::settled(u8::MAX) };
-    (peer, first)..=(peer, last)
 }
 
 fn progress<'a>(comparisons: impl IntoIterator<Item = &'a Comparison>, since: Option<Instant>) -> Progress {
@@ -240,6 +259,25 @@ mod tests {
         assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(2), tree(0)]));
         schedule.postpone(NodeId(2), tree(2), now + limits::SYNC_INTERVAL, NONE);
         assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(0)]), "it was to wait");
+    }
+
+    /// A look at all comparisons for each of these steps would take hours.
+    #[tokio::test(start_paused = true)]
+    async fn the_most_partitions_are_hurried_one_by_one_and_each_comes_once() {
+        let now = Instant::now();
+        let all = || (0..limits::PARTITIONS_MAX).map(tree);
+        let mut schedule = Schedule::default();
+        schedule.follow(&all().map(|tree| (NodeId(1), tree)).collect(), now);
+        all().for_each(|tree| schedule.later(NodeId(1), tree, now, NONE));
+
+        for tree in all() {
+            schedule.hurry(None, Some(tree.partition), now);
+            assert_eq!(schedule.next(now, |_| true), Some((NodeId(1), vec![tree])));
+            schedule.verified(NodeId(1), tree, None, now, NONE);
+        }
+
+        let (_, trees) = schedule.next(now + limits::SYNC_INTERVAL, |_| true).unwrap();
+        assert_eq!(trees, all().take(limits::SYNC_ROOTS_MAX).collect::<Vec<_>>());
     }
 
     #[tokio::test(start_paused = true)]
