@@ -42,6 +42,7 @@ use crate::net::lane::Lane;
 use crate::net::pack;
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
+use crate::net::tls::FIRST_PROTOCOL;
 use crate::net::transit;
 
 /// What is sent to have a peer acknowledge something; nobody reads it.
@@ -64,8 +65,10 @@ struct Handle {
     /// Whether all lanes are used only while the path is a far one.
     by_distance: bool,
     is_far: AtomicBool,
-    /// Whether the peer can tell how late a request is.
-    is_calibrated: AtomicBool,
+    /// How often the peer may still be asked for nothing; 0 once it can tell how late a request is.
+    calibrations: AtomicUsize,
+    /// Held by whoever does: requests that come together need it done once.
+    calibrating: tokio::sync::Mutex<()>,
     env: Env,
 }
 
@@ -119,7 +122,10 @@ pub(crate) struct ConnectionParts {
 
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
-        let is_calibrated = transit::is_prompt(parts.begun.elapsed(), parts.quic.rtt());
+        let is_timed = parts.peer.protocol() > FIRST_PROTOCOL;
+        let is_prompt = transit::is_prompt(parts.begun.elapsed(), parts.quic.rtt());
+        let calibrations = if is_timed && !is_prompt { CALIBRATIONS } else { 0 };
+
         let party = parts.counters.census.join(Direction::Out, parts.peer.identity());
         let shared = Arc::new(Shared {
             party,
@@ -147,7 +153,8 @@ impl Connection {
             next_lane: AtomicUsize::new(0),
             by_distance,
             is_far: AtomicBool::new(false),
-            is_calibrated: AtomicBool::new(is_calibrated),
+            calibrations: AtomicUsize::new(calibrations),
+            calibrating: tokio::sync::Mutex::default(),
             env: parts.env,
         }))
     }
@@ -200,23 +207,27 @@ impl Connection {
         }
     }
 
-    /// Sees to it that the peer can tell how late requests are: unless the handshake was prompt, it is sent a request of
-    /// no consequence, which `encode` writes, until one is. See [`transit`].
+    /// Sees to it that the peer can tell how late requests are: unless the handshake was prompt, it is sent a request
+    /// of no consequence, which `encode` writes, until one is. See [`transit`].
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
-        for _ in 0..CALIBRATIONS {
-            if self.0.is_calibrated.load(Ordering::Relaxed) {
-                return Ok(());
-            }
+        let left = &self.0.calibrations;
+        if left.load(Ordering::Relaxed) == 0 {
+            return Ok(());
+        }
 
+        let turn = timeout_at(deadline, self.0.calibrating.lock()).await;
+        let _turn = turn.map_err(|_| self.0.shared.not_sent("no answer came before the deadline"))?;
+        while left.load(Ordering::Relaxed) > 0 {
+            // Counted before the answer: askers with little patience would never get to the end otherwise.
+            left.fetch_sub(1, Ordering::Relaxed);
             let sent = Instant::now();
             // Whatever became of this one, the caller's own request is not sent yet.
             self.request_until(deadline, &encode).await.map_err(NetError::before_sending)?;
+
             if transit::is_prompt(sent.elapsed(), self.peer().rtt()) {
-                break;
+                left.store(0, Ordering::Relaxed);
             }
         }
-
-        self.0.is_calibrated.store(true, Ordering::Relaxed);
         Ok(())
     }
 

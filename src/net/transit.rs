@@ -7,7 +7,8 @@
 //!
 //! Where that packet was late, too, they would seem less late than they are. Only the asker can tell, by how long an
 //! answer took. So before a request whose time matters, it sees to it that one has come through promptly
-//! (`Connection::calibrate`). A request may still seem less late than it is, by what the quickest took, but not later.
+//! (`Connection::calibrate`). A request may still seem less late than it is, by what the quickest took; and later, by
+//! what the clocks drift apart in two minutes.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -79,7 +80,7 @@ impl Transit {
         let age = arrived.saturating_duration_since(quickest.since);
         if age >= WINDOW {
             // After a long silence, the old measure still shows a stall that is longer than the drift may be.
-            let drift = if age < 10 * WINDOW { 0 } else { short(age / DRIFT).cast_signed() };
+            let drift = short((age - WINDOW) / DRIFT).cast_signed();
             let before = quickest.now.saturating_add(drift);
             *quickest = Quickest { since: arrived, now: difference, before };
         }
@@ -121,7 +122,7 @@ mod tests {
     async fn a_stall_shows_after_a_long_silence_but_for_what_clocks_may_have_drifted() {
         let sender = Instant::now();
         let transit = Transit::new(sender);
-        tokio::time::advance(Duration::from_secs(970)).await;
+        tokio::time::advance(Duration::from_secs(1_030)).await;
 
         let id = stamped(1, sender);
         tokio::time::advance(Duration::from_secs(30)).await;

@@ -411,6 +411,27 @@ fn lose_the_first_request(and_the_first_packet: bool) {
     });
 }
 
+#[test]
+fn writes_that_come_together_on_a_connection_with_a_slow_handshake_have_it_timed_once() {
+    simulate(3, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let writer = cluster.pinned(1, 2).await;
+        let lose = |blocked| cluster.network.set(address(101).ip(), address(2).ip(), |link| link.blocked = blocked);
+
+        lose(true);
+        let write = |number| writer.set_with(format!("key {number}"), "value", SetOptions::default().ttl(TTL));
+        let heal = async {
+            tokio::time::sleep(TTL / 8).await;
+            lose(false);
+        };
+        assert!(join(join_all((0..50).map(write)), heal).await.0.iter().all(Result::is_ok));
+
+        let requests = cluster.status(&writer, 2).await.requests;
+        let gets = requests.iter().find(|(kind, _)| kind == "get").map(|(_, took)| took.count());
+        assert_eq!(gets, Some(1));
+    });
+}
+
 /// Short, so that there can be many of them: `SIM_SEEDS` sets how many, `SIM_FIRST` the first.
 #[test]
 fn whatever_holds_a_put_however_long_and_however_bad_the_network_it_changes_nothing() {
