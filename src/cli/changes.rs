@@ -148,7 +148,8 @@ impl Printer<'_> {
                 Err(error) => return Err(error.into()),
             };
 
-            (self.left, pause) = (self.left - 1, SETTLED);
+            self.left -= 1;
+            pause = SETTLED;
             text.push_str(&lines(is_json, self.values, &change));
             // What is there goes out before more is waited for.
             if text.len() >= scan::FLUSH || self.left == 0 || !watch.is_ready() {

@@ -208,7 +208,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
         (self.batch.request(asks, self.retry), sent)
     }
 
-    fn take(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
         let outcomes = match reply {
             Reply::Error(error) if error.is_retryable() => {
                 let maybe = B::WRITES && ClientError::from(error.clone()).may_have_applied();
@@ -400,7 +400,7 @@ mod tests {
     fn what_is_settled_is_not_sent_again_and_keeps_its_outcome() {
         let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
-        let again = operation.take(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
+        let again = operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
         assert!(matches!(again, Some(ServeError::Quorum(_))));
         assert_eq!(sent(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
@@ -415,7 +415,8 @@ mod tests {
         let mut operation = puts(2);
         operation.unanswered();
         assert_eq!(sent(&operation), (vec![1, 2], true));
-        let again = operation.take(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
+        let again =
+            operation.on_reply(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
         assert_eq!(again, None);
         let outcomes = operation.finish(Ok(()));
         assert!(outcomes[0].is_ok());
@@ -427,9 +428,9 @@ mod tests {
     #[test]
     fn a_context_says_of_a_write_that_it_was_sent_twice_though_the_node_that_answered_did_not_know() {
         let mut operation = puts(2);
-        operation.take(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
+        operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
         operation.repeated();
-        operation.take(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
+        operation.on_reply(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
         let outcomes = operation.finish(Ok(()));
         let wrote = |at: usize| &outcomes[at].as_ref().unwrap().context.0.wrote;
         assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[name(2).sent_twice()][..]));
@@ -438,9 +439,9 @@ mod tests {
     #[test]
     fn a_quorum_that_may_appear_is_remembered_through_later_failures() {
         let mut operation = puts(1);
-        operation.take(&None, Reply::Put(vec![quorum(true)])).unwrap();
+        operation.on_reply(&None, Reply::Put(vec![quorum(true)])).unwrap();
         assert_eq!(sent(&operation), (vec![1], true));
-        operation.take(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
+        operation.on_reply(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
         let general = Unreachable { timed_out: true, maybe: true, tried: Vec::new(), trace: None };
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert!(matches!(&outcomes[0], Err(error) if error.may_have_applied()));
@@ -448,7 +449,7 @@ mod tests {
 
     #[test]
     fn a_reply_with_too_few_outcomes_is_not_believed() {
-        assert!(matches!(puts(2).take(&None, Reply::Put(vec![done(1)])), Err(ClientError::Protocol(_))));
-        assert!(matches!(puts(1).take(&None, Reply::Get(vec![])), Err(ClientError::Protocol(_))));
+        assert!(matches!(puts(2).on_reply(&None, Reply::Put(vec![done(1)])), Err(ClientError::Protocol(_))));
+        assert!(matches!(puts(1).on_reply(&None, Reply::Get(vec![])), Err(ClientError::Protocol(_))));
     }
 }

@@ -54,7 +54,7 @@ pub(crate) trait Operation {
     ///
     /// # Errors
     /// When asking again is of no use.
-    fn take(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError>;
+    fn on_reply(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError>;
     /// Learns that it is asked for again while an earlier request is on its way.
     fn repeated(&mut self) {}
     /// Learns that the request may have been executed though no reply came. False when that changes nothing.
@@ -218,7 +218,7 @@ impl<'a> OperationDriver<'a> {
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
-        self.ask(operation, Reason::First)?;
+        self.ask_next(operation, Reason::First)?;
         let mut timer = std::pin::pin!(sleep_until(self.wake));
 
         loop {
@@ -252,7 +252,7 @@ impl<'a> OperationDriver<'a> {
     }
 
     /// Asks the next node; after the last, begins another round.
-    fn ask(&mut self, operation: &mut impl Operation, reason: Reason) -> Result<(), ClientError> {
+    fn ask_next(&mut self, operation: &mut impl Operation, reason: Reason) -> Result<(), ClientError> {
         let now = Instant::now();
         while let Some(target) = self.order.next() {
             if !self.race.has(&target) {
@@ -313,7 +313,8 @@ impl<'a> OperationDriver<'a> {
     fn pause(&mut self, now: Instant) {
         let longest = PAUSE.saturating_mul(1 << self.round.min(10)).min(PAUSE_MAX);
         let pause = longest.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
-        (self.wake, self.due) = ((now + pause).min(self.call.deadline), Due::Again);
+        self.wake = (now + pause).min(self.call.deadline);
+        self.due = Due::Again;
     }
 
     /// Takes a reply; true when everything is settled.
@@ -328,7 +329,7 @@ impl<'a> OperationDriver<'a> {
             // Whatever is refused here may have been done there.
             self.record.maybe |= operation.unanswered();
         }
-        let taken = operation.take(&attempt.sent, reply);
+        let taken = operation.on_reply(&attempt.sent, reply);
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
             // A refusal comes fast, and must not make the node look as if its answers did.
             attempt.target.load.took(OVERLOAD_US.max(micros(took)), self.routes().now_us() / 1_000);
@@ -357,7 +358,7 @@ impl<'a> OperationDriver<'a> {
 
         if self.call.once || self.call.calls.patience.may_retry(self.routes().now_us()) {
             self.routes().meter.retries.one();
-            self.ask(operation, Reason::Retry)?;
+            self.ask_next(operation, Reason::Retry)?;
         } else {
             self.routes().meter.retries_denied.one();
             self.pause(Instant::now());
@@ -383,12 +384,12 @@ impl<'a> OperationDriver<'a> {
             operation.repeated();
         }
 
-        self.record.note(&attempt.target, reason(error));
+        self.record.note_failure(&attempt.target, reason(error));
         if Instant::now() >= self.call.deadline {
             return Err(self.give_up(true));
         }
         // The node does nothing for this request any more: asking another one is no extra load.
-        if self.race.is_empty() { self.ask(operation, Reason::Retry) } else { Ok(()) }
+        if self.race.is_empty() { self.ask_next(operation, Reason::Retry) } else { Ok(()) }
     }
 
     /// The time has come to do something though nothing was answered.
@@ -401,8 +402,9 @@ impl<'a> OperationDriver<'a> {
 
         let now_us = self.routes().now_us();
         if let Due::Look(left) = self.due {
-            self.race.look(now_us);
-            (self.wake, self.due) = ((now + left).min(self.call.deadline), Due::Slow);
+            self.race.note_packets(now_us);
+            self.wake = (now + left).min(self.call.deadline);
+            self.due = Due::Slow;
             return Ok(());
         }
 
@@ -440,7 +442,7 @@ impl<'a> OperationDriver<'a> {
             // Twice as long each time: many who wait for the budget must not keep each other busy.
             let waited = self.race.waited(now_us);
             self.wake = (now + waited.max(PAUSE)).min(self.call.deadline);
-            self.race.look(now_us);
+            self.race.note_packets(now_us);
             return Ok(());
         }
 
@@ -450,7 +452,7 @@ impl<'a> OperationDriver<'a> {
         }
 
         self.sent = false;
-        self.ask(operation, reason)
+        self.ask_next(operation, reason)
     }
 
     /// Whether a node that is not silent has taken longer than answers take. If not, the next look is put off until it
@@ -464,7 +466,7 @@ impl<'a> OperationDriver<'a> {
         };
 
         self.wake = (now + left).min(self.call.deadline);
-        self.race.look(now_us);
+        self.race.note_packets(now_us);
         left.is_zero()
     }
 
@@ -487,7 +489,7 @@ impl<'a> OperationDriver<'a> {
         if !left.is_zero() {
             // Again and again: a handshake may end, or another request find the node dead.
             self.wake = (now + left.min(waited.max(PAUSE))).min(self.call.deadline);
-            self.race.look(now_us);
+            self.race.note_packets(now_us);
         }
         !left.is_zero()
     }
@@ -495,7 +497,7 @@ impl<'a> OperationDriver<'a> {
     /// The error after all tries.
     fn give_up(&mut self, timed_out: bool) -> ClientError {
         for attempt in self.race.attempts() {
-            self.record.note(&attempt.target, "did not answer before the deadline".to_owned());
+            self.record.note_failure(&attempt.target, "did not answer before the deadline".to_owned());
         }
         std::mem::take(&mut self.record).give_up(timed_out)
     }
@@ -513,14 +515,14 @@ struct Record {
 }
 
 impl Record {
-    fn note(&mut self, target: &Target, why: String) {
+    fn note_failure(&mut self, target: &Target, why: String) {
         self.tried.retain(|(node, _)| *node != target.label);
         self.tried.push((target.label.clone(), why));
     }
 
     fn answered(&mut self, target: &Target, error: ServeError) {
         self.maybe |= ClientError::from(error.clone()).may_have_applied();
-        self.note(target, error.to_string());
+        self.note_failure(target, error.to_string());
         self.said = Some(error);
     }
 
@@ -569,7 +571,7 @@ impl Operation for Whole {
         (self.request.clone(), None)
     }
 
-    fn take(&mut self, _sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(&mut self, _sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
         match reply {
             Reply::Error(error) if error.is_retryable() => Ok(Some(error)),
             Reply::Error(error) => Err(error.into()),

@@ -400,7 +400,7 @@ impl Watch {
     }
 
     /// Takes what came of a question, and asks the next one.
-    fn take(&mut self, node: NodeId, answer: Result<ChangesDone, Failed>) -> Result<(), ClientError> {
+    fn on_answer(&mut self, node: NodeId, answer: Result<ChangesDone, Failed>) -> Result<(), ClientError> {
         let Some(followed) = self.nodes.get_mut(&node) else { return Ok(()) };
         match answer {
             Ok(done) => {
@@ -482,7 +482,7 @@ impl Stream for Watch {
 
             self.follow_members();
             let taken = match ready!(Pin::new(&mut self.asked).poll_next(cx)) {
-                Some((node, answer)) => self.take(node, answer),
+                Some((node, answer)) => self.on_answer(node, answer),
                 None => Err(unexpected()),
             };
             if let Err(error) = taken {

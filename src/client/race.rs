@@ -105,8 +105,8 @@ impl Race {
         Duration::from_micros(now_us.saturating_sub(latest_us))
     }
 
-    /// Looks at what has come from the nodes, so that [`Race::is_silent`] can tell later.
-    pub(crate) fn look(&mut self, now_us: u64) {
+    /// Notes what has come from the nodes, so that [`Race::is_silent`] can tell later.
+    pub(crate) fn note_packets(&mut self, now_us: u64) {
         for (attempt, _) in self.0.iter_mut().flatten() {
             attempt.looked = (now_us, attempt.packets());
         }
@@ -120,7 +120,7 @@ impl Race {
     /// Sends a request. There must be room.
     pub(crate) fn start(&mut self, attempt: Attempt, patience: Duration, request: Traced, lives: Option<Lives>) {
         let span = tracing::debug_span!("attempt", node = %attempt.target.label, reason = ?attempt.reason);
-        let answer = Box::pin(ask(attempt.target.clone(), patience, request, lives).instrument(span));
+        let answer = Box::pin(ask_once(attempt.target.clone(), patience, request, lives).instrument(span));
         if let Some(free) = self.0.iter_mut().find(|place| place.is_none()) {
             *free = Some((attempt, answer));
         }
@@ -144,7 +144,7 @@ impl Race {
 }
 
 /// Asks one node once.
-async fn ask(target: Arc<Target>, patience: Duration, mut request: Traced, lives: Option<Lives>) -> Answer {
+async fn ask_once(target: Arc<Target>, patience: Duration, mut request: Traced, lives: Option<Lives>) -> Answer {
     let _under_way = target.load.begin();
     let protocol = request.request.protocol();
     let deadline = Instant::now() + patience;

@@ -88,7 +88,7 @@ impl Scan {
     }
 
     /// Asks for the next page.
-    fn ask(&self) -> Page {
+    fn ask_next_page(&self) -> Page {
         let page = u32::try_from(limits::SCAN_PAGE_MAX).unwrap_or(u32::MAX);
         let request = ScanRequest {
             namespace: self.client.namespace.clone(),
@@ -110,7 +110,7 @@ impl Scan {
         })
     }
 
-    fn take(&mut self, done: ScanDone) {
+    fn on_page(&mut self, done: ScanDone) {
         self.started = true;
         self.cursor = done.next;
         for (key, found) in done.items {
@@ -132,9 +132,9 @@ impl Stream for Scan {
                 return Poll::Ready(None);
             }
 
-            let mut page = self.asked.take().unwrap_or_else(|| self.ask());
+            let mut page = self.asked.take().unwrap_or_else(|| self.ask_next_page());
             match page.poll(cx) {
-                Poll::Ready(Ok(done)) => self.take(done),
+                Poll::Ready(Ok(done)) => self.on_page(done),
                 Poll::Ready(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Poll::Pending => {
                     self.asked = Some(page);

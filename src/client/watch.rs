@@ -44,7 +44,7 @@ async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &
         let asked = Instant::now();
         let news = tokio::select! {
             biased;
-            news = ask(routes, cluster, &node) => news,
+            news = ask_for_news(routes, cluster, &node) => news,
             () = doubted(routes, &node) => None,
         };
 
@@ -59,7 +59,7 @@ async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &
 }
 
 /// Asks a node for another cluster than the one that is known. Whether there was one; `None` when it did not answer.
-async fn ask(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
+async fn ask_for_news(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
     let (known, version) = {
         let view = &routes.table()?.view;
         (view.digest(), view.version())

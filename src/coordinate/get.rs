@@ -249,14 +249,20 @@ impl<'a> Asking<'a> {
             Self { coordinator, storage_key, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
 
         for (place, node) in first.into_iter().enumerate() {
-            asking.ask(node, !full && place > 0, began);
+            asking.add_question(node, !full && place > 0, began);
         }
         asking
     }
 
-    fn ask(&mut self, node: NodeId, digest_only: bool, now: Instant) {
+    fn add_question(&mut self, node: NodeId, digest_only: bool, now: Instant) {
         let options = self.scope.until(now + self.coordinator.patience.replica);
-        self.asked.push(Box::pin(ask(self.coordinator.clone(), node, self.storage_key.clone(), digest_only, options)));
+        self.asked.push(Box::pin(ask_replica(
+            self.coordinator.clone(),
+            node,
+            self.storage_key.clone(),
+            digest_only,
+            options,
+        )));
     }
 
     /// Merges what the replicas hold, and repairs those of the owners that were behind.
@@ -292,7 +298,7 @@ impl<'a> Asking<'a> {
                 biased;
                 answer = next_answer(&mut self.asked) => {
                     let step = match answer {
-                        Some((node, answer)) => self.take(node, answer),
+                        Some((node, answer)) => self.on_answer(node, answer),
                         None => GetStep::GiveUp,
                     };
                     if step != GetStep::Wait {
@@ -320,11 +326,11 @@ impl<'a> Asking<'a> {
     fn ask_another(&mut self, digest_only: bool, now: Instant) {
         if let Some(node) = self.quorum.more() {
             self.coordinator.meters.hedges.one();
-            self.ask(node, digest_only, now);
+            self.add_question(node, digest_only, now);
         }
     }
 
-    fn take(&mut self, node: NodeId, answer: Result<Found, PeerError>) -> GetStep {
+    fn on_answer(&mut self, node: NodeId, answer: Result<Found, PeerError>) -> GetStep {
         let digest = match answer {
             Ok(Found { fetched: Fetched::Missing, .. }) => None,
             Ok(Found { fetched: Fetched::Digest(digest), .. }) => Some(digest),
@@ -354,7 +360,7 @@ impl<'a> Asking<'a> {
     fn fail(&mut self, node: NodeId, why: String) -> GetStep {
         let (step, next) = self.quorum.fail(node, why);
         if let Some(node) = next {
-            self.ask(node, false, Instant::now());
+            self.add_question(node, false, Instant::now());
         }
         step
     }
@@ -430,7 +436,7 @@ impl<'a> Asking<'a> {
 }
 
 /// Asks one replica, which may be this node's own.
-pub(super) async fn ask(
+pub(super) async fn ask_replica(
     coordinator: Arc<Coordinator>,
     node: NodeId,
     storage_key: StorageKey,

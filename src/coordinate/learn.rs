@@ -46,7 +46,7 @@ pub(super) async fn learn(
 
     let is_asked = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let asked = owners.all().into_iter().filter(is_asked).map(async |node| {
-        let record = get::ask(coordinator.clone(), node, storage_key.clone(), false, until);
+        let record = get::ask_replica(coordinator.clone(), node, storage_key.clone(), false, until);
         join(record, was_replaced(&coordinator.peers, node, storage_key, request, until)).await
     });
     let mut answers: FuturesUnordered<_> = asked.collect();

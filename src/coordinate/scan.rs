@@ -174,7 +174,7 @@ impl Scan<'_> {
                 return Err(quorum_error(coordinator, Verb::Read, self.needed, got, &misses, false));
             }
 
-            let answers = join_all(next.iter().map(|node| self.ask(*node, partition, after.clone()))).await;
+            let answers = join_all(next.iter().map(|node| self.ask_for_page(*node, partition, after.clone()))).await;
             for (node, answer) in next.into_iter().zip(answers) {
                 match answer {
                     Ok(page) => {
@@ -188,7 +188,12 @@ impl Scan<'_> {
         Ok(replies)
     }
 
-    async fn ask(&self, node: NodeId, partition: PartitionId, after: Option<Bytes>) -> Result<States, PeerError> {
+    async fn ask_for_page(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        after: Option<Bytes>,
+    ) -> Result<States, PeerError> {
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let prefix = Blob(self.prefix.clone());
         let request = PageRequest { partition, prefix, after: after.map(Blob), limit };

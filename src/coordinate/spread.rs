@@ -147,7 +147,7 @@ impl Spread {
         if send.to == base.id {
             // This node has the record already.
             let step = state.quorum.ack(send.to);
-            state.note(step);
+            state.decide(step);
             return;
         }
 
@@ -252,7 +252,7 @@ impl Spread {
                     base.replica.last_seen_writes().took(node, &self.place.storage_key, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
-                state.note(step);
+                state.decide(step);
             }
             Err(error) => {
                 let stand_ins = || self.stand_ins.reachable(base);
@@ -260,7 +260,7 @@ impl Spread {
                 if let Some(send) = next {
                     self.send(&mut state, send);
                 }
-                state.note(step);
+                state.decide(step);
             }
         }
         state.give_up_if_all_answered();
@@ -342,7 +342,7 @@ impl Parcel for Outgoing {
 
 impl State {
     /// A decision is made once and stays.
-    fn note(&mut self, step: PutStep) {
+    fn decide(&mut self, step: PutStep) {
         if self.step == PutStep::Wait {
             self.step = step;
         }
@@ -351,7 +351,7 @@ impl State {
     /// Where nobody is left to answer, there will be no other decision.
     fn give_up_if_all_answered(&mut self) {
         if self.waiting == 0 {
-            self.note(PutStep::GiveUp);
+            self.decide(PutStep::GiveUp);
         }
     }
 

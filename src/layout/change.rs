@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::layout::Layout;
 use crate::layout::Next;
+use crate::layout::Placement;
 use crate::layout::Role;
 use crate::layout::Stage;
 use crate::limits;
@@ -154,6 +155,19 @@ fn check_copies(n: u8) -> Result<(), ChangeError> {
     Err(ChangeError::Limit(format!("{n} copies of each key are not possible: choose 1 to {}", limits::REPLICAS_MAX)))
 }
 
+/// Chooses owners for twice as many partitions; does nothing where there are that many already.
+fn cut(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeError> {
+    let before = placement.partitions;
+    if partitions > before && before.halved() != Some(partitions) {
+        let before = before.count();
+        let after = partitions.count();
+        let text = format!("{before} partitions are cut into twice as many at a time, not into {after}");
+        return Err(ChangeError::Limit(text));
+    }
+    placement.partitions = before.max(partitions);
+    Ok(())
+}
+
 impl Change {
     /// The layout that is next when this is asked for.
     ///
@@ -217,7 +231,7 @@ impl Change {
                 check_copies(*n)?;
                 placement.copies.insert(namespace.clone(), *n);
             }
-            Self::Split { partitions } => placement.cut_into(*partitions)?,
+            Self::Split { partitions } => cut(&mut placement, *partitions)?,
             Self::Cancel => {}
         }
         if placement == *layout.last_placement() && layout.next.as_ref().is_none_or(|next| dead == next.dead) {

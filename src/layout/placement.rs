@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::layout::ChangeError;
 use crate::limits;
 use crate::types::Namespace;
 use crate::types::NodeName;
@@ -44,19 +43,6 @@ impl Placement {
     /// Whether this member has a role.
     pub fn has(&self, name: &NodeName) -> bool {
         self.roles.contains_key(name)
-    }
-
-    /// Chooses owners for twice as many partitions; does nothing where there are that many already.
-    pub(super) fn cut_into(&mut self, partitions: Partitions) -> Result<(), ChangeError> {
-        let before = self.partitions;
-        if partitions > before && before.halved() != Some(partitions) {
-            let before = before.count();
-            let after = partitions.count();
-            let text = format!("{before} partitions are cut into twice as many at a time, not into {after}");
-            return Err(ChangeError::Limit(text));
-        }
-        self.partitions = before.max(partitions);
-        Ok(())
     }
 
     /// Whether nobody would own data.

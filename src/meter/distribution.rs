@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::meter::histogram::BOUNDED;
-use crate::meter::histogram::bound_us;
+use crate::meter::buckets::BOUNDED;
+use crate::meter::buckets::bound_us;
 
 /// Durations by bucket (see [`crate::meter::Histogram`]), as a plain value. Empty buckets at the end are left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //! Beside what is shown there is what decides: percentiles of late, and budgets of extra work. Nothing here reads a
 //! clock, since durations are arguments, and of output only [`quantity`] is known: rendering is for the edges.
 
+mod buckets;
 mod budget;
 mod count;
 mod distribution;

@@ -46,7 +46,7 @@ pub trait Handler: Clone + Send + Sync + 'static {
     fn handle(&self, request: Incoming) -> impl Future<Output = Bytes> + Send;
 
     /// Takes a request of a lane, to answer it now or later. A handler that keeps the responder needs no task for it.
-    fn take(&self, request: Incoming, responder: Responder) {
+    fn dispatch(&self, request: Incoming, responder: Responder) {
         let handler = self.clone();
         responder.run(async move { handler.handle(request).await });
     }
@@ -207,7 +207,7 @@ impl<H: Handler> Serving<H> {
         if self.is_expired(&request) {
             responder.send_as(Status::Expired, Bytes::new());
         } else {
-            self.replies.guarded(|| self.handler.take(request, responder));
+            self.replies.guarded(|| self.handler.dispatch(request, responder));
         }
         Ok(())
     }

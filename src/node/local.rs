@@ -80,7 +80,7 @@ impl Local {
         request: GetRequest,
         deadline: Instant,
     ) -> Result<Vec<Result<GetDone, ServeError>>, ServeError> {
-        match self.ask(party, Request::Get(request), 0, deadline).await {
+        match self.serve(party, Request::Get(request), 0, deadline).await {
             Reply::Get(outcomes) => {
                 let several = outcomes.iter().flatten().filter(|found| found.siblings.len() > 1).count();
                 self.core().meters.siblings_left_out.count(several);
@@ -103,7 +103,7 @@ impl Local {
     ) -> Result<Vec<Result<PutDone, ServeError>>, ServeError> {
         let size = put.items.iter().map(|item| item.key.len() + item.value.as_ref().map_or(0, |value| value.len()));
         let bytes = size.sum();
-        match self.ask(party, mode.request(put), bytes, deadline).await {
+        match self.serve(party, mode.request(put), bytes, deadline).await {
             Reply::Put(outcomes) => Ok(outcomes),
             other => Err(refused(other)),
         }
@@ -114,13 +114,13 @@ impl Local {
     /// # Errors
     /// As [`Local::get`].
     pub async fn scan(&self, party: &Party, request: ScanRequest, deadline: Instant) -> Result<ScanDone, ServeError> {
-        match self.ask(party, Request::Scan(request), 0, deadline).await {
+        match self.serve(party, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
             other => Err(refused(other)),
         }
     }
 
-    async fn ask(&self, party: &Party, request: Request, bytes: usize, deadline: Instant) -> Reply {
+    async fn serve(&self, party: &Party, request: Request, bytes: usize, deadline: Instant) -> Reply {
         let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
         let asker = Asker {
             identity: &party.identity,

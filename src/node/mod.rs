@@ -49,7 +49,7 @@ use crate::hash::ClusterHash;
 use crate::layout::Layout;
 #[cfg(doc)]
 use crate::limits;
-use crate::members::gossip::{Gossip, GossipError, GossipParts, Order};
+use crate::members::gossip::{self, Gossip, GossipError, GossipParts, Order};
 use crate::members::peers::Peers;
 use crate::members::views::{Views, overruled};
 use crate::net::Endpoint;
@@ -290,7 +290,7 @@ impl Node {
 
         start_services(&core, joining);
         endpoint.serve(Serve(core.clone()));
-        Gossip::start(core.clone(), &core.gossip, prepared);
+        gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: kept })
     }
 

@@ -42,7 +42,7 @@ impl Handler for Serve {
         encoded(&self.answer(Asker::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
     }
 
-    fn take(&self, incoming: Incoming, responder: Responder) {
+    fn dispatch(&self, incoming: Incoming, responder: Responder) {
         let decoded = blob::decode::<Traced>(&incoming.body);
         let admitted = decoded.as_ref().ok().and_then(|traced| self.admit_put(&incoming, traced));
 

@@ -24,7 +24,8 @@ impl SlowLog {
     pub(crate) fn may_log(&self) -> Option<u64> {
         let mut second = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if second.began.is_none_or(|began| began.elapsed() >= Duration::from_secs(1)) {
-            (second.began, second.lines) = (Some(Instant::now()), 0);
+            second.began = Some(Instant::now());
+            second.lines = 0;
         }
 
         if second.lines >= limits::SLOW_LOGGED_PER_SECOND {

@@ -67,7 +67,7 @@ impl GetQuorum {
 
     /// A replica answered.
     pub fn reply(&mut self, node: NodeId, digest: Option<u64>) -> GetStep {
-        let counts = match self.take(node) {
+        let counts = match self.stop_waiting_for(node) {
             Some(Role::StandIn) => &mut self.reserve,
             _ => &mut self.replies,
         };
@@ -77,14 +77,14 @@ impl GetQuorum {
 
     /// A replica failed or did not answer. Returns the next step and whom to ask instead.
     pub fn fail(&mut self, node: NodeId, why: impl Into<String>) -> (GetStep, Option<NodeId>) {
-        self.take(node);
+        self.stop_waiting_for(node);
         self.misses.push(Miss { node, why: why.into(), maybe: false });
         let under_way = self.replies.len() + self.reserve.len() + self.waiting.len();
         let next = if under_way < self.needed { self.more() } else { None };
         (self.step(), next)
     }
 
-    fn take(&mut self, node: NodeId) -> Option<Role> {
+    fn stop_waiting_for(&mut self, node: NodeId) -> Option<Role> {
         let at = self.waiting.iter().position(|(waiting, _)| *waiting == node)?;
         Some(self.waiting.swap_remove(at).1)
     }

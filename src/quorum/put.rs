@@ -101,7 +101,7 @@ impl PutQuorum {
 
     /// A replica has the write.
     pub fn ack(&mut self, node: NodeId) -> PutStep {
-        if let Some(send) = self.take(node) {
+        if let Some(send) = self.stop_waiting_for(node) {
             self.acked.push(send);
         }
         self.step()
@@ -116,7 +116,7 @@ impl PutQuorum {
         maybe: bool,
         stand_ins: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutStep, Option<SendTo>) {
-        let Some(send) = self.take(node) else { return (self.step(), None) };
+        let Some(send) = self.stop_waiting_for(node) else { return (self.step(), None) };
         self.stand_ins.get_or_insert_with(|| stand_ins().into());
         self.misses.push(Miss { node, why: why.into(), maybe });
         let next = self.cover(send.hint.unwrap_or(node));
@@ -166,7 +166,7 @@ impl PutQuorum {
         }
     }
 
-    fn take(&mut self, node: NodeId) -> Option<SendTo> {
+    fn stop_waiting_for(&mut self, node: NodeId) -> Option<SendTo> {
         let at = self.waiting.iter().position(|send| send.to == node)?;
         Some(self.waiting.swap_remove(at))
     }

@@ -5,11 +5,14 @@
 //! data.
 
 pub(crate) mod hints;
+mod jobs;
 mod names;
 mod packing;
 pub(crate) mod reap;
 pub(crate) mod recovery;
 pub(crate) mod sync;
+
+pub(crate) use jobs::start;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -70,15 +73,4 @@ impl Repairer {
             started: Instant::now(),
         })
     }
-}
-
-/// Starts the jobs of repair.
-pub(crate) fn start(repairer: &Arc<Repairer>) {
-    repairer.env.job("hints", hints::deliver(repairer.clone()));
-    repairer.env.job("trees", sync::check::run(repairer.clone()));
-    repairer.env.job("sync", sync::rounds::run(repairer.clone()));
-    repairer.env.job("reap", reap::run(repairer.clone()));
-    repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
-    repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
-    repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
 }

@@ -57,7 +57,7 @@ impl SizeGauge {
         if begins {
             let gauge = self.clone();
             let count = count();
-            env.spawn("size", async move { gauge.take(count.await) });
+            env.spawn("size", async move { gauge.on_count(count.await) });
         }
         if timeout(limits::STORE_SIZE_PATIENCE, counted).await.is_err() {
             tracing::debug!("the storage did not tell its size in time");
@@ -65,7 +65,7 @@ impl SizeGauge {
         self.lock().fresh().flatten()
     }
 
-    fn take(&self, outcome: Result<StoreSize, StoreError>) {
+    fn on_count(&self, outcome: Result<StoreSize, StoreError>) {
         if let Err(error) = &outcome {
             tracing::debug!(%error, "the storage's size is not known");
         }

@@ -9,12 +9,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 use crate::limits;
-use crate::replica::{Replica, hint_record};
+use crate::replica::hint_record;
 use crate::store::StorageKey;
 use crate::types::{Bucket, NodeId};
 use crate::view::ClusterView;
 use crate::wire::hints::HintsFor;
-use crate::wire::rpc::ServeError;
 
 /// The hints for one target, as they were last counted and have grown since.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -158,7 +157,7 @@ impl HintBudget {
     }
 
     /// Takes room for one more hint; false when the target's budget is spent, and the bucket is to be marked.
-    fn reserve(&self, target: NodeId, storage_key: &StorageKey, wall_ms: u64) -> bool {
+    pub(super) fn reserve(&self, target: NodeId, storage_key: &StorageKey, wall_ms: u64) -> bool {
         let mut budget = self.kept();
         if !budget.contains_key(&target) && budget.len() >= limits::MEMBERS_MAX {
             return false;
@@ -215,45 +214,6 @@ impl HintBudget {
 
         let lines = kept.iter().filter(|(_, kept)| !kept.is_nothing()).map(line).collect();
         (lines, view.members().keys().all(|node| *node == own || kept.contains_key(node)))
-    }
-}
-
-impl Replica {
-    /// How many hints are kept for whom.
-    pub(crate) fn hint_budget(&self) -> &HintBudget {
-        &self.hint_budget
-    }
-
-    /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket
-    /// hints.
-    pub(crate) fn hint_places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
-        let place = |target: &NodeId| {
-            if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
-                return hint_record::storage_key(*target, storage_key);
-            }
-            self.meters.hints_collapsed.one();
-            hint_record::storage_key(*target, &hint_record::all_of(storage_key.bucket))
-        };
-        targets.iter().map(place).collect()
-    }
-
-    /// Stores that these targets lack a record that is on this node.
-    pub(crate) async fn hint_for(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
-        let places = self.hint_places(&storage_key, targets);
-        self.hint(storage_key, places).await
-    }
-
-    /// The same for a write that is acknowledged whatever comes of it.
-    pub(crate) async fn keep_hints(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
-        if targets.is_empty() {
-            return;
-        }
-
-        self.meters.hints_kept.count(targets.len());
-        if let Err(error) = self.hint_for(storage_key, &targets).await {
-            self.meters.hints_refused.one();
-            tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
-        }
     }
 }
 

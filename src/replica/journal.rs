@@ -12,7 +12,6 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::replica::Replica;
 use crate::replica::errors::leaves_open;
 use crate::store::{StorageKey, StoreError};
 use crate::types::{Bucket, Epoch};
@@ -170,26 +169,6 @@ impl Journal {
     /// Waits for the next change; made before one looks, none is missed.
     pub(crate) fn news(&self) -> tokio::sync::futures::Notified<'_> {
         self.news.notified()
-    }
-}
-
-impl Replica {
-    /// Where the next change comes here, and what this node has coordinated before. Changes are remembered from now on.
-    pub(crate) fn changes_now(&self) -> (JournalOffset, Reach) {
-        let (epoch, floor) = self.identity();
-        self.journal.now(epoch, floor, || self.env.wall_ms())
-    }
-
-    /// What is remembered of changes from a place on, as [`Journal::since`] does.
-    pub(crate) fn changes_since(&self, place: JournalOffset, prefix: &[u8]) -> Option<Since> {
-        self.journal.since(place, prefix, self.identity(), || self.env.wall_ms())
-    }
-
-    /// Under which epoch new versions are named here now, and above which count.
-    fn identity(&self) -> (Epoch, u64) {
-        // In this order: what is named in a later epoch is later than what is told of this one.
-        let epoch = self.epoch();
-        (epoch, self.gate.start_floor())
     }
 }
 

@@ -29,7 +29,7 @@ impl LastSeenWrites {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, node: NodeId, change: impl FnOnce(&mut Seen)) {
+    fn change(&self, node: NodeId, change: impl FnOnce(&mut Seen)) {
         let mut all = self.all();
         if all.len() < limits::MEMBERS_MAX || all.contains_key(&node) {
             change(all.entry(node).or_default());
@@ -43,12 +43,12 @@ impl LastSeenWrites {
 
     /// An owner has acknowledged a version.
     pub(crate) fn took(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
-        self.note(node, |seen| seen.took = Some((storage_key.detached(), dot)));
+        self.change(node, |seen| seen.took = Some((storage_key.detached(), dot)));
     }
 
     /// An owner has sent what may be a write of its own, and this node has stored it.
     pub(crate) fn wrote(&self, node: NodeId, storage_key: &StorageKey) {
-        self.note(node, |seen| seen.wrote = Some(storage_key.detached()));
+        self.change(node, |seen| seen.wrote = Some(storage_key.detached()));
     }
 
     /// Forgets all: records are about to be dropped, and checkpoints are written for that.

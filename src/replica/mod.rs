@@ -8,6 +8,7 @@ pub(crate) mod batch;
 mod dropped;
 mod errors;
 pub(crate) mod forgotten;
+mod gated;
 mod gauge;
 pub(crate) mod hint_record;
 pub(crate) mod hints;
@@ -25,6 +26,7 @@ mod sent_twice;
 mod storage;
 pub(crate) mod stored;
 pub(crate) mod system;
+mod system_records;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod trees;
@@ -53,7 +55,7 @@ use crate::replica::errors::stopping;
 use crate::replica::forgotten::Forgotten;
 use crate::replica::gauge::SizeGauge;
 use crate::replica::hints::HintBudget;
-use crate::replica::journal::Journal;
+use crate::replica::journal::{Journal, Since};
 use crate::replica::last_seen_writes::LastSeenWrites;
 pub(crate) use crate::replica::op::{
     Apply, Extent, Forget, Merged, Mint, Minted, Minting, Reap, RemoveHint, Room, Step,
@@ -64,11 +66,13 @@ use crate::replica::read_gate::ReadGate;
 use crate::replica::reads::{Read, serve_reads};
 use crate::replica::replaced::Shared;
 use crate::replica::trees::Trees;
+use crate::replica::walk::{Over, Walk};
 use crate::replica::writes::{Write, Writer};
 use crate::stats::Meters;
-use crate::store::{Engine, Held, StorageKey};
-use crate::types::{NodeId, PartitionId};
+use crate::store::{Engine, Held, ScanPage, StorageKey, StoreError};
+use crate::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::version::{Clock, Dot, RequestId, Siblings};
+use crate::wire::changes::{JournalOffset, Reach};
 use crate::wire::rpc::ServeError;
 
 /// A handle on this node's storage. Clones share it.
@@ -158,6 +162,24 @@ impl Replica {
         &self.journal
     }
 
+    /// Where the next change comes here, and what this node has coordinated before. Changes are remembered from now on.
+    pub(crate) fn changes_now(&self) -> (JournalOffset, Reach) {
+        let (epoch, floor) = self.identity();
+        self.journal.now(epoch, floor, || self.env.wall_ms())
+    }
+
+    /// What is remembered of changes from a place on, as [`Journal::since`] does.
+    pub(crate) fn changes_since(&self, place: JournalOffset, prefix: &[u8]) -> Option<Since> {
+        self.journal.since(place, prefix, self.identity(), || self.env.wall_ms())
+    }
+
+    /// Under which epoch new versions are named here now, and above which count.
+    fn identity(&self) -> (Epoch, u64) {
+        // In this order: what is named in a later epoch is later than what is told of this one.
+        let epoch = self.epoch();
+        (epoch, self.gate.start_floor())
+    }
+
     /// Writes and reads that wait.
     pub(crate) fn waiting(&self) -> [usize; 2] {
         let length = |capacity: usize| limits::REPLICA_QUEUE_MAX - capacity.min(limits::REPLICA_QUEUE_MAX);
@@ -167,7 +189,7 @@ impl Replica {
     /// Names and stores new versions that have [`Room`] in one operation, unless this replica is behind their writers;
     /// one outcome each, in order.
     pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<Minting, ServeError>>, ServeError> {
-        self.ask(|reply| Op::Mint(mints, reply)).await
+        self.submit(|reply| Op::Mint(mints, reply)).await
     }
 
     /// Merges a record.
@@ -179,7 +201,7 @@ impl Replica {
     pub(crate) async fn merge(&self, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
         let merge = |part: Vec<Apply>| async {
             let count = part.len();
-            let merged = self.ask(|reply| Op::Apply(part, reply)).await;
+            let merged = self.submit(|reply| Op::Apply(part, reply)).await;
             merged.unwrap_or_else(|error| vec![Err(error); count])
         };
         if !applies.is_empty() && op::fitting(&applies) == applies.len() {
@@ -210,24 +232,61 @@ impl Replica {
         &self.replaced
     }
 
+    /// How many hints are kept for whom.
+    pub(crate) fn hint_budget(&self) -> &HintBudget {
+        &self.hint_budget
+    }
+
+    /// Where to keep in mind that these targets lack a record: hints of its own, as far as there is room, and bucket
+    /// hints.
+    pub(crate) fn hint_places(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
+        let place = |target: &NodeId| {
+            if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
+                return hint_record::storage_key(*target, storage_key);
+            }
+            self.meters.hints_collapsed.one();
+            hint_record::storage_key(*target, &hint_record::all_of(storage_key.bucket))
+        };
+        targets.iter().map(place).collect()
+    }
+
+    /// Stores that these targets lack a record that is on this node.
+    pub(crate) async fn hint_for(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
+        let places = self.hint_places(&storage_key, targets);
+        self.hint(storage_key, places).await
+    }
+
+    /// The same for a write that is acknowledged whatever comes of it.
+    pub(crate) async fn keep_hints(&self, storage_key: StorageKey, targets: Vec<NodeId>) {
+        if targets.is_empty() {
+            return;
+        }
+
+        self.meters.hints_kept.count(targets.len());
+        if let Err(error) = self.hint_for(storage_key, &targets).await {
+            self.meters.hints_refused.one();
+            tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
+        }
+    }
+
     /// Makes hints or bucket hints, at these places, for a record that is here.
     pub(crate) async fn hint(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
-        self.ask(|reply| Op::Hint(storage_key, hints, reply)).await
+        self.submit(|reply| Op::Hint(storage_key, hints, reply)).await
     }
 
     /// Forgets a hint that was delivered.
     pub(crate) async fn remove_hint(&self, done: RemoveHint) -> Result<(), ServeError> {
-        self.ask(|reply| Op::RemoveHint(done, reply)).await
+        self.submit(|reply| Op::RemoveHint(done, reply)).await
     }
 
     /// Takes a step towards dropping a dead record; false where it is not as it must be.
     pub(crate) async fn reap(&self, reap: Reap) -> Result<bool, ServeError> {
-        self.ask(|reply| Op::Reap(reap, reply)).await
+        self.submit(|reply| Op::Reap(reap, reply)).await
     }
 
     /// Removes versions that the other owners have dropped. Returns whether any were here.
     pub(crate) async fn forget(&self, storage_key: StorageKey, dots: Vec<Dot>) -> Result<bool, ServeError> {
-        self.ask(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
+        self.submit(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
     }
 
     /// The records of these places as stored, unchecked.
@@ -261,6 +320,32 @@ impl Replica {
         Box::pin(answered.instrument(span)).await
     }
 
+    /// Goes through the records of a partition.
+    pub(crate) fn walk(&self, partition: PartitionId, page: (usize, usize)) -> Walk<'_> {
+        Walk::new(&self.engine, Over::Partition(&self.places, partition), page)
+    }
+
+    /// Goes through the records of a bucket whose keys begin like this.
+    pub(crate) fn walk_bucket(&self, bucket: Bucket, prefix: &[u8], page: (usize, usize)) -> Walk<'_> {
+        Walk::new(&self.engine, Over::Bucket(bucket, Bytes::copy_from_slice(prefix)), page)
+    }
+
+    /// Goes through the hints whose places begin like this.
+    pub(crate) fn walk_hints(&self, prefix: &[u8], most: usize) -> Walk<'_> {
+        Walk::system(&self.engine, prefix, most)
+    }
+
+    /// One page of a partition, for those who keep their place themselves: see [`walk::page`].
+    pub(crate) async fn scan(
+        &self,
+        partition: PartitionId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        most: (usize, usize),
+    ) -> Result<ScanPage, StoreError> {
+        walk::page(&self.engine, &self.places, partition, prefix, after, most).await
+    }
+
     /// Checks a record that was read. An unreadable one is counted and reported as if the replica could not answer.
     pub(crate) fn verify(&self, key: &[u8], record: &Bytes) -> Result<(), ServeError> {
         record::check(self.places.hash(), key, record).map_err(|error| self.unreadable(key, &error))
@@ -283,7 +368,7 @@ impl Replica {
         tracing::warn!(%partition, %error, "a record cannot be read; the other replicas repair it");
     }
 
-    async fn ask<T>(&self, op: impl FnOnce(ReplyTo<T>) -> Op) -> Result<T, ServeError> {
+    async fn submit<T>(&self, op: impl FnOnce(ReplyTo<T>) -> Op) -> Result<T, ServeError> {
         let (reply, answer) = oneshot::channel();
         let write = Write { op: op(reply), since: Instant::now() };
         let span = tracing::debug_span!("storage_write", op = write.op.label());

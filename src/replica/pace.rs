@@ -209,7 +209,10 @@ impl State {
             () => (self.share + self.share / 4).min(FULL),
         };
 
-        (self.since, self.before, self.worked, self.alone) = (now, requests, Duration::ZERO, alone);
+        self.since = now;
+        self.before = requests;
+        self.worked = Duration::ZERO;
+        self.alone = alone;
     }
 
     /// How many requests there were of kinds of which it is known how long they take undisturbed, and how many of them
@@ -224,7 +227,8 @@ impl State {
 impl Calm {
     fn add(&mut self, requests: &Requests, now: Instant) {
         if now - self.since >= MEMORY {
-            (self.since, self.earlier) = (now, std::mem::take(&mut self.last));
+            self.since = now;
+            self.earlier = std::mem::take(&mut self.last);
         }
         self.last.iter_mut().zip(requests).for_each(|(last, more)| last.merge(more));
     }

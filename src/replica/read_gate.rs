@@ -9,14 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::limits;
-use crate::replica::Replica;
 use crate::replica::trees::Trees;
-use crate::store::{Engine, StorageKey, StoreError};
+use crate::store::{Engine, StoreError};
 use crate::types::Epoch;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
@@ -154,7 +152,7 @@ impl ReadGate {
     }
 
     /// Whether what the tree holds in this epoch may be given to others: not while it may hold what they have dropped.
-    fn may_offer(&self, tree: TreeId, epoch: Epoch) -> bool {
+    pub(super) fn may_offer(&self, tree: TreeId, epoch: Epoch) -> bool {
         let state = self.state();
         state.epoch == epoch
             && match state.phase {
@@ -217,7 +215,9 @@ impl ReadGate {
             state.checked.clear();
         }
 
-        (state.phase, state.epoch, state.own) = (phase, epoch, own);
+        state.phase = phase;
+        state.epoch = epoch;
+        state.own = own;
         self.serving.store(serving, Ordering::Release);
         drop(state);
         self.changed.notify_waiters();
@@ -227,7 +227,8 @@ impl ReadGate {
     pub(crate) fn advance(&self, own: Checkpoint, batches_at_checkpoint: u64) {
         let mut state = self.state();
         if state.own.start_id == own.start_id {
-            (state.own, state.batches_at_checkpoint) = (own, batches_at_checkpoint);
+            state.own = own;
+            state.batches_at_checkpoint = batches_at_checkpoint;
         }
     }
 
@@ -242,7 +243,7 @@ impl ReadGate {
     }
 
     /// Waits until the others were asked.
-    async fn decided(&self, deadline: Instant) {
+    pub(super) async fn decided(&self, deadline: Instant) {
         // Whoever runs out of time is told why below.
         drop(timeout_at(deadline, self.until(|gate| !gate.is_asking() || gate.lacks_room())).await);
     }
@@ -261,81 +262,12 @@ impl ReadGate {
     }
 
     /// What a reader is told that cannot be answered.
-    fn no_reads(&self) -> ServeError {
+    pub(super) fn no_reads(&self) -> ServeError {
         let why = self.catching_up().unwrap_or(match self.is_asking() {
             true => "it is not known yet whether its storage is up to date",
             false => "its storage began another epoch meanwhile; ask again",
         });
         ServeError::Unavailable(format!("this node cannot be relied on for what it stores now: {why}"))
-    }
-}
-
-impl Replica {
-    /// Lets reads through, or not.
-    pub(crate) fn gate(&self) -> &ReadGate {
-        &self.gate
-    }
-
-    /// Waits until it is known whether this node answers reads, and refuses them when it does not. Returns the epoch of
-    /// what is read; [`Replica::still_reads`] says afterwards whether it was that.
-    pub(crate) async fn wait_until_readable(&self, deadline: Instant) -> Result<Epoch, ServeError> {
-        let epoch = self.epoch();
-        if self.gate.answers(epoch) {
-            return Ok(epoch);
-        }
-
-        self.gate.decided(deadline).await;
-        let epoch = self.epoch();
-        if self.gate.answers(epoch) { Ok(epoch) } else { Err(self.gate.no_reads()) }
-    }
-
-    /// Refuses what was read of a storage that has begun another epoch meanwhile: it may have lost what it held.
-    pub(crate) fn still_reads(&self, epoch: Epoch) -> Result<(), ServeError> {
-        if self.gate.answers(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.no_reads()) }
-    }
-
-    /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped
-    /// them.
-    pub(crate) async fn fetch_to_give(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
-        let epoch = self.epoch();
-        let records = self.fetch(storage_keys).await?;
-        self.still_reads(epoch).map(|()| records)
-    }
-
-    /// The epoch in which what a tree holds may be given to others, if it may: not while it may hold what they have
-    /// dropped. What was read then counts if this says the same afterwards.
-    pub(crate) fn offers(&self, tree: TreeId) -> Option<Epoch> {
-        let epoch = self.epoch();
-        self.gate.may_offer(tree, epoch).then_some(epoch)
-    }
-
-    /// Waits until it is known how far this storage had come: nothing may be named before.
-    pub(crate) async fn decided(&self, deadline: Instant) -> Result<(), ServeError> {
-        if self.gate.is_asking() {
-            self.gate.decided(deadline).await;
-            if self.gate.lacks_room() {
-                let text =
-                    "storage: there is no room to note that this node has started; it takes writes once there is";
-                return Err(ServeError::Unavailable(text.to_owned()));
-            }
-            if self.gate.is_asking() {
-                return Err(self.gate.no_reads());
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the storage holds all that this node has seen of it.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.gate.answers(self.epoch())
-    }
-
-    /// Renews the epoch of a storage that holds what it held.
-    ///
-    /// # Errors
-    /// As [`Engine::renew_epoch`].
-    pub(crate) async fn renew(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
-        self.gate.renew(&self.engine, &self.trees, from, reason).await
     }
 }
 

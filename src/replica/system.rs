@@ -2,16 +2,12 @@
 //!
 //! They go back with the storage when it does, which is the point: the others' do not.
 
-use std::collections::BTreeMap;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::hash::ClusterHash;
-use crate::limits;
-use crate::replica::Replica;
-use crate::store::{Mutation, StorageKey, StoreError};
+use crate::store::StorageKey;
 use crate::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::version::Stamp;
 use crate::wire::recovery::Checkpoint;
@@ -49,22 +45,22 @@ pub(crate) fn prefix(own: NodeId) -> Bytes {
 }
 
 /// Where a storage says how far it has come.
-fn own_key(own: NodeId) -> StorageKey {
+pub(super) fn own_key(own: NodeId) -> StorageKey {
     storage_key(own, b"past", b"")
 }
 
 /// Where it is kept how far another node's storage had come.
-fn seen_key(own: NodeId, of: NodeId) -> StorageKey {
+pub(super) fn seen_key(own: NodeId, of: NodeId) -> StorageKey {
     storage_key(own, b"seen", &of.0.to_be_bytes())
 }
 
 /// What all of these begin with.
-fn seen_prefix(own: NodeId) -> Bytes {
+pub(super) fn seen_prefix(own: NodeId) -> Bytes {
     storage_key(own, b"seen", b"").key
 }
 
 /// Whose checkpoint lies at this key.
-fn seen_of(key: &[u8]) -> Option<NodeId> {
+pub(super) fn seen_of(key: &[u8]) -> Option<NodeId> {
     key.get(12..)?.try_into().ok().map(u64::from_be_bytes).map(NodeId)
 }
 
@@ -113,12 +109,12 @@ pub(crate) fn decode_names(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<u128
 }
 
 /// Where the storage is tried out.
-fn check_storage_key(own: NodeId) -> StorageKey {
+pub(super) fn check_storage_key(own: NodeId) -> StorageKey {
     storage_key(own, b"check", b"")
 }
 
 /// Where the number of this cluster is kept: see `node::backup`.
-fn lineage_key(own: NodeId) -> StorageKey {
+pub(super) fn lineage_key(own: NodeId) -> StorageKey {
     storage_key(own, b"lineage", b"")
 }
 
@@ -144,12 +140,12 @@ pub(crate) fn decode_floor(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     (hash.checksum(FLOOR, floor).to_be_bytes() == checksum).then_some(u64::from_be_bytes(*floor))
 }
 
-fn encode<T: Serialize>(hash: &ClusterHash, value: &T) -> Bytes {
+pub(super) fn encode<T: Serialize>(hash: &ClusterHash, value: &T) -> Bytes {
     with_checksum(hash, &postcard::to_stdvec(value).expect("plain numbers always encode into memory"))
 }
 
 /// `None` when it is damaged.
-fn decode<T: DeserializeOwned>(hash: &ClusterHash, stored: &[u8]) -> Option<T> {
+pub(super) fn decode<T: DeserializeOwned>(hash: &ClusterHash, stored: &[u8]) -> Option<T> {
     postcard::from_bytes(checked(hash, stored)?).ok()
 }
 
@@ -160,106 +156,6 @@ fn with_checksum(hash: &ClusterHash, body: &[u8]) -> Bytes {
 fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
     let (checksum, body) = stored.split_first_chunk::<8>()?;
     (hash.checksum(DOMAIN, body) == u64::from_be_bytes(*checksum)).then_some(body)
-}
-
-impl Replica {
-    /// How far this storage had come when it last said so.
-    pub(crate) async fn own_checkpoint(&self) -> Result<Option<Own>, StoreError> {
-        self.system(&own_key(self.node)).await
-    }
-
-    /// Stores how far the storage has come; on disk when this returns.
-    pub(crate) async fn keep_own_checkpoint(&self, own: Own) -> Result<(), StoreError> {
-        let put = Mutation::Put { slot: own_key(self.node), value: encode(self.places.hash(), &own) };
-        self.engine.write(own.epoch, vec![put]).await?;
-        self.engine.flush().await
-    }
-
-    /// How far another node's storage had come when it was last seen.
-    pub(crate) async fn checkpoint_of(&self, node: NodeId) -> Result<Option<Checkpoint>, StoreError> {
-        self.system(&seen_key(self.node, node)).await
-    }
-
-    /// All that is kept of other nodes' storages.
-    pub(crate) async fn checkpoints(&self) -> Result<BTreeMap<NodeId, Checkpoint>, StoreError> {
-        let mut all = BTreeMap::new();
-        let read = |(key, stored): (Bytes, Bytes)| Some((seen_of(&key)?, decode(self.places.hash(), &stored)?));
-        let mut walk = self.walk_hints(&seen_prefix(self.node), limits::SCAN_PAGE_MAX);
-        while let Some(page) = walk.next().await? {
-            all.extend(page.into_iter().filter_map(read));
-        }
-        Ok(all)
-    }
-
-    /// Keeps how far other nodes' storages have come, in a storage that is still in this epoch.
-    pub(crate) async fn keep_checkpoints(
-        &self,
-        epoch: Epoch,
-        checkpoints: &[(NodeId, Checkpoint)],
-    ) -> Result<(), StoreError> {
-        for checkpoints in checkpoints.chunks(limits::STORE_CALL_MAX) {
-            let put = |(node, checkpoint): &(NodeId, Checkpoint)| Mutation::Put {
-                slot: seen_key(self.node, *node),
-                value: encode(self.places.hash(), checkpoint),
-            };
-            self.engine.write(epoch, checkpoints.iter().map(put).collect()).await?;
-        }
-        Ok(())
-    }
-
-    /// The latest frontier of each namespace among those that are kept of it in some partitions.
-    pub(crate) async fn frontiers(
-        &self,
-        of: Vec<(String, PartitionId)>,
-    ) -> Result<BTreeMap<String, Stamp>, StoreError> {
-        let storage_keys: Vec<StorageKey> =
-            of.iter().map(|(name, partition)| frontier_key(self.node, *partition, name)).collect();
-        let stored = self.engine.get_many(&storage_keys).await?;
-
-        let mut frontiers: BTreeMap<String, Stamp> = BTreeMap::new();
-        for ((name, _), stored) in of.into_iter().zip(stored) {
-            let frontier = frontiers.entry(name).or_default();
-            *frontier = decode_frontier(self.places.hash(), stored.as_ref()).max(*frontier);
-        }
-        Ok(frontiers)
-    }
-
-    /// The number of this cluster in this storage; the one that is offered, where there was none.
-    pub(crate) async fn lineage(&self, offered: Option<u128>) -> Result<Option<u128>, StoreError> {
-        let storage_key = lineage_key(self.node);
-        loop {
-            let epoch = self.engine.epoch();
-            let known = self.system(&storage_key).await?;
-            let Some(offered) = offered.filter(|_| known.is_none()) else { return Ok(known) };
-
-            let put = Mutation::Put { slot: storage_key.clone(), value: encode(self.places.hash(), &offered) };
-            match self.engine.write(epoch, vec![put]).await {
-                Ok(()) => return Ok(Some(offered)),
-                // The storage has begun another epoch meanwhile.
-                Err(StoreError::EpochChanged) => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Writes a small record of the node's own and reads it back, which an idle node's other work would not.
-    pub(crate) async fn try_out(&self, value: Bytes) -> Result<(), StoreError> {
-        let storage_key = check_storage_key(self.node);
-        let epoch = self.engine.epoch();
-        self.engine.write(epoch, vec![Mutation::Put { slot: storage_key.clone(), value: value.clone() }]).await?;
-
-        let read = self.engine.get_many(&[storage_key]).await?;
-        match read.as_slice() {
-            [Some(found)] if *found == value => Ok(()),
-            _ if self.engine.epoch() != epoch => Err(StoreError::EpochChanged),
-            _ => Err(StoreError::Damaged("what the check wrote is not what it read".to_owned())),
-        }
-    }
-
-    async fn system<T: DeserializeOwned>(&self, storage_key: &StorageKey) -> Result<Option<T>, StoreError> {
-        let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();
-        Ok(stored.and_then(|stored| decode(self.places.hash(), &stored)))
-    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::limits;
 use crate::record;
-use crate::replica::Replica;
 use crate::replica::pace::Pace;
 use crate::replica::places::Places;
 use crate::stats::Meters;
@@ -18,7 +17,7 @@ use crate::store::{Engine, ScanPage, StoreError};
 use crate::types::{Bucket, PartitionId};
 
 /// What is gone through.
-enum Over<'a> {
+pub(super) enum Over<'a> {
     Partition(&'a Places, PartitionId),
     /// What is in a bucket under keys that begin like this.
     Bucket(Bucket, Bytes),
@@ -38,36 +37,8 @@ pub(crate) struct Walk<'a> {
     began: Option<Instant>,
 }
 
-impl Replica {
-    /// Goes through the records of a partition.
-    pub(crate) fn walk(&self, partition: PartitionId, page: (usize, usize)) -> Walk<'_> {
-        Walk::new(&self.engine, Over::Partition(&self.places, partition), page)
-    }
-
-    /// Goes through the records of a bucket whose keys begin like this.
-    pub(crate) fn walk_bucket(&self, bucket: Bucket, prefix: &[u8], page: (usize, usize)) -> Walk<'_> {
-        Walk::new(&self.engine, Over::Bucket(bucket, Bytes::copy_from_slice(prefix)), page)
-    }
-
-    /// Goes through the hints whose places begin like this.
-    pub(crate) fn walk_hints(&self, prefix: &[u8], most: usize) -> Walk<'_> {
-        Walk::system(&self.engine, prefix, most)
-    }
-
-    /// One page of a partition, for those who keep their place themselves: see [`page`].
-    pub(crate) async fn scan(
-        &self,
-        partition: PartitionId,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        most: (usize, usize),
-    ) -> Result<ScanPage, StoreError> {
-        page(&self.engine, &self.places, partition, prefix, after, most).await
-    }
-}
-
 impl<'a> Walk<'a> {
-    fn new(engine: &'a Engine, over: Over<'a>, page: (usize, usize)) -> Self {
+    pub(super) fn new(engine: &'a Engine, over: Over<'a>, page: (usize, usize)) -> Self {
         Self { engine, over, page, after: None, has_ended: false, pace: None, began: None }
     }
 
@@ -135,7 +106,7 @@ impl<'a> Walk<'a> {
 ///
 /// The partition's bucket is read, and what belongs to other partitions in it is passed over. Before partitions are cut
 /// for the first time a bucket is a partition. Afterwards, reading a part costs at most what reading the whole did.
-async fn page(
+pub(super) async fn page(
     engine: &Engine,
     places: &Places,
     partition: PartitionId,

@@ -241,12 +241,12 @@ impl Writer {
             }
         }
 
-        self.note(&mut plan);
+        self.remember(&mut plan);
         Ok(Some(plan))
     }
 
     /// Remembers what a batch has replaced, and which key has many siblings now.
-    fn note(&self, plan: &mut Plan) {
+    fn remember(&self, plan: &mut Plan) {
         self.replaced.lock().commit(std::mem::take(&mut plan.names));
         if let Some((storage_key, siblings)) = plan.crowded.take() {
             self.meters.crowds.note(record::namespace_of(&storage_key.key).unwrap_or_default(), siblings);

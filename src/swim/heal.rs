@@ -110,7 +110,8 @@ impl Swim {
             if let Some(member) = self.table.get_mut(node)
                 && member.retry_at > soon
             {
-                (member.retry_at, member.retry_wait) = (soon, Duration::ZERO);
+                member.retry_at = soon;
+                member.retry_wait = Duration::ZERO;
                 self.retry_by(soon);
             }
         }
@@ -120,7 +121,8 @@ impl Swim {
         let own = self.own.record().gossip;
         let others = addresses.iter().copied().filter(|address| *address != own);
         self.seeds.addresses = others.take(limits::SEEDS_MAX).collect();
-        (self.seeds.wait, self.seeds.next) = (Duration::ZERO, now);
+        self.seeds.wait = Duration::ZERO;
+        self.seeds.next = now;
         self.timers.at(now, Timer::Seeds);
     }
 

@@ -37,8 +37,12 @@ impl Swim {
         let before = self.own.record();
         let mut record = before.clone();
         change(&mut record);
-        (record.name, record.cluster, record.process_id) = (before.name.clone(), before.cluster, before.process_id);
-        (record.incarnation, record.rival, record.left) = (before.incarnation, before.rival, before.left);
+        record.name = before.name.clone();
+        record.cluster = before.cluster;
+        record.process_id = before.process_id;
+        record.incarnation = before.incarnation;
+        record.rival = before.rival;
+        record.left = before.left;
 
         if record == *before {
             return Ok(false);

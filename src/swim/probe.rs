@@ -420,7 +420,8 @@ impl Swim {
             let Some(probe) = self.probes.get_mut(seq) else { continue };
             probe.refused = true;
             if probe.next == Step::Again || probe.next == Step::Widen {
-                (probe.next, probe.at) = (Step::Widen, now);
+                probe.next = Step::Widen;
+                probe.at = now;
                 self.timers.at(now, Timer::Probe(*seq));
             }
             self.fail_if_refused(now, *seq);
@@ -441,7 +442,8 @@ impl Swim {
         let widened = probe.next == Step::Last || probe.next == Step::Fail;
         let relays_done = probe.nacked.len() == probe.asked.len() && (probe.relay_refused || probe.asked.is_empty());
         if probe.refused && widened && relays_done && probe.pings > 0 && !accused {
-            (probe.next, probe.at) = (Step::Fail, now);
+            probe.next = Step::Fail;
+            probe.at = now;
             self.timers.at(now, Timer::Probe(seq));
         }
     }

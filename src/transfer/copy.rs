@@ -16,7 +16,7 @@ use crate::layout::Stage;
 use crate::limits;
 use crate::repair::sync;
 use crate::transfer::Mover;
-use crate::transfer::ask;
+use crate::transfer::ask_by_name;
 use crate::transfer::news;
 use crate::types::{Copies, NodeId};
 use crate::view::ClusterView;
@@ -167,9 +167,10 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) ->
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
-        let told = ask(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_PATIENCE).await;
+        let told =
+            ask_by_name(base, &name, LayoutRequest::Tell(Box::new(view.layout().clone())), CONFIRM_PATIENCE).await;
         let answer = match told {
-            Ok(_) => ask(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_PATIENCE).await,
+            Ok(_) => ask_by_name(base, &name, LayoutRequest::Confirm(view.version()), CONFIRM_PATIENCE).await,
             Err(error) => Err(error),
         };
 

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use crate::base::Base;
 use crate::layout::{Change, ChangeError, Layout};
 use crate::transfer::Mover;
-use crate::transfer::ask;
+use crate::transfer::ask_by_name;
 use crate::transfer::propose::{PATIENCE, ProposeError, spread};
 use crate::types::NodeName;
 use crate::wire::layout::LayoutRequest;
@@ -60,7 +60,7 @@ pub(super) async fn impose(
 async fn answering(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
     let own = base.own_name();
     let asked = known.members().into_keys().map(async |name| {
-        let answers = *name == own || ask(base, name, LayoutRequest::Show, PATIENCE).await.is_ok();
+        let answers = *name == own || ask_by_name(base, name, LayoutRequest::Show, PATIENCE).await.is_ok();
         answers.then(|| name.clone())
     });
     join_all(asked).await.into_iter().flatten().collect()

@@ -15,7 +15,7 @@ use crate::hash::ClusterHash;
 use crate::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};
 use crate::members::peers::Peers;
 use crate::transfer::Mover;
-use crate::transfer::{ask, ask_node, copy, propose};
+use crate::transfer::{ask_by_name, ask_node, copy, propose};
 use crate::types::{Consistency, NodeId, NodeName};
 use crate::view::ClusterView;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -134,7 +134,7 @@ impl Leader {
         let tell = LayoutRequest::Tell(Box::new(layout.clone()));
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
-        let one = async |name: &NodeName| match ask(mover, name, tell.clone(), PATIENCE).await {
+        let one = async |name: &NodeName| match ask_by_name(mover, name, tell.clone(), PATIENCE).await {
             Ok(LayoutReply::Report(report)) => Some(report),
             _ => None,
         };
@@ -151,7 +151,7 @@ impl Leader {
             let outcome = if *name == own {
                 mover.confirm(version).await.map(drop).map_err(|error| error.to_string())
             } else {
-                let answer = ask(mover, name, LayoutRequest::Confirm(version), CONFIRM_PATIENCE).await;
+                let answer = ask_by_name(mover, name, LayoutRequest::Confirm(version), CONFIRM_PATIENCE).await;
                 answer.map(drop).map_err(|error| error.why)
             };
 

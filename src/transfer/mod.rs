@@ -4,17 +4,22 @@
 //! `propose` has a layout agreed on, `lead` carries a change through its stages, `join` asks for this node's own share,
 //! `copy` fetches, `cleanup` drops. What a layout means, and when a change goes on, is [`crate::layout`]'s to say.
 
+mod adopt;
 mod cleanup;
 mod copy;
 mod impose;
+mod jobs;
 mod join;
 mod lead;
 mod orphans;
 mod progress;
 mod propose;
+mod serve;
 mod state_file;
+mod task_file;
 pub(crate) mod tasks;
 
+pub(crate) use jobs::start;
 pub use join::Joining;
 
 use std::io;
@@ -36,12 +41,11 @@ use crate::members::peers::{PeerError, unexpected};
 use crate::repair::{OwnerChanges, Repairer};
 use crate::swim::ClusterState;
 use crate::transfer::progress::Work;
-use crate::transfer::propose::ProposeError;
-use crate::transfer::state_file::{Files, SavedLayout, Turn, save};
-use crate::transfer::tasks::Tasks;
+use crate::transfer::state_file::{Files, SavedLayout, save};
+use crate::transfer::task_file::Tasks;
 use crate::types::{Epoch, NodeId, NodeName};
 use crate::view::ClusterView;
-use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest, Shown};
+use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// For how long a node that lost its votes gives none: whatever it may have voted on is decided or given up by then.
@@ -88,96 +92,6 @@ impl Mover {
             (true, true) => ClusterState::Removed,
         };
         part(view.layout(), &own, before)
-    }
-
-    /// Answers a question or order about the layout. Who may ask what is checked before.
-    pub(crate) async fn serve(
-        self: &Arc<Self>,
-        request: LayoutRequest,
-        until: Instant,
-    ) -> Result<LayoutReply, ServeError> {
-        let refused = LayoutReply::Refused;
-        Ok(match request {
-            LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
-            LayoutRequest::Tell(layout) => {
-                self.adopt(*layout).await?;
-                LayoutReply::Report(self.report())
-            }
-            LayoutRequest::Confirm(version) => LayoutReply::Report(self.confirm(version).await?),
-            LayoutRequest::Prepare { version, ballot } => {
-                self.prepare(version, ballot).await?.map_or_else(refused, LayoutReply::Prepared)
-            }
-            LayoutRequest::Accept { ballot, layout } => {
-                self.accept(ballot, *layout).await?.map_or_else(refused, |()| LayoutReply::Accepted)
-            }
-            LayoutRequest::Change(order) => match carry_out(self, &order, until).await {
-                Ok(layout) => LayoutReply::Changed(Box::new(layout)),
-                Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
-                Err(ProposeError::Undecided(why)) => return Err(ServeError::Unavailable(why)),
-            },
-        })
-    }
-
-    /// Works by this layout from now on, if it is later than the one it works by.
-    pub(crate) async fn adopt(&self, layout: Layout) -> Result<(), ServeError> {
-        if !layout.is_sound() {
-            return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
-        }
-        let turn = self.ownership.writing.clone().lock_owned().await;
-        if layout.version <= self.view().version() {
-            return Ok(());
-        }
-
-        let own = self.own_name();
-        let before = self.view();
-        let (was_member, copied, copied_in) = {
-            let mut state = self.ownership.state();
-            state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
-            // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running
-            // when the first layout came has no such vote, nor has one that has just got its share.
-            let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
-            let may_have_voted = layout.current.has(&own);
-            if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
-                state.abstains_until = Some(Instant::now() + ABSTINENCE);
-            }
-            (state.was_member, state.copied, state.copied_in)
-        };
-
-        let turn = self.keep_first_vote(turn).await?;
-        let kept = SavedLayout { layout: layout.clone(), was_member, copied, copied_in };
-        let turn = save(&self.ownership.files.layout, &kept, turn, &self.env).await?;
-
-        let version = layout.version;
-        let stage = layout.stage();
-        let ended = tasks::ended_by(self, before.layout(), &layout);
-        let began = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
-        if began(&layout) != began(before.layout()) {
-            self.ownership.state().change_began_ms = self.env.wall_ms();
-        }
-
-        self.views.adopt(layout).map_err(|error| ServeError::Invalid(error.to_string()))?;
-        drop(turn);
-        if !ended.is_empty() {
-            self.ownership.tasks.end(self, ended).await;
-        }
-
-        tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "working by a new layout");
-        self.ownership.note_obstacles(Vec::new());
-        self.ownership.news.notify_one();
-        Ok(())
-    }
-
-    /// Writes down that this node has not voted yet, before there is a layout on disk: one without a vote is taken for
-    /// a vote that was lost.
-    async fn keep_first_vote(&self, turn: Turn) -> Result<Turn, ServeError> {
-        let first = {
-            let state = self.ownership.state();
-            (state.vote == Vote::default() && state.abstains_until.is_none()).then(Vote::default)
-        };
-        match first {
-            Some(vote) => save(&self.ownership.files.vote, &vote, turn, &self.env).await,
-            None => Ok(turn),
-        }
     }
 
     /// Refuses coordinators that work by an earlier layout, and waits until this one has ended all that it began by
@@ -362,22 +276,6 @@ impl OwnerChanges for Ownership {
     }
 }
 
-/// Has the layout changed as somebody else asks for, unless that is not safe and it is not asked for despite that.
-async fn carry_out(mover: &Arc<Mover>, order: &ChangeOrder, until: Instant) -> Result<Layout, ProposeError> {
-    let make = |known: &Layout| {
-        mover.view().check_change(&order.change)?;
-        if order.despite == Despite::Nothing {
-            propose::judge(mover, &order.change)?;
-        }
-        order.change.apply(known)
-    };
-
-    if order.despite == Despite::NoMajority {
-        return impose::impose(mover, &order.change, make).await;
-    }
-    propose::change(mover, &order.change, make, until).await
-}
-
 /// Waits until there is another view than this one, or a task was paused or goes on, but no longer than that.
 async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     let held = mover.ownership.held.notified();
@@ -396,18 +294,8 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     }
 }
 
-/// Starts the jobs of changes of owners.
-pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
-    mover.env.job("lead", lead::run(mover.clone()));
-    mover.env.job("copy", copy::run(mover.clone()));
-    mover.env.job("shed", cleanup::run(mover.clone()));
-    if let Some(joining) = joining {
-        mover.env.job("join", join::run(mover.clone(), joining));
-    }
-}
-
 /// Asks another node about the layout.
-async fn ask(
+async fn ask_by_name(
     base: &Base,
     name: &NodeName,
     request: LayoutRequest,

@@ -63,7 +63,8 @@ impl Work {
             // By another layout other trees are to be worked on, and a storage that was lost has none of them; what has
             // moved has moved.
             state.done.clear();
-            (state.told.version, state.epoch) = (version, epoch);
+            state.told.version = version;
+            state.epoch = epoch;
         }
         state.running.get_or_insert_with(Instant::now);
     }

@@ -16,7 +16,7 @@ use crate::hash::ClusterHash;
 use crate::layout::{Ballot, Change, ChangeError, Layout, Refusal};
 use crate::plan::{Facts, Plan, PlanError};
 use crate::transfer::Mover;
-use crate::transfer::ask;
+use crate::transfer::ask_by_name;
 use crate::types::NodeName;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
@@ -195,7 +195,7 @@ impl Attempt<'_> {
             let answer = if *name == mover.own_name() {
                 mover.serve(request.clone(), Instant::now() + PATIENCE).await.map_err(|error| error.to_string())
             } else {
-                ask(mover, name, request.clone(), PATIENCE).await.map_err(|error| error.why)
+                ask_by_name(mover, name, request.clone(), PATIENCE).await.map_err(|error| error.why)
             };
             (name.clone(), answer)
         };
@@ -253,7 +253,7 @@ pub(super) async fn spread(mover: &Arc<Mover>, before: &Layout, decided: &Layout
 }
 
 async fn tell(base: &Base, name: &NodeName, layout: &Layout) {
-    if let Err(error) = ask(base, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
+    if let Err(error) = ask_by_name(base, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
         tracing::debug!(member = %name, error = error.why, "a member was not told of the layout; it will ask");
     }
 }

@@ -1,133 +1,17 @@
 //! The work on ownership as tasks that administrators see, hold and resume, and those that ended lately.
 //!
-//! Which tasks are held, and which have ended, is kept in a file; how far those under way are is known from
+//! Which tasks are held, and which have ended, is kept in `task_file`; how far those under way are is known from
 //! [`Work`](crate::transfer::progress::Work) and the layout.
-
-use std::collections::{BTreeSet, VecDeque};
-use std::io;
-use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use serde::{Deserialize, Serialize};
 
 use crate::base::Base;
 use crate::env::millis;
 use crate::layout::{Change, Layout, Stage};
-use crate::limits;
-use crate::store::StateFile;
 use crate::transfer::Mover;
 use crate::transfer::copy;
 use crate::transfer::progress::Progress;
-use crate::transfer::state_file::save;
-use crate::types::NodeName;
-use crate::view::ClusterView;
+use crate::transfer::task_file::{cleanup_id, copy_id, whole_id};
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
-
-/// What is kept.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct SavedTasks {
-    /// Names of tasks that are held.
-    paused: BTreeSet<String>,
-    /// Tasks that have ended, oldest first.
-    ended: VecDeque<Task>,
-}
-
-/// The tasks of one node.
-#[derive(Debug)]
-pub(crate) struct Tasks {
-    kept: Mutex<SavedTasks>,
-    file: StateFile,
-    /// Held while the file is written.
-    writing: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Tasks {
-    pub(super) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
-        let file = StateFile::new(data_dir, "tasks", b"DMTASKS1");
-        // It says what an administrator held; without it everything goes on, which harms nobody.
-        let kept = Mutex::new(file.load_value()?.unwrap_or_default());
-        Ok(Self { kept, file, writing: Arc::default() })
-    }
-
-    fn kept(&self) -> MutexGuard<'_, SavedTasks> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn is_paused(&self, id: &str) -> bool {
-        self.kept().paused.contains(id)
-    }
-
-    async fn write(&self, base: &Base) -> Result<(), ServeError> {
-        let turn = self.writing.clone().lock_owned().await;
-        let kept = self.kept().clone();
-        save(&self.file, &kept, turn, &base.env).await.map(drop)
-    }
-
-    /// Holds a task, or lets it go on. Durable when this returns.
-    async fn hold(&self, mover: &Mover, id: &str, paused: bool) -> Result<(), ServeError> {
-        let set =
-            |kept: &mut SavedTasks| if paused { kept.paused.insert(id.to_owned()) } else { kept.paused.remove(id) };
-        let turn = self.writing.clone().lock_owned().await;
-        let mut next = self.kept().clone();
-        if paused && next.paused.len() >= limits::TASKS_PAUSED_MAX {
-            let text = format!("{} tasks are held already: resume one first", limits::TASKS_PAUSED_MAX);
-            return Err(ServeError::Limit(text));
-        }
-        if !set(&mut next) {
-            return Ok(());
-        }
-
-        // It counts once it is on disk. Until then nobody else writes.
-        let _turn = save(&self.file, &next, turn, &mover.env).await?;
-        set(&mut self.kept());
-        tracing::warn!(
-            task = id,
-            "{}",
-            if paused { "held by an administrator" } else { "resumed by an administrator" }
-        );
-        mover.ownership.held.notify_waiters();
-        Ok(())
-    }
-
-    /// Remembers tasks that have ended.
-    pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
-        {
-            let mut kept = self.kept();
-            for task in tasks {
-                kept.paused.remove(&task.id);
-                kept.ended.retain(|ended| ended.id != task.id);
-                kept.ended.push_back(task);
-            }
-            let over = kept.ended.len().saturating_sub(limits::TASKS_ENDED_MAX);
-            kept.ended.drain(..over);
-        }
-
-        if let Err(error) = self.write(base).await {
-            tracing::warn!(%error, "the tasks that have ended cannot be kept");
-        }
-    }
-}
-
-fn whole_id(since: u64) -> String {
-    format!("layout-{since}")
-}
-
-fn copy_id(since: u64, node: &NodeName) -> String {
-    format!("copy-{since}-{node}")
-}
-
-fn cleanup_id(version: u64, node: &NodeName) -> String {
-    format!("shed-{version}-{node}")
-}
-
-impl Tasks {
-    /// Whether this node's fetching for the change under way is held.
-    pub(super) fn holds_copying(&self, view: &ClusterView) -> bool {
-        let next = view.layout().next.as_ref();
-        next.is_some_and(|next| self.is_paused(&copy_id(next.since, &view.info().node)))
-    }
-}
 
 /// Whether this node's dropping by this version of the layout is held.
 pub(super) fn holds_cleanup(mover: &Mover, version: u64) -> bool {
@@ -138,7 +22,7 @@ pub(super) fn holds_cleanup(mover: &Mover, version: u64) -> bool {
 pub(crate) fn list(mover: &Mover) -> Vec<Task> {
     let view = mover.view();
     let layout = view.layout();
-    let mut tasks: Vec<Task> = mover.ownership.tasks.kept().ended.iter().cloned().collect();
+    let mut tasks = mover.ownership.tasks.ended();
 
     if let Some(next) = &layout.next {
         let copy = copy_task(mover, layout);
@@ -308,7 +192,11 @@ pub(crate) async fn hold(mover: &Mover, id: &str, paused: bool) -> Result<bool, 
 
     match own {
         Some(task) if task.state.has_ended() => Ok(true),
-        Some(task) => mover.ownership.tasks.hold(mover, &task.id, paused).await.map(|()| true),
+        Some(task) => {
+            mover.ownership.tasks.hold(mover, &task.id, paused).await?;
+            mover.ownership.held.notify_waiters();
+            Ok(true)
+        }
         // A node that has nothing to fetch has nothing to hold.
         None => Ok(list(mover).iter().any(|task| task.id == id && task.kind == TaskKind::Rebalance)),
     }

@@ -147,7 +147,8 @@ impl Target {
         match self {
             Self::Files(files) => {
                 files.close()?;
-                (files.manifest.next, files.manifest.ended_ms) = (None, Some(now_ms));
+                files.manifest.next = None;
+                files.manifest.ended_ms = Some(now_ms);
                 files.save()
             }
             Self::Stream(Stream(sealer)) => sealer.finish().context("standard output cannot be written"),

@@ -35,10 +35,11 @@ pub(super) async fn reread(
     let owners = owners(client, key);
     let mut answers: FuturesUnordered<_> = match &owners[..] {
         // It goes through one node, or nothing is known of the cluster.
-        [] => {
-            [Consistency::Quorum, Consistency::All].map(|r| ask(client, key, None, r, deadline)).into_iter().collect()
-        }
-        owners => owners.iter().map(|owner| ask(client, key, Some(owner), Consistency::One, deadline)).collect(),
+        [] => [Consistency::Quorum, Consistency::All]
+            .map(|r| read_from(client, key, None, r, deadline))
+            .into_iter()
+            .collect(),
+        owners => owners.iter().map(|owner| read_from(client, key, Some(owner), Consistency::One, deadline)).collect(),
     };
 
     let mut joined = found;
@@ -65,7 +66,7 @@ fn owners(client: &Client, key: &[u8]) -> Vec<NodeName> {
 }
 
 /// One read, by this owner if one is named.
-async fn ask(
+async fn read_from(
     client: &Client,
     key: &Bytes,
     owner: Option<&NodeName>,

@@ -186,7 +186,7 @@ impl Driver {
                 received = receive(&*socket, &mut buffer), if datagrams < limits::GOSSIP_DATAGRAMS_IN_A_ROW => {
                     datagrams += 1;
                     match received {
-                        Ok((length, from)) => self.take(from, &buffer[..length]),
+                        Ok((length, from)) => self.on_datagram(from, &buffer[..length]),
                         Err(error) => tracing::debug!(%error, "the socket of gossip failed for a moment"),
                     }
                 }
@@ -237,7 +237,7 @@ impl Driver {
     }
 
     /// Opens a datagram and hands it to the state machine.
-    fn take(&mut self, from: SocketAddr, datagram: &[u8]) {
+    fn on_datagram(&mut self, from: SocketAddr, datagram: &[u8]) {
         if datagram == PORT_PROBE {
             return;
         }
@@ -519,7 +519,7 @@ impl Driver {
         let now = self.gossip.now();
         let own = self.swim.own().record();
         let begins_s = self.gossip.notary.begins_s(&record.certificate.fingerprint);
-        self.warnings.look(now, own, record, begins_s);
+        self.warnings.check_record(now, own, record, begins_s);
     }
 
     /// Writes membership to the disk if something changed, without waiting for it.

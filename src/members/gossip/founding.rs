@@ -129,7 +129,7 @@ impl Founding {
                 });
 
                 for address in found.into_iter().take(limits::ADDRESSES_MAX) {
-                    match ask(endpoint, address).await {
+                    match ask_for_cluster(endpoint, address).await {
                         Ok(info) if info.cluster != self.cluster => {
                             return Err(FoundingError::Another(seed.clone(), info.cluster, self.cluster.clone()));
                         }
@@ -154,7 +154,7 @@ impl Founding {
     }
 }
 
-async fn ask(endpoint: &Endpoint, address: std::net::SocketAddr) -> Result<ClusterInfo, String> {
+async fn ask_for_cluster(endpoint: &Endpoint, address: std::net::SocketAddr) -> Result<ClusterInfo, String> {
     let until = Instant::now() + PATIENCE;
     let connecting = timeout_at(until, endpoint.connect(address, &Expect::AnyNode, 1)).await;
     let connection = connecting.map_err(|_| "nobody answered".to_owned())?.map_err(|error| error.to_string())?;

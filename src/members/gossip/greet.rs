@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::env::{Backoff, pause};
 use crate::limits;
-use crate::members::gossip::Gossip;
 use crate::members::gossip::orders::Order;
+use crate::members::gossip::{Gossip, Met};
 use crate::members::peers::CallOptions;
 use crate::members::peers::encode;
 use crate::net::{Connection, Expect, Identity, link};
@@ -41,22 +41,6 @@ const MUCH_LATER: Duration = Duration::from_secs(600);
 const SEED_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// Greetings in which all certificates are asked for; later only those that are lacking.
 const ASK_ALL: u64 = 3;
-
-/// What a greeting brought.
-#[derive(Debug, Clone)]
-pub(crate) struct Met {
-    /// Where the member's datagrams go.
-    pub(crate) gossip: std::net::SocketAddr,
-    /// How far its clock was ahead of this node's, in milliseconds.
-    pub(crate) ahead_ms: i64,
-    /// The digest of its keyring.
-    pub(crate) digest: u64,
-    /// The digest of this node's keyring when it greeted the member.
-    pub(crate) told: u64,
-    pub(crate) at: Instant,
-    /// Whether it has certificates that this node lacks.
-    pub(crate) lacking: bool,
-}
 
 impl Gossip {
     /// Whether any member is connected.

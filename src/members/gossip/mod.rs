@@ -10,6 +10,7 @@ mod driver;
 mod fixture;
 mod founding;
 mod greet;
+mod jobs;
 mod keys;
 mod members;
 mod namesake;
@@ -24,6 +25,7 @@ mod warn;
 
 pub use founding::Founding;
 pub use founding::FoundingError;
+pub(crate) use jobs::start;
 pub(crate) use orders::Order;
 pub(crate) use report::{Sight, Sights, part};
 pub(crate) use serve::keys as serve_keys;
@@ -47,7 +49,6 @@ use tokio_util::sync::CancellationToken;
 use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::limits;
-use crate::members::gossip::greet::Met;
 use crate::members::gossip::keys::Keys;
 use crate::members::gossip::members::SavedMembers;
 use crate::members::gossip::notary::CertificateNotary;
@@ -166,6 +167,22 @@ pub(crate) struct Gossip {
     pub(crate) env: Env,
 }
 
+/// What a greeting brought.
+#[derive(Debug, Clone)]
+pub(crate) struct Met {
+    /// Where the member's datagrams go.
+    pub(crate) gossip: SocketAddr,
+    /// How far its clock was ahead of this node's, in milliseconds.
+    pub(crate) ahead_ms: i64,
+    /// The digest of its keyring.
+    pub(crate) digest: u64,
+    /// The digest of this node's keyring when it greeted the member.
+    pub(crate) told: u64,
+    pub(crate) at: Instant,
+    /// Whether it has certificates that this node lacks.
+    pub(crate) lacking: bool,
+}
+
 /// What only the tasks of gossip need.
 pub(crate) struct Prepared {
     parts: GossipParts,
@@ -219,21 +236,6 @@ impl Gossip {
             env,
         };
         Ok((Arc::new(gossip), Prepared { parts, file, kept, inbox }))
-    }
-
-    /// Starts the tasks.
-    pub(crate) fn start(own: Arc<dyn OwnState>, gossip: &Arc<Self>, prepared: Prepared) {
-        let Prepared { parts, file, kept, inbox } = prepared;
-        for seed in parts.seeds.iter().take(limits::SEEDS_MAX) {
-            gossip.env.job("seek", greet::seek(gossip.clone(), seed.clone()));
-        }
-
-        let alone = parts.seeds.is_empty();
-        gossip.env.job("greet", greet::greet_all(gossip.clone()));
-        gossip.env.job("first_key", upkeep::make_first_key(gossip.clone(), alone));
-        gossip.env.job("upkeep", upkeep::run(own.clone(), gossip.clone()));
-        // No job, since it keeps what it knows before it ends.
-        gossip.env.spawn("gossip/driver", driver::run(own, gossip.clone(), Prepared { parts, file, kept, inbox }));
     }
 
     /// Whether this process may speak as the member of its name: no other was there first.

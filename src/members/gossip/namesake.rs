@@ -52,7 +52,7 @@ pub(super) async fn find(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> Opt
 
 /// Whether another member still hears from a process of this name at an address.
 async fn is_heard(gossip: &Gossip, address: &str) -> bool {
-    let Some(Reply::Members(report)) = ask(gossip, &Request::Members).await else { return false };
+    let Some(Reply::Members(report)) = ask_any_member(gossip, &Request::Members).await else { return false };
     let member = report.members.iter().find(|member| member.name == gossip.name);
     member.is_some_and(|member| member.quic == address && member.state == MemberState::Alive)
 }
@@ -61,7 +61,7 @@ async fn is_heard(gossip: &Gossip, address: &str) -> bool {
 async fn last_address(gossip: &Gossip) -> Option<String> {
     let began = Instant::now();
     loop {
-        if let Some(Reply::View(info)) = ask(gossip, &Request::View).await {
+        if let Some(Reply::View(info)) = ask_any_member(gossip, &Request::View).await {
             return info.members.into_iter().find(|member| member.name == gossip.name).map(|member| member.quic);
         }
         if !gossip.peers.is_connecting() || began.elapsed() >= CONNECTING {
@@ -72,7 +72,7 @@ async fn last_address(gossip: &Gossip) -> Option<String> {
 }
 
 /// What the first of the connected members says that can answer.
-async fn ask(gossip: &Gossip, request: &Request) -> Option<Reply> {
+async fn ask_any_member(gossip: &Gossip, request: &Request) -> Option<Reply> {
     for peer in gossip.peers.linked() {
         let answer = gossip.peers.request(peer, request.clone(), CallOptions::itself(PATIENCE)).await;
         if let Ok(reply) = answer

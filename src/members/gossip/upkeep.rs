@@ -139,9 +139,11 @@ fn owns(state: ClusterState, own: NodeId, view: &ClusterView, config: u64) -> Ow
 
 impl Owns {
     fn tell(self, record: &mut Record) {
-        (record.state, record.config) = (self.state, self.config);
+        record.state = self.state;
+        record.config = self.config;
         if let Some((zone, weight)) = self.role {
-            (record.zone, record.weight) = (zone, weight);
+            record.zone = zone;
+            record.weight = weight;
         }
     }
 }

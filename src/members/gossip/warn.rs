@@ -36,7 +36,13 @@ pub(crate) struct Warnings {
 impl Warnings {
     /// Compares a member's record with this node's own; settings wait for [`Warnings::ripen`]. Its certificate is valid
     /// since `begins_s` and waits for [`Warnings::renewals`]. Returns how many new warnings were given.
-    pub(crate) fn look(&mut self, now: Duration, own: &Record, record: &Record, begins_s: Option<i64>) -> usize {
+    pub(crate) fn check_record(
+        &mut self,
+        now: Duration,
+        own: &Record,
+        record: &Record,
+        begins_s: Option<i64>,
+    ) -> usize {
         let node = record.node();
         let name = &record.name;
         let mut given = 0;
@@ -138,7 +144,7 @@ mod tests {
         let own = record("n1");
         let mut other = record("n2");
         let mut warnings = Warnings::default();
-        let mut look = |other: &Record| warnings.look(Duration::ZERO, &own, other, None);
+        let mut look = |other: &Record| warnings.check_record(Duration::ZERO, &own, other, None);
         assert_eq!(look(&other), 0);
         other.clock_offset_ms = Some(-5_000);
         other.protocol = 2;
@@ -156,17 +162,17 @@ mod tests {
         let mut other = record("n2");
         let mut warnings = Warnings::default();
         other.config = 8;
-        warnings.look(Duration::ZERO, &own, &other, None);
+        warnings.check_record(Duration::ZERO, &own, &other, None);
         let ripen = |warnings: &mut Warnings, own: &Record, other: &Record, seconds| {
             let other = Arc::new(other.clone());
             warnings.ripen(Duration::from_secs(seconds), own, |node| (node == other.node()).then(|| other.clone()))
         };
         assert_eq!(ripen(&mut warnings, &own, &other, 9), 0, "it may be a change that is being told");
         assert_eq!(ripen(&mut warnings, &own, &other, 10), 1);
-        warnings.look(Duration::from_secs(11), &own, &other, None);
+        warnings.check_record(Duration::from_secs(11), &own, &other, None);
         assert_eq!(ripen(&mut warnings, &own, &other, 30), 0, "said before");
         other.config = 9;
-        warnings.look(Duration::from_secs(31), &own, &other, None);
+        warnings.check_record(Duration::from_secs(31), &own, &other, None);
         own.config = 9;
         assert_eq!(ripen(&mut warnings, &own, &other, 60), 0, "this node followed");
     }
@@ -180,7 +186,7 @@ mod tests {
         let mut after = |hours: u64, begins: u64, change: bool| {
             other.certificate.expires_s = begins + DAY;
             if change {
-                warnings.look(Duration::ZERO, &own, &other, i64::try_from(begins).ok());
+                warnings.check_record(Duration::ZERO, &own, &other, i64::try_from(begins).ok());
             }
             warnings.renewals(hours * 3_600_000, |_| Some(Arc::new(other.clone())))
         };

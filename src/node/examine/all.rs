@@ -1,19 +1,20 @@
 //! What this node finds when it asks all members how they are and what they did: for metrics, health checks and the
-//! page. Many who look at once share one round of questions.
+//! page.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::doctor::{self, Answer, Finding};
+use crate::doctor::{self, Answer};
 use crate::env::millis;
 use crate::members::peers::Peers;
 use crate::members::peers::unexpected;
 use crate::node::core::Core;
 use crate::node::examine::own;
+use crate::node::examine::rounds::{Activity, Examination};
 use crate::types::{NodeId, NodeName};
 use crate::wire::examine::{Checkup, ExamineRequest, Examined, Spell};
 use crate::wire::rpc::{Reply, Request};
@@ -29,60 +30,6 @@ const SCRAPED_FRESH: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_millis(2_500);
 /// The parts into which the last hour is cut.
 const PART_MS: u64 = 30_000;
-
-/// What the members said of themselves, and what is wrong by that.
-#[derive(Debug, Default)]
-pub struct Examination {
-    /// One answer for each member.
-    pub answers: Vec<Answer>,
-    /// Worst first.
-    pub findings: Vec<Finding>,
-}
-
-/// What clients had all members do in the last hour.
-#[derive(Debug, Default)]
-pub struct Activity {
-    /// Half a minute each, of all members together, oldest first.
-    pub parts: Vec<Spell>,
-}
-
-/// The last round of each kind.
-#[derive(Debug, Default)]
-pub(crate) struct Rounds {
-    examined: Round<Examination>,
-    activity: Round<Activity>,
-}
-
-/// What was learnt last, and the turn of whoever asks again.
-#[derive(Debug, Default)]
-struct Round<T> {
-    last: Mutex<Option<(Instant, Arc<T>)>>,
-    turn: tokio::sync::Mutex<()>,
-}
-
-impl<T> Round<T> {
-    fn last(&self) -> Option<(Instant, Arc<T>)> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// What was learnt at most so long ago, or else is now.
-    async fn within(&self, age: Duration, ask: impl Future<Output = T>) -> Arc<T> {
-        let fresh = || self.last().filter(|(at, _)| at.elapsed() < age).map(|(_, learnt)| learnt);
-        if let Some(learnt) = fresh() {
-            return learnt;
-        }
-
-        let _turn = self.turn.lock().await;
-        // Whoever had the turn before may have asked just now.
-        if let Some(learnt) = fresh() {
-            return learnt;
-        }
-
-        let learnt = Arc::new(ask.await);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), learnt.clone()));
-        learnt
-    }
-}
 
 /// What all members say now, or said a moment ago.
 pub(crate) async fn examination(core: &Arc<Core>) -> Arc<Examination> {
@@ -106,7 +53,7 @@ async fn examine(core: &Core) -> Examination {
     let asked = others.into_iter().map(|(node, name)| async move {
         let began = Instant::now();
         let sent_ms = core.env.wall_ms();
-        let said = match ask(&core.peers, node, ExamineRequest::Node).await {
+        let said = match ask_member(&core.peers, node, ExamineRequest::Node).await {
             Ok(Examined::Node(checkup)) => Ok::<Checkup, String>(*checkup),
             Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
             Err(why) => Err(why),
@@ -123,7 +70,7 @@ async fn examine(core: &Core) -> Examination {
 }
 
 /// Asks a member, without holding it against it when it does not answer in time.
-async fn ask(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<Examined, String> {
+async fn ask_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<Examined, String> {
     match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
         Ok((other, _)) => Err(unexpected(other).why),
@@ -139,7 +86,7 @@ pub(crate) async fn activity(core: &Arc<Core>) -> Arc<Activity> {
 async fn add_up(core: &Core) -> Activity {
     let others: Vec<NodeId> = core.view().others().collect();
     let asked = others.into_iter().map(|node| async move {
-        match ask(&core.peers, node, ExamineRequest::Hour).await {
+        match ask_member(&core.peers, node, ExamineRequest::Hour).await {
             Ok(Examined::Hour(spells)) => spells,
             Ok(_) => Vec::new(),
             Err(why) => {
@@ -179,21 +126,6 @@ fn together(hours: Vec<Vec<Spell>>) -> Vec<Spell> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn whoever_looks_soon_after_another_is_told_the_same() {
-        let round = Round::default();
-        let asked = std::sync::atomic::AtomicU32::new(0);
-        let ask = || async {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
-        };
-        let (one, other) = tokio::join!(round.within(FRESH, ask()), round.within(FRESH, ask()));
-        assert_eq!((*one, *other), (1, 1));
-        tokio::time::advance(FRESH).await;
-        assert_eq!(round.last().map(|(_, learnt)| *learnt), Some(1));
-        assert_eq!(*round.within(FRESH, ask()).await, 2);
-    }
 
     #[test]
     fn what_nodes_did_at_the_same_time_is_added_though_each_counts_from_its_own_moments() {

@@ -1,20 +1,19 @@
 //! What clients had this node do in the last hour, in spells of half a minute.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::env::millis;
 use crate::meter::Distribution;
-use crate::node::core::Core;
 use crate::stats::Meters;
 use crate::wire::about::Kind;
 use crate::wire::examine::Spell;
 
 /// The length of a spell.
-const LENGTH: Duration = Duration::from_secs(30);
+pub(super) const LENGTH: Duration = Duration::from_secs(30);
 /// Those that are kept: an hour.
 const KEPT: usize = 120;
 
@@ -67,8 +66,7 @@ impl Hour {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends a spell.
-    fn note(&self, meters: &Meters) {
+    pub(super) fn end_spell(&self, meters: &Meters) {
         let now = Instant::now();
         let counted = Counted::now(meters);
         let mut state = self.state();
@@ -106,14 +104,6 @@ impl Hour {
     }
 }
 
-/// Keeps count, over and over.
-pub(crate) async fn record(core: Arc<Core>) {
-    loop {
-        core.env.tick(LENGTH).await;
-        core.hour.note(&core.meters);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,14 +118,14 @@ mod tests {
             meters.puts.count(number);
             meters.answered(Kind::Put, Outcome::Ok, Duration::from_millis(1));
             tokio::time::advance(LENGTH).await;
-            hour.note(&meters);
+            hour.end_spell(&meters);
         }
         let spells = hour.spells();
         let last = spells.last().unwrap();
         assert_eq!((spells.len(), last.puts, last.put.count(), last.ago_ms), (KEPT, 119, 1, 0));
         assert_eq!((last.length_ms, spells[0].ago_ms), (30_000, 119 * 30_000));
         assert_eq!(hour.damaged(&meters), 1);
-        hour.note(&meters);
+        hour.end_spell(&meters);
         assert_eq!((hour.spells().len(), hour.damaged(&meters)), (KEPT, 0));
     }
 }

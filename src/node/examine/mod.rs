@@ -7,13 +7,15 @@ mod explain;
 mod hour;
 mod key;
 mod own;
+mod rounds;
 
 use std::sync::Arc;
 
-pub use all::{Activity, Examination};
-pub(crate) use all::{Rounds, activity, examination, last_examination};
+pub(crate) use all::{activity, examination, last_examination};
 pub(crate) use explain::{Explaining, unwrapped};
-pub(crate) use hour::{Hour, record};
+pub(crate) use hour::Hour;
+pub(crate) use rounds::Rounds;
+pub use rounds::{Activity, Examination};
 
 use crate::node::core::Core;
 use crate::wire::examine::{ExamineRequest, Examined};
@@ -30,5 +32,13 @@ pub(crate) async fn answer(core: &Arc<Core>, request: ExamineRequest) -> Result<
             let verb = Request::from(work).verb();
             Err(ServeError::Invalid(format!("a {verb} cannot be explained here")))
         }
+    }
+}
+
+/// Keeps count of the last hour, over and over.
+pub(crate) async fn record(core: Arc<Core>) {
+    loop {
+        core.env.tick(hour::LENGTH).await;
+        core.hour.end_spell(&core.meters);
     }
 }

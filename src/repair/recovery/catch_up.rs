@@ -238,7 +238,7 @@ async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
 
 /// Asks one owner what it has dropped of what this node holds, and forgets that.
 async fn check(repairer: &Arc<Repairer>, (tree, peer): Pair, patient: bool, walks: &Semaphore) -> Result<(), String> {
-    let frontier = ask(&repairer.peers, tree, peer, Vec::new()).await?.frontier;
+    let frontier = ask_dropped(&repairer.peers, tree, peer, Vec::new()).await?.frontier;
     if frontier == Stamp::default() {
         return Ok(());
     }
@@ -279,7 +279,7 @@ async fn forget(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>)
         return Ok(());
     }
 
-    let answer = ask(&base.peers, tree, peer, keys.clone()).await?;
+    let answer = ask_dropped(&base.peers, tree, peer, keys.clone()).await?;
     for ((key, _), dots) in keys.into_iter().zip(answer.dropped) {
         if dots.is_empty() {
             continue;
@@ -291,7 +291,12 @@ async fn forget(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>)
     Ok(())
 }
 
-async fn ask(peers: &Peers, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<DroppedAnswer, String> {
+async fn ask_dropped(
+    peers: &Peers,
+    tree: TreeId,
+    peer: NodeId,
+    keys: Vec<KeyVersions>,
+) -> Result<DroppedAnswer, String> {
     let asked = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
     peers.dropped(peer, asked, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why)
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 }
 
 /// What one member last saw of this node, before it is told `now`.
-async fn ask(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<Sight> {
+async fn ask_last_seen(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<Sight> {
     match peers.request(peer, Request::Checkpoint(now), CallOptions::itself(PATIENCE)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
         Ok(_) => None,
@@ -110,7 +110,8 @@ async fn ask_all(repairer: &Repairer) -> (Seen, bool) {
     loop {
         let others: Vec<NodeId> = repairer.view().others().collect();
         let left = others.iter().filter(|peer| !answers.contains_key(peer) && repairer.peer(**peer).is_connected());
-        let asked = join_all(left.map(|peer| async { (*peer, ask(&repairer.peers, *peer, None).await) })).await;
+        let asked =
+            join_all(left.map(|peer| async { (*peer, ask_last_seen(&repairer.peers, *peer, None).await) })).await;
         answers.extend(asked.into_iter().filter_map(|(peer, answer)| Some((peer, answer?))));
 
         let half = !answers.is_empty() && 2 * answers.len() >= others.len() && began.elapsed() >= HALF;
@@ -246,7 +247,8 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
     let own = repairer.replica.gate().own();
     let view = repairer.view();
     let left = view.others().filter(|peer| told.get(peer) != Some(&own) && repairer.peer(*peer).is_connected());
-    let answers = join_all(left.map(|peer| async move { (peer, ask(&repairer.peers, peer, Some(own)).await) })).await;
+    let answers =
+        join_all(left.map(|peer| async move { (peer, ask_last_seen(&repairer.peers, peer, Some(own)).await) })).await;
 
     for (peer, seen) in answers {
         let Some(seen) = seen else { continue };

@@ -102,7 +102,7 @@ impl Exchange<'_> {
     /// Compares roots.
     pub(crate) async fn roots(&self, roots: Vec<TreeRoot>) -> Result<Vec<RootVerdict>, SyncError> {
         let asked = roots.len();
-        match self.ask(Request::SyncRoots(roots), self.repairer.patience).await? {
+        match self.ask_peer(Request::SyncRoots(roots), self.repairer.patience).await? {
             Reply::SyncRoots(verdicts) if verdicts.len() == asked => Ok(verdicts),
             other => Err(unexpected(other).into()),
         }
@@ -194,7 +194,7 @@ impl Exchange<'_> {
         let mut descent = Descent::new(self.repairer.replica.trees().shape());
         loop {
             let request = SumsRequest { tree, level: descent.level(), nodes: descent.nodes().to_vec() };
-            let theirs = match self.ask(Request::SyncSums(request), self.repairer.patience).await? {
+            let theirs = match self.ask_peer(Request::SyncSums(request), self.repairer.patience).await? {
                 Reply::SyncSums(sums) => sums,
                 other => return Err(unexpected(other).into()),
             };
@@ -234,7 +234,7 @@ impl Exchange<'_> {
             held: own.iter().map(|own| (own.tree_key, own.digest)).collect(),
         };
 
-        match self.ask(Request::SyncRecords(request), PATIENCE).await? {
+        match self.ask_peer(Request::SyncRecords(request), PATIENCE).await? {
             Reply::SyncRecords(page) => Ok(page),
             other => Err(unexpected(other).into()),
         }
@@ -255,7 +255,7 @@ impl Exchange<'_> {
                     Some(storage_key) => {
                         applies.push(Apply { storage_key, record: record.0.clone(), hints: Vec::new(), unsynced })
                     }
-                    None => failed.note(&"it does not belong to its partition"),
+                    None => failed.add(&"it does not belong to its partition"),
                 }
             }
             received += failed.count_others(repairer.replica.merge(applies).await);
@@ -322,13 +322,13 @@ impl Exchange<'_> {
         if writes.is_empty() {
             return Ok(0);
         }
-        match self.ask(Request::Apply(writes), PATIENCE).await? {
+        match self.ask_peer(Request::Apply(writes), PATIENCE).await? {
             Reply::Apply(outcomes) => Ok(failed.count_others(outcomes)),
             other => Err(unexpected(other).into()),
         }
     }
 
-    async fn ask(&self, request: Request, patience: Duration) -> Result<Reply, SyncError> {
+    async fn ask_peer(&self, request: Request, patience: Duration) -> Result<Reply, SyncError> {
         let asked = self.repairer.peers.request_in_bulk(self.peer, request, Instant::now() + patience).await;
         let (reply, bytes) = asked?;
         self.repairer.sync.count(self.peer, |traffic| {
@@ -347,7 +347,7 @@ struct Failures {
 }
 
 impl Failures {
-    fn note(&mut self, why: &impl ToString) {
+    fn add(&mut self, why: &impl ToString) {
         if self.count == 0 {
             self.first = why.to_string();
         }
@@ -356,7 +356,7 @@ impl Failures {
 
     /// Notes the failures among these, and returns how many are none.
     fn count_others<T>(&mut self, outcomes: Vec<Result<T, ServeError>>) -> u64 {
-        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(|error| self.note(error));
+        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(|error| self.add(error));
         outcomes.iter().flatten().count() as u64
     }
 }

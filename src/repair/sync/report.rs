@@ -7,23 +7,13 @@ use tokio::time::Instant;
 
 use crate::env::millis;
 use crate::repair::Repairer;
-use crate::repair::sync::lock;
 use crate::repair::sync::schedule::Progress;
-use crate::types::{NodeId, PartitionId};
+use crate::repair::sync::state::{Asked, lock};
+use crate::types::NodeId;
 use crate::wire::examine::RepairState;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
 use crate::wire::tasks::{Task, TaskKind, TaskState};
-
-/// A repair that an administrator asked for.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
-    /// Its beginning, in milliseconds since this process started.
-    since_ms: u64,
-    partition: Option<PartitionId>,
-    /// Its beginning, in milliseconds since the Unix epoch.
-    wall_ms: u64,
-}
 
 /// Whether the trees of all partitions are known that this node may have to compare.
 pub(crate) fn knows_all(repairer: &Repairer) -> bool {

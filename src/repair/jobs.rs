@@ -1,0 +1,16 @@
+//! The jobs of repair.
+
+use std::sync::Arc;
+
+use crate::repair::{Repairer, hints, names, reap, recovery, sync};
+
+/// Starts them.
+pub(crate) fn start(repairer: &Arc<Repairer>) {
+    repairer.env.job("hints", hints::deliver(repairer.clone()));
+    repairer.env.job("trees", sync::check::run(repairer.clone()));
+    repairer.env.job("sync", sync::rounds::run(repairer.clone()));
+    repairer.env.job("reap", reap::run(repairer.clone()));
+    repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
+    repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
+    repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
+}

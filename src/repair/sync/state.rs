@@ -1,0 +1,169 @@
+//! What anti-entropy keeps in mind between its rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rand::rngs::StdRng;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::limits;
+use crate::repair::sync::busy::Busy;
+use crate::repair::sync::schedule::Schedule;
+use crate::types::{NodeId, PartitionId};
+use crate::view::ClusterView;
+use crate::wire::sync::TreeId;
+
+/// Shared by its jobs, and by those who answer peers.
+#[derive(Debug)]
+pub(crate) struct SyncState {
+    schedule: Mutex<Schedule>,
+    owned: Mutex<Arc<[PartitionId]>>,
+    /// Partitions whose trees are kept: those that are owned, or all where owners have changed, since this node may
+    /// have to fetch or to hand over any.
+    known: Mutex<Arc<[PartitionId]>>,
+    pub(super) busy: Busy,
+    /// Room for pages that are put together for peers.
+    pub(super) answers: Semaphore,
+    pub(super) traffic: Mutex<BTreeMap<NodeId, Traffic>>,
+    /// The last repair that an administrator asked for.
+    pub(super) repair: Mutex<Option<Asked>>,
+    /// Trees that could not be made equal with a peer, since records were not taken over.
+    pub(super) refused: Mutex<BTreeSet<(NodeId, TreeId)>>,
+    rng: Mutex<StdRng>,
+}
+
+/// What went to and fro in exchanges that this node began.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) records_in: u64,
+    pub(crate) records_out: u64,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+}
+
+/// A repair that an administrator asked for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Asked {
+    /// Its beginning, in milliseconds since this process started.
+    pub(super) since_ms: u64,
+    pub(super) partition: Option<PartitionId>,
+    /// Its beginning, in milliseconds since the Unix epoch.
+    pub(super) wall_ms: u64,
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl SyncState {
+    /// Nothing to compare yet.
+    pub(crate) fn new(rng: StdRng) -> Self {
+        Self {
+            schedule: Mutex::default(),
+            owned: Mutex::new(Arc::from([])),
+            known: Mutex::new(Arc::from([])),
+            busy: Busy::default(),
+            answers: Semaphore::new(limits::SYNC_ANSWERS_MAX),
+            traffic: Mutex::default(),
+            repair: Mutex::default(),
+            refused: Mutex::default(),
+            rng: Mutex::new(rng),
+        }
+    }
+
+    pub(super) fn schedule(&self) -> MutexGuard<'_, Schedule> {
+        lock(&self.schedule)
+    }
+
+    pub(super) fn owned(&self) -> Arc<[PartitionId]> {
+        lock(&self.owned).clone()
+    }
+
+    pub(super) fn known(&self) -> Arc<[PartitionId]> {
+        lock(&self.known).clone()
+    }
+
+    pub(super) fn count(&self, peer: NodeId, add: impl FnOnce(&mut Traffic)) {
+        add(lock(&self.traffic).entry(peer).or_default());
+    }
+
+    pub(super) fn random<T>(&self, draw: impl FnOnce(&mut StdRng) -> T) -> T {
+        draw(&mut lock(&self.rng))
+    }
+
+    /// Forgets where records were not taken over, of a partition or of all.
+    pub(super) fn forget_refused(&self, partition: Option<PartitionId>) {
+        let keep = |tree: &TreeId| partition.is_some_and(|partition| partition != tree.partition);
+        lock(&self.refused).retain(|(_, tree)| keep(tree));
+    }
+
+    /// With how many of its other owners a tree cannot be made equal.
+    pub(super) fn refused(&self, tree: TreeId) -> u32 {
+        let count = lock(&self.refused).iter().filter(|(_, of)| *of == tree).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// Whether a tree was found equal with all its other owners since then.
+    pub(crate) fn agreed_since(&self, tree: TreeId, since: Instant) -> bool {
+        let trees = self.schedule().by_tree(Some(tree.partition), since);
+        trees.get(&tree).is_some_and(|progress| progress.done == progress.pairs)
+    }
+
+    /// See [`Schedule::has_taken_all_since`].
+    pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
+        self.schedule().has_taken_all_since(since)
+    }
+
+    /// Notes whether records were not taken over when a tree was brought together with a peer. Returns whether that is
+    /// worth a warning: it may go on for ever, once for each try.
+    pub(super) fn note_refused(&self, peer: NodeId, tree: TreeId, refused: bool) -> bool {
+        let mut noted = lock(&self.refused);
+        if refused {
+            return noted.insert((peer, tree));
+        }
+        noted.remove(&(peer, tree));
+        false
+    }
+
+    /// Compares what this node owns in this view, with those who own it, too.
+    pub(super) fn follow(&self, own: NodeId, view: &ClusterView) {
+        let mut pairs = BTreeSet::new();
+        let mut owned = BTreeSet::new();
+        for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
+            for partition in ring.owned(own) {
+                owned.insert(partition);
+                let others = ring.preference_list(partition).iter().filter(|peer| **peer != own);
+                pairs.extend(others.map(|peer| (*peer, TreeId { partition, copies })));
+            }
+        }
+
+        let owned: Arc<[PartitionId]> = owned.into_iter().collect();
+        let all = || view.partitions().iter().collect();
+        *lock(&self.known) = if view.version() == 0 { owned.clone() } else { all() };
+        *lock(&self.owned) = owned;
+
+        self.schedule().follow(&pairs, Instant::now());
+        lock(&self.refused).retain(|pair| pairs.contains(pair));
+        lock(&self.traffic).retain(|peer, _| view.members().contains_key(peer));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use rand::SeedableRng;
+
+    use crate::types::Copies;
+
+    #[test]
+    fn records_that_are_refused_again_and_again_are_worth_one_warning_until_the_trees_are_equal() {
+        let sync = SyncState::new(StdRng::seed_from_u64(1));
+        let tree = |partition: u32| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
+        let note = |peer, at, refused| sync.note_refused(NodeId(peer), tree(at), refused);
+        assert_eq!([note(1, 1, true), note(1, 1, true), note(1, 2, true), note(2, 1, true)], [true, false, true, true]);
+        assert!(!note(1, 1, false));
+        assert_eq!([note(1, 1, true), note(1, 2, true)], [true, false]);
+    }
+}

@@ -1,0 +1,72 @@
+//! Going on by a later layout.
+
+use tokio::time::Instant;
+
+use crate::layout::{Layout, Vote};
+use crate::transfer::state_file::{SavedLayout, Turn, save};
+use crate::transfer::{ABSTINENCE, Mover, tasks};
+use crate::wire::rpc::ServeError;
+
+impl Mover {
+    /// Works by this layout from now on, if it is later than the one it works by.
+    pub(crate) async fn adopt(&self, layout: Layout) -> Result<(), ServeError> {
+        if !layout.is_sound() {
+            return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
+        }
+        let turn = self.ownership.writing.clone().lock_owned().await;
+        if layout.version <= self.view().version() {
+            return Ok(());
+        }
+
+        let own = self.own_name();
+        let before = self.view();
+        let (was_member, copied, copied_in) = {
+            let mut state = self.ownership.state();
+            state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
+            // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running
+            // when the first layout came has no such vote, nor has one that has just got its share.
+            let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
+            let may_have_voted = layout.current.has(&own);
+            if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
+                state.abstains_until = Some(Instant::now() + ABSTINENCE);
+            }
+            (state.was_member, state.copied, state.copied_in)
+        };
+
+        let turn = self.keep_first_vote(turn).await?;
+        let kept = SavedLayout { layout: layout.clone(), was_member, copied, copied_in };
+        let turn = save(&self.ownership.files.layout, &kept, turn, &self.env).await?;
+
+        let version = layout.version;
+        let stage = layout.stage();
+        let ended = tasks::ended_by(self, before.layout(), &layout);
+        let began = |layout: &Layout| layout.next.as_ref().map(|next| next.since);
+        if began(&layout) != began(before.layout()) {
+            self.ownership.state().change_began_ms = self.env.wall_ms();
+        }
+
+        self.views.adopt(layout).map_err(|error| ServeError::Invalid(error.to_string()))?;
+        drop(turn);
+        if !ended.is_empty() {
+            self.ownership.tasks.end(self, ended).await;
+        }
+
+        tracing::info!(version, stage = stage.map_or("settled", |stage| stage.as_str()), "working by a new layout");
+        self.ownership.note_obstacles(Vec::new());
+        self.ownership.news.notify_one();
+        Ok(())
+    }
+
+    /// Writes down that this node has not voted yet, before there is a layout on disk: one without a vote is taken for
+    /// a vote that was lost.
+    async fn keep_first_vote(&self, turn: Turn) -> Result<Turn, ServeError> {
+        let first = {
+            let state = self.ownership.state();
+            (state.vote == Vote::default() && state.abstains_until.is_none()).then(Vote::default)
+        };
+        match first {
+            Some(vote) => save(&self.ownership.files.vote, &vote, turn, &self.env).await,
+            None => Ok(turn),
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The jobs of changes of owners.
+
+use std::sync::Arc;
+
+use crate::transfer::{Joining, Mover, cleanup, copy, join, lead};
+
+/// Starts them.
+pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
+    mover.env.job("lead", lead::run(mover.clone()));
+    mover.env.job("copy", copy::run(mover.clone()));
+    mover.env.job("cleanup", cleanup::run(mover.clone()));
+    if let Some(joining) = joining {
+        mover.env.job("join", join::run(mover.clone(), joining));
+    }
+}

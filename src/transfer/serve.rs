@@ -1,0 +1,57 @@
+//! What other nodes and administrators ask about the layout.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use crate::layout::Layout;
+use crate::transfer::propose::ProposeError;
+use crate::transfer::{Mover, impose, propose};
+use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest};
+use crate::wire::rpc::ServeError;
+
+impl Mover {
+    /// Answers a question or order about the layout. Who may ask what is checked before.
+    pub(crate) async fn serve(
+        self: &Arc<Self>,
+        request: LayoutRequest,
+        until: Instant,
+    ) -> Result<LayoutReply, ServeError> {
+        let refused = LayoutReply::Refused;
+        Ok(match request {
+            LayoutRequest::Show => LayoutReply::Show(Box::new(self.show())),
+            LayoutRequest::Tell(layout) => {
+                self.adopt(*layout).await?;
+                LayoutReply::Report(self.report())
+            }
+            LayoutRequest::Confirm(version) => LayoutReply::Report(self.confirm(version).await?),
+            LayoutRequest::Prepare { version, ballot } => {
+                self.prepare(version, ballot).await?.map_or_else(refused, LayoutReply::Prepared)
+            }
+            LayoutRequest::Accept { ballot, layout } => {
+                self.accept(ballot, *layout).await?.map_or_else(refused, |()| LayoutReply::Accepted)
+            }
+            LayoutRequest::Change(order) => match carry_out(self, &order, until).await {
+                Ok(layout) => LayoutReply::Changed(Box::new(layout)),
+                Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
+                Err(ProposeError::Undecided(why)) => return Err(ServeError::Unavailable(why)),
+            },
+        })
+    }
+}
+
+/// Has the layout changed as somebody else asks for, unless that is not safe and it is not asked for despite that.
+async fn carry_out(mover: &Arc<Mover>, order: &ChangeOrder, until: Instant) -> Result<Layout, ProposeError> {
+    let make = |known: &Layout| {
+        mover.view().check_change(&order.change)?;
+        if order.despite == Despite::Nothing {
+            propose::judge(mover, &order.change)?;
+        }
+        order.change.apply(known)
+    };
+
+    if order.despite == Despite::NoMajority {
+        return impose::impose(mover, &order.change, make).await;
+    }
+    propose::change(mover, &order.change, make, until).await
+}

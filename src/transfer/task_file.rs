@@ -1,0 +1,124 @@
+//! Which tasks administrators hold, and which have ended lately, in memory and in a file.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::Base;
+use crate::limits;
+use crate::store::StateFile;
+use crate::transfer::state_file::save;
+use crate::types::NodeName;
+use crate::view::ClusterView;
+use crate::wire::rpc::ServeError;
+use crate::wire::tasks::Task;
+
+/// What is kept.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct SavedTasks {
+    /// Names of tasks that are held.
+    paused: BTreeSet<String>,
+    /// Tasks that have ended, oldest first.
+    ended: VecDeque<Task>,
+}
+
+/// The tasks of one node.
+#[derive(Debug)]
+pub(crate) struct Tasks {
+    kept: Mutex<SavedTasks>,
+    file: StateFile,
+    /// Held while the file is written.
+    writing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Tasks {
+    pub(super) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
+        let file = StateFile::new(data_dir, "tasks", b"DMTASKS1");
+        // It says what an administrator held; without it everything goes on, which harms nobody.
+        let kept = Mutex::new(file.load_value()?.unwrap_or_default());
+        Ok(Self { kept, file, writing: Arc::default() })
+    }
+
+    fn kept(&self) -> MutexGuard<'_, SavedTasks> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_paused(&self, id: &str) -> bool {
+        self.kept().paused.contains(id)
+    }
+
+    /// Those that have ended, oldest first.
+    pub(super) fn ended(&self) -> Vec<Task> {
+        self.kept().ended.iter().cloned().collect()
+    }
+
+    async fn write(&self, base: &Base) -> Result<(), ServeError> {
+        let turn = self.writing.clone().lock_owned().await;
+        let kept = self.kept().clone();
+        save(&self.file, &kept, turn, &base.env).await.map(drop)
+    }
+
+    /// Holds a task, or lets it go on. Durable when this returns.
+    pub(super) async fn hold(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
+        let set =
+            |kept: &mut SavedTasks| if paused { kept.paused.insert(id.to_owned()) } else { kept.paused.remove(id) };
+        let turn = self.writing.clone().lock_owned().await;
+        let mut next = self.kept().clone();
+        if paused && next.paused.len() >= limits::TASKS_PAUSED_MAX {
+            let text = format!("{} tasks are held already: resume one first", limits::TASKS_PAUSED_MAX);
+            return Err(ServeError::Limit(text));
+        }
+        if !set(&mut next) {
+            return Ok(());
+        }
+
+        // It counts once it is on disk. Until then nobody else writes.
+        let _turn = save(&self.file, &next, turn, &base.env).await?;
+        set(&mut self.kept());
+        tracing::warn!(
+            task = id,
+            "{}",
+            if paused { "held by an administrator" } else { "resumed by an administrator" }
+        );
+        Ok(())
+    }
+
+    /// Remembers tasks that have ended.
+    pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
+        {
+            let mut kept = self.kept();
+            for task in tasks {
+                kept.paused.remove(&task.id);
+                kept.ended.retain(|ended| ended.id != task.id);
+                kept.ended.push_back(task);
+            }
+            let over = kept.ended.len().saturating_sub(limits::TASKS_ENDED_MAX);
+            kept.ended.drain(..over);
+        }
+
+        if let Err(error) = self.write(base).await {
+            tracing::warn!(%error, "the tasks that have ended cannot be kept");
+        }
+    }
+
+    /// Whether this node's fetching for the change under way is held.
+    pub(super) fn holds_copying(&self, view: &ClusterView) -> bool {
+        let next = view.layout().next.as_ref();
+        next.is_some_and(|next| self.is_paused(&copy_id(next.since, &view.info().node)))
+    }
+}
+
+pub(super) fn whole_id(since: u64) -> String {
+    format!("layout-{since}")
+}
+
+pub(super) fn copy_id(since: u64, node: &NodeName) -> String {
+    format!("copy-{since}-{node}")
+}
+
+pub(super) fn cleanup_id(version: u64, node: &NodeName) -> String {
+    format!("shed-{version}-{node}")
+}
