@@ -89,7 +89,8 @@ fn home<'a>(path: &str, files: &'a Files<'_>) -> Option<&'a str> {
     let uses = file.code.match_indices("use ").map(|(at, word)| at + word.len()).filter(|at| is_shown(file, *at));
     let statement = uses.filter_map(|at| file.code[at..].split(';').next()).find(shows);
 
-    let inner = statement.and_then(|statement| statement.split("::").next());
+    let from_root = format!("crate::{name}::");
+    let inner = statement.and_then(|statement| statement.trim_start_matches(&from_root).split("::").next());
     let inner = inner.and_then(|inner| files.get_key_value(&format!("{name}::{inner}")));
     Some(inner.map_or(name, |(inner, _)| inner))
 }
@@ -103,18 +104,18 @@ fn a_circle_through_a_folders_own_file_is_found_and_what_that_only_shows_is_none
     };
     assert_eq!(found("pub(crate) use job::run; pub(crate) use other::help;", ""), [""; 0]);
     assert_eq!(found("fn start() { job::run() }", ""), ["src/repair/mod.rs", "src/repair/job.rs"]);
-    let through = found("pub(crate) use other::help;", "use crate::repair::job;");
-    assert_eq!(through, ["src/repair/job.rs", "src/repair/other.rs"]);
+    for shown in ["pub(crate) use other::help;", "pub(crate) use crate::repair::other::help;"] {
+        assert_eq!(found(shown, "use crate::repair::job;"), ["src/repair/job.rs", "src/repair/other.rs"]);
+    }
 }
 
 #[test]
 fn a_circle_is_found_and_a_chain_is_none() {
-    let file = |name: &str, uses: &str| Source::new(format!("src/replica/{name}.rs"), format!("use crate::{uses};"));
-    let folder = || file("mod", "limits");
-    let chain = [folder(), file("a", "replica::b::B"), file("b", "replica::{Whatever, c::C}"), file("c", "limits")];
+    let file = |name: &str, uses: &str| Source::new(format!("src/store/{name}.rs"), format!("use crate::{uses};"));
+    let folder = || file("mod", "store::a::A");
+    let chain = [folder(), file("a", "store::b::B"), file("b", "store::{Whatever, c::C}"), file("c", "limits")];
     assert_eq!(circles(&chain), []);
-    let circle =
-        [folder(), file("a", "replica::b::B"), file("b", "replica::{Whatever, c::C}"), file("c", "replica::b")];
+    let circle = [folder(), file("a", "store::b::B"), file("b", "store::{Whatever, c::C}"), file("c", "store::b")];
     let found = circles(&circle);
-    assert_eq!(found.iter().map(|fault| &*fault.path).collect::<Vec<_>>(), ["src/replica/b.rs", "src/replica/c.rs"]);
+    assert_eq!(found.iter().map(|fault| &*fault.path).collect::<Vec<_>>(), ["src/store/b.rs", "src/store/c.rs"]);
 }
