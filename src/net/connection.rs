@@ -42,7 +42,6 @@ use crate::net::lane::Lane;
 use crate::net::pack;
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
-use crate::net::tls::FIRST_PROTOCOL;
 use crate::net::transit;
 
 /// What is sent to have a peer acknowledge something; nobody reads it.
@@ -122,9 +121,8 @@ pub(crate) struct ConnectionParts {
 
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
-        let is_timed = parts.peer.protocol() > FIRST_PROTOCOL;
         let is_prompt = transit::is_prompt(parts.begun.elapsed(), parts.quic.rtt());
-        let calibrations = if is_timed && !is_prompt { CALIBRATIONS } else { 0 };
+        let calibrations = if parts.peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
 
         let party = parts.counters.census.join(Direction::Out, parts.peer.identity());
         let shared = Arc::new(Shared {

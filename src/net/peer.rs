@@ -10,6 +10,7 @@ use crate::net::identity::Certificate;
 use crate::net::identity::Identity;
 use crate::net::identity::IdentityError;
 use crate::net::tls;
+use crate::net::tls::FIRST_PROTOCOL;
 
 /// Tells the connections of one process apart, as long as they stand. The order means nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +60,11 @@ impl Peer {
     /// Which of this process's connections it is.
     pub fn number(&self) -> ConnectionNumber {
         ConnectionNumber(self.quic.stable_id())
+    }
+
+    /// Whether requests between it and this side say when they were sent: not in the first protocol.
+    pub(super) fn is_timed(&self) -> bool {
+        self.protocol() > FIRST_PROTOCOL
     }
 
     /// The round trip to it, as QUIC estimates it.

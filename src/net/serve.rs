@@ -36,7 +36,6 @@ use crate::net::peer::Peer;
 use crate::net::reply::Replies;
 use crate::net::reply::Responder;
 use crate::net::reply::framed;
-use crate::net::tls::FIRST_PROTOCOL;
 use crate::net::transit::Transit;
 
 /// What answers requests.
@@ -213,8 +212,7 @@ impl<H: Handler> Serving<H> {
     }
 
     fn incoming(&self, head: RequestHead, arrived: Instant, body: Bytes) -> Incoming {
-        let is_timed = self.peer.protocol() > FIRST_PROTOCOL;
-        let late = if is_timed { self.transit.late(head.id, arrived) } else { Duration::ZERO };
+        let late = if self.peer.is_timed() { self.transit.late(head.id, arrived) } else { Duration::ZERO };
         let wait = Duration::from_millis(head.deadline_ms.into()).min(limits::DEADLINE_MAX);
         Incoming { peer: self.peer.clone(), arrived, late, deadline: arrived + wait, body, id: head.id }
     }

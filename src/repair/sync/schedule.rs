@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(0)]), "it was to wait");
     }
 
-    /// A look at all comparisons for each of these steps would take hours.
+    /// A look at all comparisons for each of these steps would be billions of looks.
     #[tokio::test(start_paused = true)]
     async fn the_most_partitions_are_hurried_one_by_one_and_each_comes_once() {
         let now = Instant::now();
