@@ -143,8 +143,25 @@ pub fn decode(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Resu
 /// # Errors
 /// [`RecordError`] when the bytes are no record that this program knows.
 pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
+    decode_with(record, true)
+}
+
+/// Decodes the beginning of such a record, which ends somewhere behind its header. Values are given as empty ones.
+///
+/// # Errors
+/// As [`decode_checked`].
+pub(crate) fn decode_header(beginning: &Bytes) -> Result<Siblings, RecordError> {
+    decode_with(beginning, false)
+}
+
+/// Bytes of a record before its values.
+pub(crate) fn header_bytes(record: &[u8], state: &Siblings) -> usize {
+    record.len().saturating_sub(state.value_bytes())
+}
+
+fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError> {
     match record.first() {
-        Some(&FORMAT) if record.len() >= PREFIX => parse(record).ok_or(RecordError::Malformed),
+        Some(&FORMAT) if record.len() >= PREFIX => parse(record, has_values).ok_or(RecordError::Malformed),
         Some(&format) if format != FORMAT => Err(RecordError::UnknownFormat(format)),
         _ => Err(RecordError::Damaged),
     }
@@ -175,13 +192,14 @@ pub fn digest(record: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn parse(record: &Bytes) -> Option<Siblings> {
+fn parse(record: &Bytes, has_values: bool) -> Option<Siblings> {
     let (header, rest): (Header, &[u8]) = postcard::take_from_bytes(&record[PREFIX..]).ok()?;
     let mut values = record.slice(record.len() - rest.len()..);
     let mut versions = Vec::with_capacity(header.versions.len());
     for version in header.versions {
         let (actor, _) = *header.context.get(usize::try_from(version.actor).ok()?)?;
         let value = match version.value_len {
+            Some(_) if !has_values => Some(Bytes::new()),
             Some(len) => {
                 let len = usize::try_from(len).ok()?;
                 (len <= values.len()).then(|| values.split_to(len)).map(Some)?
@@ -197,7 +215,7 @@ fn parse(record: &Bytes) -> Option<Siblings> {
             supersedes: version.supersedes,
         });
     }
-    values.is_empty().then_some(())?;
+    (values.is_empty() || !has_values).then_some(())?;
     Siblings::from_parts(Context::from_entries(header.context)?, versions)
 }
 

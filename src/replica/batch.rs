@@ -18,7 +18,7 @@ use crate::replica::op::Minting;
 use crate::replica::op::{Apply, Forget, Merged, Mint, Minted, Op, Reap, RemoveHint, Step};
 use crate::replica::replaced::{Replaced, Storing};
 use crate::replica::sent_twice::{self, Name};
-use crate::replica::stored::{Before, Stored};
+use crate::replica::stored::{Before, Stored, Unread};
 use crate::replica::system;
 use crate::stats::crowds;
 use crate::store::{Mutation, StorageKey};
@@ -88,6 +88,11 @@ pub(crate) struct Changed {
 pub(crate) struct Plan {
     /// What to store, all or nothing.
     pub(crate) mutations: Vec<Mutation>,
+    /// For each of these, the bytes of its record's header; 0 for what is no record.
+    pub(crate) headers: Vec<usize>,
+    /// Records of which the header was not enough. If there are any, all else is void: the batch is to be decided again
+    /// with their values.
+    pub(crate) lacks_values: Vec<StorageKey>,
     /// One outcome for each operation, in order.
     pub(crate) outcomes: Vec<Outcome>,
     /// The records among what is stored.
@@ -155,6 +160,7 @@ impl Cell {
 
 /// Decides a batch. `stored` holds what is at each of `storage_keys`.
 pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored>, minter: &mut Minter<'_>) -> Plan {
+    let unread = Unread::among(&storage_keys, &stored);
     let cells = storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, Cell::new(stored)));
     let mut batch = Batch {
         cells: cells.collect(),
@@ -167,6 +173,7 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded } = batch;
+    let lacks_values = unread.needed(|storage_key| cells.get(storage_key).filter(|cell| cell.dirty)?.state.as_ref());
     for (storage_key, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
             cell.record = Some(record::encode(minter.hash, &storage_key.key, state));
@@ -189,6 +196,8 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
     let names = if keeps { minter.replaced.storing(replaced, sent_twice) } else { Storing::default() };
     mutations.extend(minter.replaced.sent_twice.mutations(minter.hash, minter.node, &names.update));
 
+    let mut headers = Vec::with_capacity(mutations.len() + cells.len());
+    headers.resize(mutations.len(), 0);
     let mut changed = Vec::with_capacity(cells.len());
     for (storage_key, cell) in &cells {
         let after = match &cell.record {
@@ -200,13 +209,14 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
             Some(record) => Mutation::Put { slot: storage_key.clone(), value: record.clone() },
             None => Mutation::Delete { slot: storage_key.clone() },
         });
+        headers.push(after.zip(cell.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
         if storage_key.bucket != Bucket::SYSTEM {
             let after = after.and_then(|record| record::digest(record));
             changed.push(Changed { storage_key: storage_key.clone(), before: cell.before, after });
         }
     }
 
-    Plan { mutations, outcomes, changed, names, crowded, cells }
+    Plan { mutations, headers, lacks_values, outcomes, changed, names, crowded, cells }
 }
 
 /// Makes and renews the hints and bucket hints of this batch, now that their records have their final form.

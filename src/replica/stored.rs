@@ -8,7 +8,7 @@ use crate::replica::hint_record;
 use crate::replica::op::Op;
 use crate::store::{Held, StorageKey};
 use crate::types::{Bucket, NodeId};
-use crate::version::Siblings;
+use crate::version::{Dot, Siblings};
 
 /// What was stored at a place before a batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,6 +27,36 @@ pub(crate) struct Stored {
     pub(crate) bytes: Option<Bytes>,
     /// The decoded record; `None` for hints and where nothing is.
     pub(crate) state: Option<Result<Siblings, RecordError>>,
+    /// Whether the record was not read, and both are of its header alone: all of its values seem empty.
+    pub(crate) is_header: bool,
+}
+
+/// The records of a batch that are known by their headers alone, with their versions. A batch that replaces all of
+/// these, as most do, has no use for their values.
+pub(crate) struct Unread(Vec<(StorageKey, Vec<Dot>)>);
+
+impl Unread {
+    /// Whether a batch may be decided by headers. It must be possible to decide it once more, so nothing may be
+    /// remembered of the first time.
+    pub(crate) fn is_allowed(ops: &[Op]) -> bool {
+        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..)))
+    }
+
+    pub(crate) fn among(storage_keys: &[StorageKey], stored: &[Stored]) -> Self {
+        let dots = |stored: &Stored| {
+            stored.state.iter().flatten().flat_map(Siblings::versions).map(|version| version.dot).collect()
+        };
+        let headers = storage_keys.iter().zip(stored).filter(|(_, stored)| stored.is_header);
+        Self(headers.map(|(storage_key, stored)| (storage_key.clone(), dots(stored))).collect())
+    }
+
+    /// Those whose values are needed after all, given what the batch writes.
+    pub(crate) fn needed<'a>(self, written: impl Fn(&StorageKey) -> Option<&'a Siblings>) -> Vec<StorageKey> {
+        let stays = |(storage_key, dots): &(StorageKey, Vec<Dot>)| {
+            written(storage_key).is_none_or(|state| state.versions().iter().any(|version| dots.contains(&version.dot)))
+        };
+        self.0.into_iter().filter(stays).map(|(storage_key, _)| storage_key).collect()
+    }
 }
 
 /// The places a batch of this node has to read.
@@ -70,8 +100,11 @@ pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
 pub(crate) fn decode(hash: &ClusterHash, storage_keys: &[StorageKey], stored: Vec<impl Into<Held>>) -> Vec<Stored> {
     let decode = |(storage_key, held): (&StorageKey, Held)| {
         let record = held.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
-        let state = record.map(|record| decode_one(hash, &storage_key.key, record, held.is_checked));
-        Stored { bytes: held.value, state }
+        let state = record.map(|record| match held.is_header {
+            true => record::decode_header(record),
+            false => decode_one(hash, &storage_key.key, record, held.is_checked),
+        });
+        Stored { bytes: held.value, state, is_header: held.is_header }
     };
     storage_keys.iter().zip(stored.into_iter().map(Into::into)).map(decode).collect()
 }

@@ -11,15 +11,15 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
 use crate::replica::Write;
-use crate::replica::batch::{Changed, Minter, Named, Outcome, plan};
+use crate::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record;
 use crate::replica::op::{Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, Reap, RemoveHint, Step, fitting};
 use crate::replica::replaced::Replaced;
-use crate::replica::stored::{Before, damaged as count_damaged, decode, storage_keys};
+use crate::replica::stored::{Before, Unread, damaged as count_damaged, decode, storage_keys};
 use crate::replica::system;
 use crate::replica::writes::gather;
-use crate::store::{Mutation, StorageKey, UNREADABLE};
+use crate::store::{Held, Mutation, StorageKey, UNREADABLE};
 use crate::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
 use crate::wire::rpc::ServeError;
@@ -31,6 +31,10 @@ pub(crate) struct Bench {
     pub(crate) epoch: Epoch,
     pub(crate) clock: Clock,
     pub(crate) stored: BTreeMap<StorageKey, Bytes>,
+    /// Where the header of each record ends, if batches are decided by these.
+    pub(crate) headers: Option<BTreeMap<StorageKey, usize>>,
+    /// How often a header was not enough.
+    pub(crate) read_whole: usize,
     pub(crate) sequence: u64,
     pub(crate) forgotten: Forgotten,
     pub(crate) replaced: Replaced,
@@ -73,6 +77,8 @@ impl Bench {
             epoch: Epoch(1),
             clock,
             stored,
+            headers: None,
+            read_whole: 0,
             sequence,
             forgotten,
             replaced: Replaced::new(Epoch(1)),
@@ -93,11 +99,18 @@ impl Bench {
         targets.iter().map(|target| hint_record::storage_key(*target, &of)).collect()
     }
 
-    pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
+    /// Decides a batch as the write loop does: with these records read whole.
+    fn plan(&mut self, ops: &[Op], whole: &[StorageKey]) -> Plan {
         let storage_keys = storage_keys(ops, self.node);
-        let stored: Vec<Option<Bytes>> =
-            storage_keys.iter().map(|storage_key| self.stored.get(storage_key).cloned()).collect();
-        let stored = decode(&self.hash, &storage_keys, stored);
+        let held = |storage_key| {
+            let value = self.stored.get(storage_key).cloned();
+            let header = self.headers.as_ref().and_then(|headers| headers.get(storage_key));
+            match value.clone().zip(header.filter(|_| Unread::is_allowed(ops) && !whole.contains(storage_key))) {
+                Some((value, &end)) => Held { value: Some(value.slice(..end)), is_checked: true, is_header: true },
+                None => value.into(),
+            }
+        };
+        let stored = decode(&self.hash, &storage_keys, storage_keys.iter().map(held).collect());
         let mut minter = Minter {
             hash: &self.hash,
             node: self.node,
@@ -109,9 +122,21 @@ impl Bench {
             forgotten: &mut self.forgotten,
             replaced: &self.replaced,
         };
-        let mut plan = plan(ops, storage_keys, stored, &mut minter);
+        let plan = plan(ops, storage_keys, stored, &mut minter);
+        if plan.lacks_values.is_empty() {
+            return plan;
+        }
+        self.read_whole += plan.lacks_values.len();
+        self.plan(ops, &[whole, &plan.lacks_values].concat())
+    }
+
+    pub(crate) fn run(&mut self, ops: &[Op]) -> Vec<Result<Option<Minted>, ServeError>> {
+        let mut plan = self.plan(ops, &[]);
         let before = self.digests();
-        for mutation in std::mem::take(&mut plan.mutations) {
+        for (mutation, &header) in std::mem::take(&mut plan.mutations).into_iter().zip(&plan.headers) {
+            if let Some(headers) = self.headers.as_mut().filter(|_| header > 0) {
+                headers.insert(mutation.storage_key().clone(), header);
+            }
             match mutation {
                 Mutation::Put { slot: storage_key, value } => drop(self.stored.insert(storage_key, value)),
                 Mutation::Delete { slot: storage_key } => drop(self.stored.remove(&storage_key)),
@@ -236,6 +261,7 @@ fn replay(mut digests: BTreeMap<StorageKey, u64>, changed: Vec<Changed>) -> BTre
 mod bucket_hints;
 mod cleanup;
 mod gaps;
+mod headers;
 pub(crate) mod reap;
 mod twins;
 mod unsynced;

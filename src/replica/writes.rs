@@ -20,10 +20,11 @@ use crate::replica::op::{self, Mint, Minting, Op};
 use crate::replica::read_gate::ReadGate;
 use crate::replica::replaced::Shared;
 use crate::replica::sent_twice::{self, SentTwice};
+use crate::replica::stored::Unread;
 use crate::replica::trees::Trees;
 use crate::replica::{hint_record, stored, system};
 use crate::stats::{Call, Meters, Stage};
-use crate::store::{Engine, Mutation, StoreError};
+use crate::store::{Engine, StorageKey, StoreError};
 use crate::types::{Epoch, NodeId};
 use crate::version::Clock;
 use crate::wire::rpc::ServeError;
@@ -95,7 +96,7 @@ impl Writer {
 
         let mut result = Ok(None);
         for _ in 0..EPOCH_TRIES {
-            result = self.try_write(&ops).await;
+            result = self.write_once(&ops).await;
             if !matches!(result, Ok(None)) {
                 break;
             }
@@ -168,7 +169,18 @@ impl Writer {
     }
 
     /// Decides and stores a batch. `None` when the storage lost its epoch meanwhile: nothing was written.
-    async fn try_write(&mut self, ops: &[Op]) -> Result<Option<Plan>, ServeError> {
+    async fn write_once(&mut self, ops: &[Op]) -> Result<Option<Plan>, ServeError> {
+        let mut whole = Vec::new();
+        loop {
+            match self.try_write(ops, &whole).await? {
+                Some(plan) if !plan.lacks_values.is_empty() => whole.extend(plan.lacks_values),
+                done => return Ok(done),
+            }
+        }
+    }
+
+    /// The same with these records read whole, and the others perhaps not. A plan that lacks values is not stored.
+    async fn try_write(&mut self, ops: &[Op], whole: &[StorageKey]) -> Result<Option<Plan>, ServeError> {
         if !self.floor_known && !self.read_floor().await? {
             return Ok(None);
         }
@@ -176,7 +188,8 @@ impl Writer {
         let storage_keys = stored::storage_keys(ops, self.node);
         let mut epoch = self.engine.epoch();
         let began = Instant::now();
-        let read = self.engine.get_to_write(&storage_keys).await;
+        let by_headers = Unread::is_allowed(ops);
+        let read = self.engine.get_to_write(&storage_keys, |of| by_headers && !whole.contains(of)).await;
         self.meters.stored(Call::Read, began.elapsed(), &read);
         let (stored, is_remembered) = match read {
             Err(StoreError::EpochChanged) => return Ok(None),
@@ -216,12 +229,15 @@ impl Writer {
             batch::plan(ops, storage_keys, stored, &mut minter)
         };
 
-        let mutations = std::mem::take(&mut plan.mutations);
+        if !plan.lacks_values.is_empty() {
+            return Ok(Some(plan));
+        }
+
         let synced = !ops.iter().all(Op::may_be_unsynced);
-        if !mutations.is_empty() {
+        if !plan.mutations.is_empty() {
             self.unsynced |= !synced;
             let landing = self.trees.begin(epoch, std::mem::take(&mut plan.changed));
-            let written = store(&self.engine, &self.meters, epoch, mutations, synced).await;
+            let written = store(&self.engine, &self.meters, epoch, &mut plan, synced).await;
             landing.end(&written);
             batch.end(&written, plan.written());
 
@@ -267,12 +283,13 @@ async fn store(
     engine: &Engine,
     meters: &Meters,
     epoch: Epoch,
-    mutations: Vec<Mutation>,
+    plan: &mut Plan,
     synced: bool,
 ) -> Result<(), StoreError> {
     let began = Instant::now();
+    let (mutations, headers) = (std::mem::take(&mut plan.mutations), std::mem::take(&mut plan.headers));
     // Whatever a plan stores was encoded here, or checked when it came.
-    let written = engine.write_checked(epoch, mutations, synced).await;
+    let written = engine.write_checked(epoch, mutations, headers, synced).await;
     meters.stored(Call::Write, began.elapsed(), &written);
     written
 }

@@ -71,7 +71,7 @@ impl Cache {
         let mut value = Bytes::from_owner(record.bytes.clone());
         value.truncate(record.value_end as usize);
         value.advance(key.len());
-        Some(Held { value: Some(value), is_checked: record.is_checked })
+        Some(Held { value: Some(value), is_checked: record.is_checked, is_header: false })
     }
 
     /// Keeps a copy of a value in place of the one before. One that is too large is forgotten instead.
@@ -108,6 +108,11 @@ impl Cache {
         if let Some(record) = self.tables[table(hash)].get_mut(&hash) {
             record.is_known = false;
         }
+    }
+
+    /// Room for this many bytes from the next record on.
+    pub(super) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
     }
 
     pub(super) fn clear(&mut self) {
@@ -160,7 +165,7 @@ mod tests {
                 if let Some((byte, length)) = value {
                     let value = Bytes::from(vec![byte; length]);
                     cache.put(Bucket(bucket), &[key], &value, byte < 128);
-                    latest.insert((bucket, key), Held { value: Some(value), is_checked: byte < 128 });
+                    latest.insert((bucket, key), Held { value: Some(value), is_checked: byte < 128, is_header: false });
                 } else {
                     cache.forget(Bucket(bucket), &[key]);
                     latest.remove(&(bucket, key));

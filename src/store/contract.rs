@@ -178,10 +178,10 @@ async fn later_changes_of_a_batch_hold(engine: &Engine) {
 async fn what_was_not_checked_is_never_given_as_checked(engine: &Engine) {
     let storage_keys = [storage_key(42, "a"), storage_key(42, "b")];
     let checked = async || {
-        let (held, _) = engine.get_to_write(&storage_keys).await.unwrap();
+        let (held, _) = engine.get_to_write(&storage_keys, |_| false).await.unwrap();
         held.iter().map(|held| held.is_checked).collect::<Vec<_>>()
     };
-    engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], true).await.unwrap();
+    engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
     // An engine without memory has forgotten it already.
     let before = checked().await;
     engine.write(engine.epoch(), vec![put(42, "b", "y")]).await.unwrap();

@@ -150,11 +150,13 @@ pub(crate) struct Held {
     pub(crate) value: Option<Bytes>,
     /// Whether it was in the memory of this process ever since it came by [`Engine::write_checked`].
     pub(crate) is_checked: bool,
+    /// Whether it is only the beginning of the value, which holds its header: see [`Engine::get_to_write`].
+    pub(crate) is_header: bool,
 }
 
 impl From<Option<Bytes>> for Held {
     fn from(value: Option<Bytes>) -> Self {
-        Self { value, is_checked: false }
+        Self { value, is_checked: false, is_header: false }
     }
 }
 
@@ -298,11 +300,14 @@ impl Engine {
     }
 
     async fn read<T: From<Held> + Send + 'static>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
+        self.check_read(storage_keys)?;
+        each!(self, engine => engine.get_many(storage_keys).await)
+    }
+
+    fn check_read(&self, storage_keys: &[StorageKey]) -> Result<(), StoreError> {
+        let buckets = each!(self, engine => engine.buckets());
         check_count(storage_keys.len())?;
-        each!(self, engine => {
-            storage_keys.iter().try_for_each(|storage_key| check_storage_key(storage_key, engine.buckets()))?;
-            engine.get_many(storage_keys).await
-        })
+        storage_keys.iter().try_for_each(|storage_key| check_storage_key(storage_key, buckets))
     }
 
     /// The same records, with whether they need to be checked.
@@ -312,7 +317,17 @@ impl Engine {
 
     /// The same records for somebody who writes next what follows from them, and whether Redis was taken at its word of
     /// before: then it is [`Engine::write`], or [`Engine::confirm`], that asks whether it still has them.
-    pub(crate) async fn get_to_write(&self, storage_keys: &[StorageKey]) -> Result<(Vec<Held>, bool), StoreError> {
+    ///
+    /// Where a record would have to be read from disk and its header is enough, that may be all that is given.
+    pub(crate) async fn get_to_write(
+        &self,
+        storage_keys: &[StorageKey],
+        is_header_enough: impl Fn(&StorageKey) -> bool,
+    ) -> Result<(Vec<Held>, bool), StoreError> {
+        if let Self::Embedded(engine) = self {
+            self.check_read(storage_keys)?;
+            return Ok((engine.get_to_write(storage_keys, is_header_enough).await?, false));
+        }
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
             && let Some(known) = engine.remember(storage_keys)
@@ -335,13 +350,7 @@ impl Engine {
     /// The same records if all of them are in memory, so that nobody needs to wait for them. `None` says nothing about
     /// them.
     pub(crate) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
-        let buckets = each!(self, engine => engine.buckets());
-        if storage_keys.len() > limits::STORE_CALL_MAX
-            || storage_keys.iter().any(|storage_key| check_storage_key(storage_key, buckets).is_err())
-        {
-            return None;
-        }
-
+        self.check_read(storage_keys).ok()?;
         match self {
             Self::Memory(engine) => engine.recall(storage_keys),
             Self::Embedded(engine) => engine.recall(storage_keys),
@@ -357,7 +366,7 @@ impl Engine {
     /// [`StoreError::EpochChanged`] when the storage is not at `epoch`; then nothing was written. After
     /// [`StoreError::Unavailable`] and [`StoreError::Timeout`] the batch may have been applied; reads tell.
     pub async fn write(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Terms::SYNCED).await
+        self.apply(epoch, batch, Vec::new(), Terms::SYNCED).await
     }
 
     /// As [`Engine::write`], but the changes may wait until they are on disk for a later [`Engine::write`], or
@@ -366,27 +375,35 @@ impl Engine {
     /// # Errors
     /// As [`Engine::write`].
     pub async fn write_unsynced(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Terms { synced: false, is_checked: false }).await
+        self.apply(epoch, batch, Vec::new(), Terms { synced: false, is_checked: false }).await
     }
 
     /// As one of these, for somebody who knows all values to be good, and need not check them again while they are in
-    /// memory: [`Engine::get_to_write`] says which are.
+    /// memory: [`Engine::get_to_write`] says which are. `headers` says for each change, or for the first ones, how many
+    /// bytes at the beginning of its value are its header; 0 where it has none.
     pub(crate) async fn write_checked(
         &self,
         epoch: Epoch,
         batch: Vec<Mutation>,
+        headers: Vec<usize>,
         synced: bool,
     ) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Terms { synced, is_checked: true }).await
+        self.apply(epoch, batch, headers, Terms { synced, is_checked: true }).await
     }
 
-    async fn apply(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
+    async fn apply(
+        &self,
+        epoch: Epoch,
+        batch: Vec<Mutation>,
+        headers: Vec<usize>,
+        terms: Terms,
+    ) -> Result<(), StoreError> {
         check_count(batch.len())?;
         each!(self, engine => batch.iter().try_for_each(|mutation| check_mutation(mutation, engine.buckets())))?;
         match self {
             // Memory has no disk, and Redis syncs by a schedule of its own.
             Self::Memory(engine) => engine.write(epoch, batch, terms).await,
-            Self::Embedded(engine) => engine.write(epoch, batch, terms).await,
+            Self::Embedded(engine) => engine.write(epoch, batch, headers, terms).await,
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.write(epoch, batch, terms).await,
         }

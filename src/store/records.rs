@@ -32,7 +32,9 @@ impl Records {
     /// What is at these places, in the order asked for.
     pub(crate) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Vec<T> {
         let get = |storage_key: &StorageKey| match self.records.get(&(storage_key.bucket, storage_key.key.clone())) {
-            Some(Record { value, is_checked }) => Held { value: Some(value.clone()), is_checked: *is_checked },
+            Some(Record { value, is_checked }) => {
+                Held { value: Some(value.clone()), is_checked: *is_checked, is_header: false }
+            }
             None => Held::default(),
         };
         storage_keys.iter().map(|storage_key| get(storage_key).into()).collect()

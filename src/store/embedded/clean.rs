@@ -16,6 +16,7 @@ use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
+use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
 use crate::store::embedded::index::Index;
 use crate::store::embedded::index::Key;
@@ -32,12 +33,13 @@ pub(super) struct Moved {
     bucket: Bucket,
     key: Key,
     value: Option<Bytes>,
+    header: HeaderLength,
 }
 
 impl Moved {
     pub(super) fn entry(&self) -> Entry<'_> {
         let content = self.value.as_ref().map_or(Content::Lost, |value| Content::Value(value));
-        Entry { bucket: self.bucket, key: &self.key, content }
+        Entry { bucket: self.bucket, key: &self.key, content, header: self.header }
     }
 }
 
@@ -101,7 +103,7 @@ impl Log {
         left.truncate(limits::STORE_CALL_MAX);
         for (bucket, key) in left {
             match read(shared, bucket, &key, &mut self.cleaner.failures) {
-                Ok(Some(value)) => moved.push(Moved { bucket, key, value }),
+                Ok(Some(value)) => moved.push(Moved { bucket, key, value, header: HeaderLength::NONE }),
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "reading a record of the storage's oldest file"),
             }
@@ -159,7 +161,7 @@ impl Cleaner {
             let bucket = listed.bucket;
             let key = Key::from_slice(listed.key);
             if let Some(value) = read(shared, bucket, &key, &mut self.failures)? {
-                moved.push(Moved { bucket, key, value });
+                moved.push(Moved { bucket, key, value, header: listed.header });
             }
         }
 

@@ -36,7 +36,9 @@ use crate::store::embedded::disk::Disk;
 use crate::store::embedded::format;
 use crate::store::embedded::format::Content;
 use crate::store::embedded::format::Entry;
+use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
+use crate::store::embedded::index::Index;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Need;
 use crate::store::embedded::log::Shared;
@@ -91,13 +93,22 @@ impl EngineCore {
             return None;
         }
         let index = self.shared.read();
-        let known = |storage_key: &StorageKey| match index.find(storage_key.bucket, &storage_key.key) {
-            Found::Nothing => Some(Held::default()),
-            Found::Value(value, is_checked) => Some(Held { value: Some(value), is_checked }),
-            Found::Lost => Some(Some(UNREADABLE).into()),
-            Found::Stored(..) => None,
-        };
-        storage_keys.iter().map(|storage_key| known(storage_key).map(T::from)).collect()
+        storage_keys.iter().map(|storage_key| in_memory(&index, storage_key).map(T::from)).collect()
+    }
+
+    /// Of each record what memory can tell: all of it, or else its header where that is enough.
+    pub(super) fn recall_each(
+        &self,
+        storage_keys: &[StorageKey],
+        is_enough: impl Fn(&StorageKey) -> bool,
+    ) -> Result<Vec<Option<Held>>, StoreError> {
+        self.check_open()?;
+        let index = self.shared.read();
+        let header = |of: &StorageKey| index.header(of.bucket, &of.key).filter(|held| !held.is_header || is_enough(of));
+        Ok(storage_keys
+            .iter()
+            .map(|storage_key| in_memory(&index, storage_key).or_else(|| header(storage_key)))
+            .collect())
     }
 
     /// Reads the records, in order.
@@ -134,7 +145,7 @@ impl EngineCore {
         loop {
             let (place, file) = match found {
                 Found::Nothing => return Ok(Held::default()),
-                Found::Value(value, is_checked) => return Ok(Held { value: Some(value), is_checked }),
+                Found::Value(value, is_checked) => return Ok(Held { is_checked, ..Some(value).into() }),
                 Found::Lost => return Ok(Some(UNREADABLE).into()),
                 Found::Stored(place, file) => (place, file),
             };
@@ -156,13 +167,13 @@ impl EngineCore {
     }
 
     /// Applies a batch at the given epoch; one that need not be synced goes to disk with the next that is.
-    pub(super) fn write(&self, epoch: Epoch, mutations: &[Mutation], terms: Terms) -> Result<(), StoreError> {
+    pub(super) fn write(&self, epoch: Epoch, batch: Batch<'_>, terms: Terms) -> Result<(), StoreError> {
         let _beat = self.pulse.begin();
         let mut log = self.writer();
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);
         }
-        self.commit(&mut log, mutations, Terms { synced: terms.synced && self.synced(), ..terms })
+        self.commit(&mut log, batch, Terms { synced: terms.synced && self.synced(), ..terms })
     }
 
     /// Deletes up to [`limits::STORE_DELETE_STEP`] records of a bucket. Returns how many there were.
@@ -178,7 +189,8 @@ impl EngineCore {
         let deletions: Vec<_> = listed.into_iter().map(gone).collect();
 
         if !deletions.is_empty() {
-            self.commit(&mut log, &deletions, Terms { synced: self.synced(), is_checked: false })?;
+            let batch = Batch { mutations: &deletions, headers: &[] };
+            self.commit(&mut log, batch, Terms { synced: self.synced(), is_checked: false })?;
         }
         Ok(deletions.len() as u64)
     }
@@ -194,7 +206,7 @@ impl EngineCore {
 
         let epoch = epoch::fresh(&self.env, &[Some(from)]);
         self.epoch.store(epoch.0, Ordering::Release);
-        self.commit(&mut log, &[], Terms::SYNCED)?;
+        self.commit(&mut log, Batch::default(), Terms::SYNCED)?;
 
         drop(log);
         self.save_position(false).map_err(|error| unavailable(&error))?;
@@ -215,34 +227,34 @@ impl EngineCore {
     }
 
     /// Writes a batch, with a share of what the oldest file still holds.
-    fn commit(&self, log: &mut Log, mutations: &[Mutation], terms: Terms) -> Result<(), StoreError> {
+    fn commit(&self, log: &mut Log, batch: Batch<'_>, terms: Terms) -> Result<(), StoreError> {
         self.check_open()?;
-        let only_deletes = mutations.iter().all(|mutation| matches!(mutation, Mutation::Delete { .. }));
+        let only_deletes = batch.mutations.iter().all(|mutation| matches!(mutation, Mutation::Delete { .. }));
         self.check_writable(only_deletes)?;
         let need = if only_deletes { Need::Upkeep } else { Need::Records };
 
         let is_crowded = log.is_crowded(&self.shared.read());
-        let size = format::length(mutations.iter().map(entry));
+        let size = format::length(batch.entries());
         let moved = if is_crowded {
             log.clean(&self.shared, limits::STORE_CLEAN_SHARE * size + limits::STORE_CLEAN_MIN)
         } else {
             Vec::new()
         };
-        self.append(log, &moved, mutations, terms, need)
+        self.append(log, &moved, batch, terms, need)
     }
 
     fn append(
         &self,
         log: &mut Log,
         moved: &[Moved],
-        mutations: &[Mutation],
+        batch: Batch<'_>,
         terms: Terms,
         need: Need,
     ) -> Result<(), StoreError> {
         let trailer = self.next_trailer(false);
         let files = log.number;
         // What is new comes last, so that it holds.
-        let entries = moved.iter().map(Moved::entry).chain(mutations.iter().map(entry));
+        let entries = moved.iter().map(Moved::entry).chain(batch.entries());
         let written = log.append(&self.shared, &trailer, entries, (terms, need));
 
         if log.number != files {
@@ -270,7 +282,7 @@ impl EngineCore {
 
         let moved = log.clean(&self.shared, limits::STORE_CLEAN_PIECE);
         let terms = Terms { synced: self.synced(), is_checked: false };
-        self.append(&mut log, &moved, &[], terms, Need::Upkeep)?;
+        self.append(&mut log, &moved, Batch::default(), terms, Need::Upkeep)?;
         Ok(true)
     }
 
@@ -391,13 +403,36 @@ impl EngineCore {
     }
 }
 
-fn entry(mutation: &Mutation) -> Entry<'_> {
-    let StorageKey { bucket, key } = mutation.storage_key();
-    let content = match mutation {
-        Mutation::Put { value, .. } => Content::Value(value),
-        Mutation::Delete { .. } => Content::Deleted,
-    };
-    Entry { bucket: *bucket, key, content }
+/// What is to be written at once.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Batch<'a> {
+    pub(super) mutations: &'a [Mutation],
+    /// For each of them, or of the first ones, the bytes of its value's header.
+    pub(super) headers: &'a [usize],
+}
+
+impl<'a> Batch<'a> {
+    fn entries(self) -> impl Iterator<Item = Entry<'a>> + Clone {
+        self.mutations.iter().enumerate().map(move |(at, mutation)| {
+            let StorageKey { bucket, key } = mutation.storage_key();
+            let content = match mutation {
+                Mutation::Put { value, .. } => Content::Value(value),
+                Mutation::Delete { .. } => Content::Deleted,
+            };
+            let header = self.headers.get(at).map_or(HeaderLength::NONE, |bytes| HeaderLength::of(*bytes));
+            Entry { bucket: *bucket, key, content, header }
+        })
+    }
+}
+
+/// A record, if memory alone can tell it.
+fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<Held> {
+    match index.find(storage_key.bucket, &storage_key.key) {
+        Found::Nothing => Some(Held::default()),
+        Found::Value(value, is_checked) => Some(Held { is_checked, ..Some(value).into() }),
+        Found::Lost => Some(Some(UNREADABLE).into()),
+        Found::Stored(..) => None,
+    }
 }
 
 fn unavailable(error: &io::Error) -> StoreError {

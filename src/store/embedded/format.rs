@@ -25,7 +25,7 @@
 //! |---|---|---|
 //! | 0 | 8 | checksum of the value |
 //! | 8 | 4, 4, 2 | bucket, length of the value, length of the key |
-//! | 18 | 1, 1 | see [`Kind`]; 0 |
+//! | 18 | 1, 1 | see [`Kind`]; length of the value's header in 16 bytes, rounded up, or 0 |
 //! | 20 | | key |
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -45,6 +45,8 @@ pub(crate) const ENTRY: usize = 20;
 /// Frames begin at multiples of this, which makes them quick to look for.
 pub(crate) const ALIGNMENT: u64 = ALIGNED as u64;
 const ALIGNED: usize = 8;
+/// Headers are kept in multiples of this: one byte says how long they are, and the next one mostly fits the same room.
+const HEADER_GRAIN: usize = 16;
 
 /// The version of the format; the one before it was a database of fjall's.
 pub(crate) const VERSION: u8 = 2;
@@ -233,6 +235,21 @@ pub(crate) struct Entry<'a> {
     pub(crate) bucket: Bucket,
     pub(crate) key: &'a [u8],
     pub(crate) content: Content<'a>,
+    pub(crate) header: HeaderLength,
+}
+
+/// How much of a value's beginning is its *header*: all that the writer of the next value needs to know of it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct HeaderLength(u8);
+
+impl HeaderLength {
+    /// Of a value that has no header.
+    pub(crate) const NONE: Self = Self(0);
+
+    /// At least so many bytes. One that is too long to be told is none.
+    pub(crate) fn of(bytes: usize) -> Self {
+        u8::try_from(bytes.div_ceil(HEADER_GRAIN)).map_or(Self::NONE, Self)
+    }
 }
 
 /// A record as the list at the beginning of a frame has it.
@@ -245,6 +262,19 @@ pub(crate) struct Listed<'a> {
     pub(crate) offset: u64,
     pub(crate) length: u32,
     pub(crate) checksum: u64,
+    pub(crate) header: HeaderLength,
+}
+
+impl Listed<'_> {
+    /// Bytes at the beginning of the value that hold its header.
+    pub(crate) fn header_bytes(&self) -> usize {
+        (usize::from(self.header.0) * HEADER_GRAIN).min(self.length as usize)
+    }
+
+    /// Its value, if the frame is there with its values.
+    pub(crate) fn value<'a>(&self, frame: &'a [u8]) -> Option<&'a [u8]> {
+        frame.get(usize::try_from(self.offset).ok()?..)?.get(..self.length as usize)
+    }
 }
 
 /// What a record is.
@@ -279,7 +309,7 @@ pub(crate) fn frame<'a>(
     let mut frame = Vec::with_capacity(usize::try_from(length(entries.clone())).unwrap_or(0));
     frame.resize(HEAD, 0);
 
-    for Entry { bucket, key, content } in entries.clone() {
+    for Entry { bucket, key, content, header } in entries.clone() {
         let (kind, checksum, length) = match content {
             Content::Value(value) => (Kind::Value, checksum(value), value.len()),
             Content::Deleted => (Kind::Deleted, 0, 0),
@@ -289,7 +319,7 @@ pub(crate) fn frame<'a>(
         frame.extend_from_slice(&bucket.0.to_le_bytes());
         frame.extend_from_slice(&narrow(length).to_le_bytes());
         frame.extend_from_slice(&u16::try_from(key.len()).unwrap_or(0).to_le_bytes());
-        frame.extend_from_slice(&[kind as u8, 0]);
+        frame.extend_from_slice(&[kind as u8, header.0]);
         frame.extend_from_slice(key);
     }
 
@@ -358,6 +388,7 @@ impl Entries {
             offset: self.value,
             length,
             checksum: u64::from_le_bytes(array(entry, 0)?),
+            header: HeaderLength(*entry.get(19)?),
         };
 
         self.at += key.end;
@@ -385,10 +416,11 @@ mod tests {
     };
 
     fn entries() -> [Entry<'static>; 3] {
+        let header = HeaderLength::NONE;
         [
-            Entry { bucket: Bucket(7), key: b"key", content: Content::Value(b"value") },
-            Entry { bucket: Bucket::SYSTEM, key: b"k", content: Content::Deleted },
-            Entry { bucket: Bucket(8), key: b"l", content: Content::Lost },
+            Entry { bucket: Bucket(7), key: b"key", content: Content::Value(b"value"), header },
+            Entry { bucket: Bucket::SYSTEM, key: b"k", content: Content::Deleted, header },
+            Entry { bucket: Bucket(8), key: b"l", content: Content::Lost, header },
         ]
     }
 
@@ -419,6 +451,17 @@ mod tests {
                 "ffffff00000000010002006b00000000000000000800000000000000010003006c76616c75650000",
             )
         );
+    }
+
+    #[test]
+    fn the_length_of_a_header_is_one_byte_and_never_more_than_the_value() {
+        for (header, value, byte, kept) in [(0, 99, 0, 0), (17, 99, 2, 32), (17, 20, 2, 20), (4081, 5000, 0, 0)] {
+            let content = Content::Value(&vec![7; value]);
+            let entry = Entry { bucket: Bucket(7), key: b"key", content, header: HeaderLength::of(header) };
+            let frame = frame(&SEAL, 1, 0, [entry].into_iter());
+            let listed = Entries::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
+            assert_eq!((frame[HEAD + 19], listed.header_bytes()), (byte, kept));
+        }
     }
 
     #[test]

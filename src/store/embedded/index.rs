@@ -1,5 +1,5 @@
-//! Where each record lies: all keys in memory, in order, and of the values those that were used lately or are not on
-//! disk yet.
+//! Where each record lies: all keys in memory, in order, with their headers as far as there is room, and of the values
+//! those that were used lately or are not on disk yet.
 //!
 //! It learns what it knows from frames alone, in the order in which they were written: at the start those that are read
 //! back, later each batch. It reads no file.
@@ -25,6 +25,8 @@ use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::format::Listed;
+use crate::store::embedded::headers::Header;
+use crate::store::embedded::headers::Headers;
 use crate::store::prefix_end;
 use crate::types::Bucket;
 use crate::types::Partitions;
@@ -39,6 +41,38 @@ pub(crate) struct Place {
     pub(crate) offset: u32,
     pub(crate) length: u32,
     pub(super) checksum: u64,
+}
+
+/// What the index has of a record.
+#[derive(Clone)]
+struct Indexed {
+    place: Place,
+    header: Header,
+}
+
+/// Bytes of memory that an index may take beside its keys.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    /// For values and headers together.
+    pub(crate) all: usize,
+    /// For headers, which come first.
+    pub(crate) headers: usize,
+}
+
+impl Room {
+    /// Values keep half of it: reads have no use for headers.
+    pub(crate) fn of(cache_bytes: usize) -> Self {
+        Self { all: cache_bytes, headers: cache_bytes / 2 }
+    }
+}
+
+/// What a frame comes with beside its head and entries.
+#[derive(Clone, Copy)]
+pub(super) enum Beside<'a> {
+    /// Its values, and as [`Held`] says whether they were checked.
+    Values { is_checked: bool },
+    /// The headers of its values, one behind the other; none if they could not be read.
+    Headers(&'a [u8]),
 }
 
 /// The length of a value that could not be read when its file was used again.
@@ -78,11 +112,13 @@ pub(super) struct Unsynced {
 
 pub(crate) struct Index {
     /// By bucket; that of the hints is the last.
-    buckets: Vec<BTreeMap<Key, Place>>,
+    buckets: Vec<BTreeMap<Key, Indexed>>,
     pub(crate) files: BTreeMap<u32, Stored>,
     /// All of them are in the newest file, or were to be.
     pub(super) unsynced: Vec<Unsynced>,
     cache: Cache,
+    headers: Headers,
+    room: Room,
     keys: u64,
     live: u64,
 }
@@ -99,49 +135,58 @@ impl Stored {
 }
 
 impl Index {
-    pub(super) fn new(buckets: Partitions, cache_bytes: usize) -> Self {
+    pub(super) fn new(buckets: Partitions, room: Room) -> Self {
         Self {
             buckets: vec![BTreeMap::new(); buckets.count() as usize + 1],
             files: BTreeMap::new(),
             unsynced: Vec::new(),
-            cache: Cache::new(cache_bytes),
+            cache: Cache::new(room.all),
+            headers: Headers::new(room.headers),
+            room,
             keys: 0,
             live: 0,
         }
     }
 
-    /// Learns what a frame says that lies at this place. It may end behind its entries; its values are kept if they are
-    /// there, and as [`Held`] says whether they were checked.
-    pub(super) fn learn(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], is_checked: bool) {
+    /// Learns what a frame says that lies at this place.
+    pub(super) fn learn(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], mut beside: Beside<'_>) {
         let Some(listed) = frame.get(..HEAD + head.entries as usize) else { return };
         let mut entries = Entries::new(head);
         while let Some(entry) = entries.next(listed) {
+            let (value, header) = match &mut beside {
+                Beside::Values { is_checked } => {
+                    let value = entry.value(frame).filter(|value| !value.is_empty());
+                    (value.zip(Some(*is_checked)), value.map(|value| &value[..entry.header_bytes()]))
+                }
+                Beside::Headers(headers) => (None, headers.split_off(..entry.header_bytes())),
+            };
+
             match entry.kind {
                 Kind::Deleted => self.remove(entry.bucket, entry.key),
-                Kind::Value | Kind::Lost => self.put((file, at), &entry, frame, is_checked),
+                Kind::Value => self.put((file, at), &entry, value, header.unwrap_or_default()),
+                Kind::Lost => self.put((file, at), &entry, None, &[]),
             }
         }
 
+        self.cache.resize(self.room.all.saturating_sub(self.headers.bytes()));
         if let Some(stored) = self.files.get_mut(&file) {
             stored.end = stored.end.max(at + head.length());
         }
     }
 
-    fn put(&mut self, (file, at): (u32, u64), entry: &Listed<'_>, frame: &[u8], is_checked: bool) {
+    fn put(&mut self, (file, at): (u32, u64), entry: &Listed<'_>, value: Option<(&[u8], bool)>, header: &[u8]) {
         // Frames are no longer than places are wide.
         let offset = u32::try_from(at + entry.offset).unwrap_or(u32::MAX);
         let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
         let place = Place { file, offset, length, checksum: entry.checksum };
-        let Some(bucket) = storage_key_of(&self.buckets, entry.bucket) else { return };
+        let Some(bucket) = list_index(&self.buckets, entry.bucket) else { return };
         let old = self.buckets[bucket].get_mut(entry.key);
-        let same = old.as_ref().is_some_and(|old| (old.length, old.checksum) == (length, place.checksum));
+        let same = old.as_ref().is_some_and(|old| (old.place.length, old.place.checksum) == (length, place.checksum));
 
         // What was only moved, or written again, is not remembered for longer than before.
         if !same {
-            let value =
-                usize::try_from(entry.offset).ok().and_then(|from| frame.get(from..from + entry.length as usize));
-            match value.filter(|value| entry.kind == Kind::Value && !value.is_empty()) {
-                Some(value) => self.cache.put(entry.bucket, entry.key, value, is_checked),
+            match value {
+                Some((value, is_checked)) => self.cache.put(entry.bucket, entry.key, value, is_checked),
                 None if old.is_some() => self.cache.forget(entry.bucket, entry.key),
                 None => {}
             }
@@ -150,12 +195,15 @@ impl Index {
         let size = place.size(entry.key);
         match old {
             Some(old) => {
-                let before = std::mem::replace(old, place);
+                let before = std::mem::replace(&mut old.place, place);
+                self.headers.set(&mut old.header, header);
                 drop_live(&mut self.files, &mut self.live, &before, entry.key);
             }
             None => {
+                let mut new = Indexed { place, header: Header::default() };
+                self.headers.set(&mut new.header, header);
                 self.keys += 1;
-                self.buckets[bucket].insert(Key::from_slice(entry.key), place);
+                self.buckets[bucket].insert(Key::from_slice(entry.key), new);
             }
         }
 
@@ -167,15 +215,27 @@ impl Index {
 
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
         self.cache.forget(bucket, key);
-        let Some(bucket) = storage_key_of(&self.buckets, bucket) else { return };
-        let Some(old) = self.buckets[bucket].remove(key) else { return };
+        let Some(bucket) = list_index(&self.buckets, bucket) else { return };
+        let Some(mut old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
-        drop_live(&mut self.files, &mut self.live, &old, key);
+        self.headers.set(&mut old.header, &[]);
+        drop_live(&mut self.files, &mut self.live, &old.place, key);
+    }
+
+    /// The header of a record in place of its value; of a short one that is all of it.
+    pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
+        let Indexed { place, header } = self.buckets[list_index(&self.buckets, bucket)?].get(key)?;
+        let header = header.get()?;
+        Some(Held {
+            value: Some(Bytes::copy_from_slice(header)),
+            is_checked: true,
+            is_header: header.len() < place.bytes(),
+        })
     }
 
     /// What is known of a record.
     pub(super) fn find(&self, bucket: Bucket, key: &[u8]) -> Found {
-        if let Some(Held { value: Some(value), is_checked }) = self.cache.get(bucket, key) {
+        if let Some(Held { value: Some(value), is_checked, .. }) = self.cache.get(bucket, key) {
             return Found::Value(value, is_checked);
         }
         match self.place(bucket, key) {
@@ -224,11 +284,11 @@ impl Index {
     /// Forgets what memory knows of a value that the disk has lost, so that whoever writes the record anew repairs it.
     /// Returns whether the record still has this place.
     pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8], read: &Place) -> bool {
-        let is_there = self.place(bucket, key) == Some(*read);
-        if is_there {
-            self.cache.forget(bucket, key);
-        }
-        is_there
+        let indexed = list_index(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get_mut(key));
+        let Some(indexed) = indexed.filter(|indexed| indexed.place == *read) else { return false };
+        self.headers.set(&mut indexed.header, &[]);
+        self.cache.forget(bucket, key);
+        true
     }
 
     /// Forgets everything, and closes the files.
@@ -237,18 +297,19 @@ impl Index {
         self.files = BTreeMap::new();
         self.unsynced = Vec::new();
         self.cache.clear();
+        self.headers = Headers::new(self.room.headers);
         self.keys = 0;
         self.live = 0;
     }
 
     /// Where a record lies.
     pub(super) fn place(&self, bucket: Bucket, key: &[u8]) -> Option<Place> {
-        storage_key_of(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get(key).copied())
+        self.buckets[list_index(&self.buckets, bucket)?].get(key).map(|indexed| indexed.place)
     }
 
     /// The records of a page, and whether there are more behind it.
     pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Place)>, bool) {
-        let Some(bucket) = storage_key_of(&self.buckets, range.bucket) else { return (Vec::new(), false) };
+        let Some(bucket) = list_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
         let lower = match &range.after {
             Some(after) => Bound::Excluded(&after[..]),
             None => Bound::Included(&range.prefix[..]),
@@ -265,7 +326,7 @@ impl Index {
 
         let mut found = Vec::new();
         let mut bytes = 0;
-        for (key, place) in self.buckets[bucket].range::<[u8], _>((lower, upper)) {
+        for (key, Indexed { place, .. }) in self.buckets[bucket].range::<[u8], _>((lower, upper)) {
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
@@ -280,8 +341,8 @@ impl Index {
         let hints = self.buckets.len() - 1;
         let bucket =
             |at: usize| if at == hints { Bucket::SYSTEM } else { Bucket(u32::try_from(at).unwrap_or(u32::MAX)) };
-        let of = |(at, records): (usize, &BTreeMap<Key, Place>)| {
-            let here = records.iter().filter(|(_, place)| place.file == file);
+        let of = |(at, records): (usize, &BTreeMap<Key, Indexed>)| {
+            let here = records.iter().filter(|(_, indexed)| indexed.place.file == file);
             here.map(|(key, _)| (bucket(at), key.clone())).collect::<Vec<_>>()
         };
         self.buckets.iter().enumerate().flat_map(of).collect()
@@ -340,7 +401,7 @@ fn drop_live(files: &mut BTreeMap<u32, Stored>, live: &mut u64, old: &Place, key
 }
 
 /// Where a bucket is in the list. No cluster has the others.
-fn storage_key_of<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
+fn list_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
     let hints = buckets.len() - 1;
     if bucket == Bucket::SYSTEM { Some(hints) } else { Some(bucket.0 as usize).filter(|at| *at < hints) }
 }

@@ -1,12 +1,15 @@
-//! The keys of a file that is full, in a file beside it: heads and entries of its frames without their values, each
-//! with its place. A start reads these instead of the whole log. They are a help, no more: one that is missing, old or
-//! damaged is passed over.
+//! The keys of a file that is full, in a file beside it. A start reads these instead of the whole log. They are a help,
+//! no more: one that is missing, old or damaged is passed over.
+//!
+//! For each frame there is its place (8 bytes), its head and its entries. If any of its values has a header, there
+//! follow a checksum (8 bytes) and the headers; zeros for both where a value was damaged.
 
 use std::io;
 
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::format;
+use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::walk::Chain;
@@ -15,6 +18,7 @@ use crate::store::embedded::walk::walk;
 
 const PLACE: u64 = PLACE_BYTES as u64;
 const PLACE_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 8;
 /// Written at once.
 const PIECE: usize = 1024 * 1024;
 
@@ -30,8 +34,17 @@ pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chai
     let mut written = 0;
 
     walk(&mut Reader::new(file)?, chain, |reader, at, head| {
+        let listed = reader.listed(at, head)?;
         piece.extend_from_slice(&at.to_le_bytes());
-        piece.extend_from_slice(reader.bytes(at, HEAD as u64 + u64::from(head.entries))?.unwrap_or_default());
+        piece.extend_from_slice(&listed);
+        match reader.headers(at, head, &listed).filter(|headers| !headers.is_empty()) {
+            Some(headers) => {
+                piece.extend_from_slice(&format::checksum(&headers).to_le_bytes());
+                piece.extend_from_slice(&headers);
+            }
+            None => piece.resize(piece.len() + behind(head, &listed), 0),
+        }
+
         if piece.len() >= PIECE {
             keys.write(written, &piece)?;
             written += piece.len() as u64;
@@ -42,32 +55,38 @@ pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chai
     keys.write(written, &piece)
 }
 
-/// Calls `each` with place, head, and head and entries as bytes, of each frame of a file, if its keys are all there.
-/// Returns whether they are.
+/// Calls `each` with place, head, head and entries as bytes, and the headers of each frame of a file, if its keys are
+/// all there. Returns whether they are.
 pub(super) fn read(
     disk: &dyn Disk,
     log: &str,
     chain: Chain,
-    mut each: impl FnMut(u64, &FrameHead, &[u8]),
+    mut each: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
 ) -> io::Result<bool> {
     let keys = disk.open(&name(log))?;
     let mut reader = Reader::new(&*keys)?;
 
+    let mut frames = Vec::new();
     let mut at = 0;
     let mut last = chain.follows;
     while Some(last) != chain.last {
-        let whole = frame(&mut reader, at)?.filter(|head| head.previous == last && head.number() > last);
-        let Some(head) = whole else { return Ok(false) };
+        let whole = frame(&mut reader, at)?.filter(|(head, _)| head.previous == last && head.number() > last);
+        let Some((head, length)) = whole.filter(|(_, length)| at + PLACE + length <= reader.length()) else {
+            return Ok(false);
+        };
         last = head.number();
-        at += PLACE + HEAD as u64 + u64::from(head.entries);
+        frames.push(length);
+        at += PLACE + length;
     }
 
-    let end = at;
     at = 0;
-    while at < end {
+    for length in frames {
         let Some((place, head)) = place(&mut reader, at)? else { return Ok(false) };
-        let length = HEAD as u64 + u64::from(head.entries);
-        each(place, &head, reader.bytes(at + PLACE, length)?.unwrap_or_default());
+        let frame = reader.bytes(at + PLACE, length)?.unwrap_or_default();
+        let Some((listed, behind)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
+        let is_whole =
+            |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
+        each(place, &head, listed, behind.split_first_chunk().filter(is_whole).map_or(&[], |(_, headers)| headers));
         at += PLACE + length;
     }
     Ok(true)
@@ -79,9 +98,18 @@ fn place(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<(u64, FrameHead)
     Ok(place.zip(FrameHead::decode(&bytes[PLACE_BYTES..])))
 }
 
-/// The same, if it is what was written.
-fn frame(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<FrameHead>> {
+/// The head of a frame, if it is what was written, and how many bytes of the frame are here.
+fn frame(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<(FrameHead, u64)>> {
     let Some((_, head)) = place(reader, at)? else { return Ok(None) };
     let listed = reader.bytes(at + PLACE, HEAD as u64 + u64::from(head.entries))?;
-    Ok(listed.is_some_and(format::is_whole).then_some(head))
+    Ok(listed
+        .filter(|listed| format::is_whole(listed))
+        .map(|listed| (head, (listed.len() + behind(&head, listed)) as u64)))
+}
+
+/// Bytes behind the entries of a frame.
+fn behind(head: &FrameHead, listed: &[u8]) -> usize {
+    let mut entries = Entries::new(head);
+    let headers: usize = std::iter::from_fn(|| entries.next(listed)).map(|entry| entry.header_bytes()).sum();
+    if headers == 0 { 0 } else { CHECKSUM_BYTES + headers }
 }

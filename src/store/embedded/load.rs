@@ -19,7 +19,9 @@ use crate::store::embedded::format::FileHead;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::Kind;
+use crate::store::embedded::index::Beside;
 use crate::store::embedded::index::Index;
+use crate::store::embedded::index::Room;
 use crate::store::embedded::index::Stored;
 use crate::store::embedded::index::Unsynced;
 use crate::store::embedded::keys;
@@ -59,7 +61,7 @@ pub(crate) enum Refusal {
 pub(crate) struct Wanted {
     pub(crate) owner: String,
     pub(crate) buckets: Partitions,
-    pub(crate) cache_bytes: usize,
+    pub(crate) room: Room,
     pub(crate) file_min: u64,
 }
 
@@ -77,10 +79,10 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         move |error| Refusal::Disk(name, error)
     };
 
-    let Wanted { owner, buckets, cache_bytes, file_min } = wanted;
+    let Wanted { owner, buckets, room, file_min } = wanted;
     let Files { known, spares, name, gaps } = look(&*disk, &owner)?;
     let newest = known.values().next_back().map(|known| known.head.clone());
-    let mut index = Index::new(buckets, cache_bytes);
+    let mut index = Index::new(buckets, room);
     let mut loading = Loading { index: &mut index, trailer: None, gaps };
 
     let mut follows = known.values().map(|known| known.head.follows).skip(1).map(Some).chain([None]);
@@ -182,8 +184,8 @@ impl Loading<'_> {
     /// Reads one file.
     fn file(&mut self, disk: &dyn Disk, number: u32, name: &str, file: &dyn DiskFile, chain: Chain) -> io::Result<()> {
         let listed = chain.last.is_some()
-            && keys::read(disk, name, chain, |at, head, listed| {
-                self.index.learn(number, at, head, listed, false);
+            && keys::read(disk, name, chain, |at, head, listed, headers| {
+                self.index.learn(number, at, head, listed, Beside::Headers(headers));
                 self.trailer = Some(head.trailer);
             })
             .unwrap_or(false);
@@ -212,12 +214,12 @@ impl Loading<'_> {
                     return Ok(false);
                 };
                 let frame = Bytes::copy_from_slice(frame);
-                self.index.learn(number, at, head, &frame, false);
+                self.index.learn(number, at, head, &frame, Beside::Values { is_checked: false });
                 self.index.unsynced.push(Unsynced { file: number, at, frame });
             } else {
-                let listed = format::HEAD as u64 + u64::from(head.entries);
-                let listed = reader.bytes(at, listed)?.unwrap_or_default();
-                self.index.learn(number, at, head, listed, false);
+                let listed = reader.listed(at, head)?;
+                let headers = reader.headers(at, head, &listed).unwrap_or_default();
+                self.index.learn(number, at, head, &listed, Beside::Headers(&headers));
             }
             self.trailer = Some(head.trailer);
             Ok(true)
@@ -232,8 +234,7 @@ impl Loading<'_> {
 fn has_arrived(head: &FrameHead, frame: &[u8]) -> bool {
     let mut entries = Entries::new(head);
     while let Some(entry) = entries.next(&frame[..format::HEAD + head.entries as usize]) {
-        let value = usize::try_from(entry.offset).ok().and_then(|at| frame.get(at..at + entry.length as usize));
-        if entry.kind == Kind::Value && value.map(format::checksum) != Some(entry.checksum) {
+        if entry.kind == Kind::Value && entry.value(frame).map(format::checksum) != Some(entry.checksum) {
             return false;
         }
     }

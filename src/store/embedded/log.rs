@@ -25,6 +25,7 @@ use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::FileHead;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::Gap;
+use crate::store::embedded::index::Beside;
 use crate::store::embedded::index::Index;
 use crate::store::embedded::index::Stored;
 use crate::store::embedded::index::Unsynced;
@@ -156,7 +157,7 @@ impl Log {
         self.last = trailer.position.commits;
 
         let index = &mut *shared.write();
-        index.learn(file, at, &head, &frame, terms.is_checked);
+        index.learn(file, at, &head, &frame, Beside::Values { is_checked: terms.is_checked });
         if terms.synced {
             self.durable = self.last;
             index.unsynced = Vec::new();
@@ -222,7 +223,7 @@ impl Log {
 
         for Unsynced { frame, .. } in &unsynced {
             if let Some(head) = FrameHead::decode(frame) {
-                index.learn(current.number, current.end, &head, frame, false);
+                index.learn(current.number, current.end, &head, frame, Beside::Values { is_checked: false });
             }
             current.end += frame.len() as u64;
         }

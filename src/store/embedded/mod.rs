@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `disk` | what the engine asks of a disk; a simulation has one that fails |
 //! | `format` | the bytes |
-//! | `index` | where each record lies, and values that were used lately |
+//! | `index`, `headers` | where each record lies, what a write needs of it, and values that were used lately |
 //! | `log`, `clean`, `prepare` | appending, making room, and what is done beside |
 //! | `walk`, `keys`, `load`, `open` | starting |
 //! | `takeover` | storages of earlier versions |
@@ -18,6 +18,7 @@ mod clean;
 pub(crate) mod core;
 pub(crate) mod disk;
 pub(crate) mod format;
+mod headers;
 pub(crate) mod index;
 mod keys;
 pub(crate) mod load;
@@ -57,8 +58,10 @@ use crate::store::StoreIdentity;
 use crate::store::StoreSize;
 use crate::store::Terms;
 use crate::store::Warning;
+use crate::store::embedded::core::Batch;
 use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::disk::Folder;
+use crate::store::embedded::index::Room;
 use crate::store::embedded::open::Opening;
 use crate::store::files::create_directory;
 use crate::store::position_file::PositionFile;
@@ -74,8 +77,9 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
 pub struct EmbeddedOptions {
     /// When writes are safe.
     pub durability: Durability,
-    /// Memory for values that were used lately, in bytes. The keys of all records are in memory beside it, and of
-    /// values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not synced yet.
+    /// Memory for values that were used lately, in bytes; up to half of it goes to the headers of records. The keys of
+    /// all records are in memory beside it, and of values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not
+    /// synced yet.
     pub cache_bytes: usize,
 }
 
@@ -157,8 +161,29 @@ impl Embedded {
         self.run(move |core| core.get_many(&storage_keys)).await
     }
 
-    pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
-        self.run(move |core| core.write(epoch, &batch, terms)).await
+    /// Reads only the records of which memory has too little.
+    pub(super) async fn get_to_write(
+        &self,
+        storage_keys: &[StorageKey],
+        is_header_enough: impl Fn(&StorageKey) -> bool,
+    ) -> Result<Vec<Held>, StoreError> {
+        let known = self.core.recall_each(storage_keys, is_header_enough)?;
+        let unknown = storage_keys.iter().zip(&known).filter(|(_, held)| held.is_none());
+        let unknown: Vec<StorageKey> = unknown.map(|(storage_key, _)| storage_key.clone()).collect();
+
+        let read = if unknown.is_empty() { Vec::new() } else { self.run(move |core| core.get_many(&unknown)).await? };
+        let mut read = read.into_iter();
+        Ok(known.into_iter().filter_map(|held| held.or_else(|| read.next())).collect())
+    }
+
+    pub(super) async fn write(
+        &self,
+        epoch: Epoch,
+        mutations: Vec<Mutation>,
+        headers: Vec<usize>,
+        terms: Terms,
+    ) -> Result<(), StoreError> {
+        self.run(move |core| core.write(epoch, Batch { mutations: &mutations, headers: &headers }, terms)).await
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
@@ -231,7 +256,8 @@ fn open_folder(
 
     let file_min = limits::STORE_FILE_MIN;
     let run = open::machine_run();
-    let (core, mut warnings) = Opening { disk, folder, lock, options, identity, file_min, run, env }.run()?;
+    let (durability, room) = (options.durability, Room::of(options.cache_bytes));
+    let (core, mut warnings) = Opening { disk, folder, lock, durability, room, identity, file_min, run, env }.run()?;
     warnings.extend(taken_over);
     Ok((core, warnings))
 }

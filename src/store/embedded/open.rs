@@ -19,13 +19,13 @@ use crate::store::OpenError;
 use crate::store::StoreIdentity;
 use crate::store::Terms;
 use crate::store::Warning;
-use crate::store::embedded::EmbeddedOptions;
 use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::core::is_full;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::VERSION;
 use crate::store::embedded::format::checksum;
+use crate::store::embedded::index::Room;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
@@ -48,7 +48,8 @@ pub(crate) struct Opening {
     pub(crate) folder: PathBuf,
     /// Keeps other processes out, where there can be any.
     pub(crate) lock: Option<File>,
-    pub(crate) options: EmbeddedOptions,
+    pub(crate) durability: Durability,
+    pub(crate) room: Room,
     pub(crate) identity: StoreIdentity,
     /// Smallest length of a file.
     pub(crate) file_min: u64,
@@ -84,7 +85,7 @@ impl Opening {
         let wanted = Wanted {
             owner: owner_text(&self.identity),
             buckets: self.identity.buckets,
-            cache_bytes: self.options.cache_bytes,
+            room: self.room,
             file_min: self.file_min,
         };
 
@@ -96,7 +97,7 @@ impl Opening {
         let Loaded { log, shared, .. } = loaded;
         let core = EngineCore {
             disk: self.disk,
-            durability: self.options.durability,
+            durability: self.durability,
             hash,
             buckets: self.identity.buckets,
             env: self.env,
@@ -130,7 +131,7 @@ impl Opening {
 
         // No frame that a disk may still have from an earlier session comes behind these.
         let position = StoragePosition { commits: position.commits.saturating_add(NUMBERS_A_SESSION), ..position };
-        let synced = self.options.durability == Durability::EveryBatch;
+        let synced = self.durability == Durability::EveryBatch;
         (BatchTrailer { position, clean: false, synced }, warning.into_iter().collect())
     }
 

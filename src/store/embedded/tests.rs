@@ -1,6 +1,7 @@
 //! The contract on real files, and what opening finds: owners, locks, copies, sudden ends, damage.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::store::Held;
 use crate::store::OpenError;
 use crate::store::StoreConfig;
 use crate::store::StoreError;
+use crate::store::UNREADABLE;
 use crate::store::Warning;
 use crate::store::contract;
 use crate::store::contract::copy_all;
@@ -75,10 +77,10 @@ async fn the_contract_is_kept_where_memory_holds_every_value_and_where_it_holds_
 #[tokio::test]
 async fn a_value_counts_as_checked_until_it_comes_from_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let held = async |engine: &Engine| engine.get_to_write(&[storage_key(1, "a")]).await.unwrap().0;
+    let held = async |engine: &Engine| engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap().0;
     let engine = open(dir.path(), OFTEN).await;
-    engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], false).await.unwrap();
-    let mut expected = Held { value: Some(Bytes::from("x")), is_checked: true };
+    engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false).await.unwrap();
+    let mut expected = Held { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
     assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
     engine.close().await.unwrap();
     let engine = open(dir.path(), OFTEN).await;
@@ -86,6 +88,51 @@ async fn a_value_counts_as_checked_until_it_comes_from_the_disk() {
     for _ in 0..2 {
         assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
     }
+}
+
+/// Values that are too large for the cache, so many that files fill up and get their keys written down.
+#[tokio::test]
+async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_is_found_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let value = |n: u8| vec![n; limits::STORE_CACHED_VALUE_MAX + 1];
+    let held = async |engine: &Engine, n: u8, is_enough: bool| {
+        engine.get_to_write(&[storage_key(1, [n])], |_| is_enough).await.unwrap().0.remove(0)
+    };
+    let header = |n: u8| Held { value: Some(vec![n; 48].into()), is_checked: true, is_header: true };
+
+    let engine = open(dir.path(), OFTEN).await;
+    for n in 1..=4 {
+        engine.write_checked(engine.epoch(), vec![put(1, [n], value(n))], vec![40], true).await.unwrap();
+    }
+    engine.write(engine.epoch(), vec![put(1, [3], value(5))]).await.unwrap();
+    assert_eq!(held(&engine, 1, true).await, header(1));
+    assert_eq!(held(&engine, 1, false).await, Some(value(1).into()).into());
+
+    let files = |ending: &str| {
+        let paths = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|of| of == ending)).collect::<Vec<_>>()
+    };
+    contract::eventually("keys are written down", async || files("keys").len() >= 4).await;
+    engine.close().await.unwrap();
+
+    for has_keys in [true, false] {
+        let engine = open(dir.path(), OFTEN).await;
+        assert_eq!([held(&engine, 1, true).await, held(&engine, 4, true).await], [header(1), header(4)], "{has_keys}");
+        assert_eq!(held(&engine, 3, true).await, Some(value(5).into()).into(), "it was written without one");
+        engine.close().await.unwrap();
+        files("keys").iter().for_each(|path| fs::remove_file(path).unwrap());
+    }
+
+    let engine = open(dir.path(), OFTEN).await;
+    for path in files("log") {
+        let bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(64).position(|window| window == [2; 64]) {
+            fs::OpenOptions::new().write(true).open(path).unwrap().write_all_at(&[0], at as u64 + 1000).unwrap();
+        }
+    }
+    assert_eq!(held(&engine, 2, true).await, header(2));
+    assert_eq!(get(&engine, 1, [2]).await, Some(UNREADABLE));
+    assert_eq!(held(&engine, 2, true).await, Some(UNREADABLE).into(), "whoever writes it is to repair it");
 }
 
 #[tokio::test]

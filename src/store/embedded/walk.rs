@@ -7,6 +7,7 @@ use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::format;
 use crate::store::embedded::format::ALIGNMENT;
 use crate::store::embedded::format::DATA;
+use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::HEAD;
@@ -86,6 +87,10 @@ impl<'a> Reader<'a> {
         Ok(Self { file, length: file.length()?, from: 0, piece: Vec::new() })
     }
 
+    pub(super) fn length(&self) -> u64 {
+        self.length
+    }
+
     /// These bytes. `None` when the file ends before.
     pub(super) fn bytes(&mut self, at: u64, length: u64) -> io::Result<Option<&[u8]>> {
         let Some(end) = at.checked_add(length).filter(|end| *end <= self.length) else { return Ok(None) };
@@ -109,6 +114,26 @@ impl<'a> Reader<'a> {
         let Some(head) = head.filter(|head| at + head.length() <= self.length) else { return Ok(None) };
         let listed = self.bytes(at, HEAD as u64 + u64::from(head.entries))?;
         Ok(listed.is_some_and(format::is_whole).then_some(head))
+    }
+
+    /// Head and entries of the frame at this place.
+    pub(super) fn listed(&mut self, at: u64, head: &FrameHead) -> io::Result<Vec<u8>> {
+        Ok(self.bytes(at, HEAD as u64 + u64::from(head.entries))?.unwrap_or_default().to_vec())
+    }
+
+    /// The headers of its values, one behind the other. `None` when one of these values is not what it was: whoever
+    /// reads that record says so.
+    pub(super) fn headers(&mut self, at: u64, head: &FrameHead, listed: &[u8]) -> Option<Vec<u8>> {
+        let mut headers = Vec::new();
+        let mut entries = Entries::new(head);
+        while let Some(entry) = entries.next(listed) {
+            if entry.header_bytes() > 0 {
+                let value = self.bytes(at + entry.offset, entry.length.into()).ok()??;
+                (format::checksum(value) == entry.checksum).then_some(())?;
+                headers.extend_from_slice(&value[..entry.header_bytes()]);
+            }
+        }
+        Some(headers)
     }
 
     /// Looks behind a place that is no frame for the next one that counts. In the newest file that is one by which

@@ -284,7 +284,7 @@ async fn what_is_remembered_is_written_over_only_while_the_database_has_it() {
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
             let known = remembered().expect("it was written last");
-            assert_eq!(engine.get_to_write(&[storage_key(1, "a")]).await.unwrap(), (known, true));
+            assert_eq!(engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap(), (known, true));
             engine.confirm(epoch).await.unwrap();
             server.say(loss).await.unwrap();
             let answer = match confirms {
@@ -314,7 +314,7 @@ async fn what_another_writer_did_is_not_written_over_by_who_remembers_what_was_b
     second.write(second.epoch(), vec![put(1, "a", "theirs")]).await.unwrap();
     let late = first.write(epoch, vec![put(1, "a", "late")]).await;
     assert!(matches!(late, Err(StoreError::Unavailable(_))), "{late:?}");
-    assert!(first.get_to_write(&[storage_key(1, "a")]).await.is_err(), "it went on with what it remembers");
+    assert!(first.get_to_write(&[storage_key(1, "a")], |_| true).await.is_err(), "it went on with what it remembers");
     assert_eq!(get(&second, 1, "a").await.as_deref(), Some(&b"theirs"[..]));
 }
 

@@ -68,7 +68,7 @@ mod tests {
     fn a_record_is_known_from_its_write_until_the_next_begins() {
         let mut written = Written::new(1 << 20);
         written.keep(&[put(1, "a", "x"), put(1, "a", "y"), put(2, "a", "z"), put(1, "b", "x"), delete(1, "b")], true);
-        let held = |value| Some(Held { value: Some(Bytes::from(value)), is_checked: true });
+        let held = |value| Some(Held { value: Some(Bytes::from(value)), is_checked: true, is_header: false });
         assert_eq!(written.find(&storage_key(1, "a")), held("y"));
         assert_eq!(written.find(&storage_key(2, "a")), held("z"));
         assert_eq!(written.find(&storage_key(1, "b")), None);

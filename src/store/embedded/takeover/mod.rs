@@ -32,7 +32,9 @@ use crate::store::Warning;
 use crate::store::embedded::disk::Folder;
 use crate::store::embedded::format::Content;
 use crate::store::embedded::format::Entry;
+use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
+use crate::store::embedded::index::Room;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
@@ -168,7 +170,7 @@ impl Takeover<'_> {
 
             let entries = batch.iter().map(|(bucket, key, value)| {
                 let content = Content::Value(value);
-                Entry { bucket: *bucket, key, content }
+                Entry { bucket: *bucket, key, content, header: HeaderLength::NONE }
             });
             let trailer = BatchTrailer {
                 position: StoragePosition { commits: number, ..last.position },
@@ -218,7 +220,7 @@ impl Takeover<'_> {
         let wanted = Wanted {
             owner: owner_text(self.identity),
             buckets: self.identity.buckets,
-            cache_bytes: 0,
+            room: Room::of(0),
             file_min: limits::STORE_FILE_MIN,
         };
 
