@@ -228,6 +228,8 @@ pub const STORE_CLEAN_PIECES: usize = 64;
 pub const STORE_READ_TRIES: u32 = 64;
 /// Bytes that the next file is filled with between two syncs.
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
+/// Bytes by which a file is shortened at once.
+pub(crate) const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
 /// Bytes that may wait in memory to be synced; with more, the embedded engine does not wait for the interval.
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Largest value that the embedded engine keeps among the records that were used lately.

@@ -20,7 +20,7 @@ use crate::replica::op::{self, Mint, Minting, Op};
 use crate::replica::read_gate::ReadGate;
 use crate::replica::replaced::Shared;
 use crate::replica::sent_twice::{self, SentTwice};
-use crate::replica::stored::Unread;
+use crate::replica::stored::{Stored, Unread};
 use crate::replica::trees::Trees;
 use crate::replica::{hint_record, stored, system};
 use crate::stats::{Call, Meters, Stage};
@@ -187,15 +187,13 @@ impl Writer {
 
         let storage_keys = stored::storage_keys(ops, self.node);
         let mut epoch = self.engine.epoch();
-        let began = Instant::now();
         let by_headers = Unread::is_allowed(ops);
-        let read = self.engine.get_to_write(&storage_keys, |of| by_headers && !whole.contains(of)).await;
-        self.meters.stored(Call::Read, began.elapsed(), &read);
-        let (stored, is_remembered) = match read {
-            Err(StoreError::EpochChanged) => return Ok(None),
-            stored => stored.map_err(|error| storage_error(&error))?,
-        };
-        let stored = stored::decode(&self.hash, &storage_keys, stored);
+        let mut read = self.read_old(&storage_keys, |of| by_headers && !whole.contains(of)).await?;
+        if by_headers && read.as_ref().is_some_and(|(stored, _)| stored::damaged(stored) > 0) {
+            // A batch that renews the epoch is not to be decided twice.
+            read = self.read_old(&storage_keys, |_| false).await?;
+        }
+        let Some((stored, is_remembered)) = read else { return Ok(None) };
 
         let damaged = stored::damaged(&stored);
         if damaged > 0 {
@@ -259,6 +257,22 @@ impl Writer {
 
         self.remember(&mut plan);
         Ok(Some(plan))
+    }
+
+    /// What is stored at these places, as [`Engine::get_to_write`] gives it. `None` when the storage lost its epoch.
+    async fn read_old(
+        &self,
+        storage_keys: &[StorageKey],
+        is_header_enough: impl Fn(&StorageKey) -> bool,
+    ) -> Result<Option<(Vec<Stored>, bool)>, ServeError> {
+        let began = Instant::now();
+        let read = self.engine.get_to_write(storage_keys, is_header_enough).await;
+        self.meters.stored(Call::Read, began.elapsed(), &read);
+        match read {
+            Ok((held, is_remembered)) => Ok(Some((stored::decode(&self.hash, storage_keys, held), is_remembered))),
+            Err(StoreError::EpochChanged) => Ok(None),
+            Err(error) => Err(storage_error(&error)),
+        }
     }
 
     /// Remembers what a batch has replaced, and which key has many siblings now.

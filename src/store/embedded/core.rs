@@ -39,6 +39,7 @@ use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
 use crate::store::embedded::index::Index;
+use crate::store::embedded::keys;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Need;
 use crate::store::embedded::log::Shared;
@@ -160,9 +161,24 @@ impl EngineCore {
             // Either its file is used again, and the record lies elsewhere, or it is damaged.
             if self.shared.write().forget(bucket, key, &place) {
                 tracing::warn!(%bucket, "a record lies in a damaged place of the storage's files");
+                self.unlist(place.file);
                 return Ok(Some(UNREADABLE).into());
             }
             found = self.shared.read().find(bucket, key);
+        }
+    }
+
+    /// Has the keys of a damaged file written anew. Else the next start would give writers the header of a record that
+    /// hash trees know to be unreadable.
+    fn unlist(&self, number: u32) {
+        let mut index = self.shared.write();
+        let Some(stored) = index.files.get_mut(&number).filter(|stored| stored.listed) else { return };
+        stored.listed = false;
+        let name = keys::name(&stored.name);
+        drop(index);
+
+        if let Err(error) = self.disk.remove(&name) {
+            tracing::warn!(%error, name, "removing the keys of a damaged file of the storage");
         }
     }
 

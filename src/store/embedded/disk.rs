@@ -49,6 +49,8 @@ pub(crate) trait DiskFile: Send + Sync {
     /// Makes what was written safe. After a failure nobody knows what of it is, and a later success says nothing about
     /// it.
     fn sync(&self) -> io::Result<()>;
+    /// Gives back its room behind this length.
+    fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
 /// A folder of the system's.
@@ -112,5 +114,9 @@ impl DiskFile for File {
 
     fn sync(&self) -> io::Result<()> {
         self.sync_data()
+    }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.set_len(length)
     }
 }

@@ -9,6 +9,7 @@ use std::io;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::format;
+use crate::store::embedded::format::DATA;
 use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
@@ -16,8 +17,7 @@ use crate::store::embedded::walk::Chain;
 use crate::store::embedded::walk::Reader;
 use crate::store::embedded::walk::walk;
 
-const PLACE: u64 = PLACE_BYTES as u64;
-const PLACE_BYTES: usize = 8;
+const PLACE: u64 = 8;
 const CHECKSUM_BYTES: usize = 8;
 /// Written at once.
 const PIECE: usize = 1024 * 1024;
@@ -75,32 +75,28 @@ pub(super) fn read(
             return Ok(false);
         };
         last = head.number();
-        frames.push(length);
+        frames.push((head, length));
         at += PLACE + length;
     }
 
     at = 0;
-    for length in frames {
-        let Some((place, head)) = place(&mut reader, at)? else { return Ok(false) };
+    // No checksum covers the places that are written down; but where no frame is missing, each follows the last.
+    let mut place = DATA;
+    for (head, length) in frames {
         let frame = reader.bytes(at + PLACE, length)?.unwrap_or_default();
         let Some((listed, behind)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
         let is_whole =
             |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
         each(place, &head, listed, behind.split_first_chunk().filter(is_whole).map_or(&[], |(_, headers)| headers));
+        place += head.length();
         at += PLACE + length;
     }
     Ok(true)
 }
 
-fn place(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<(u64, FrameHead)>> {
-    let Some(bytes) = reader.bytes(at, PLACE + HEAD as u64)? else { return Ok(None) };
-    let place = bytes.first_chunk().map(|place| u64::from_le_bytes(*place));
-    Ok(place.zip(FrameHead::decode(&bytes[PLACE_BYTES..])))
-}
-
 /// The head of a frame, if it is what was written, and how many bytes of the frame are here.
 fn frame(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<(FrameHead, u64)>> {
-    let Some((_, head)) = place(reader, at)? else { return Ok(None) };
+    let Some(head) = reader.bytes(at + PLACE, HEAD as u64)?.and_then(FrameHead::decode) else { return Ok(None) };
     let listed = reader.bytes(at + PLACE, HEAD as u64 + u64::from(head.entries))?;
     Ok(listed
         .filter(|listed| format::is_whole(listed))

@@ -351,6 +351,9 @@ fn look_after(core: &EngineCore) {
 fn prepare(core: &EngineCore) {
     // So that it is noticed if the file that has just begun gets lost.
     remember(core);
+    if let Err(error) = core.trim() {
+        tracing::warn!(%error, "shortening a file of the storage");
+    }
     if let Err(error) = core.prepare().and_then(|()| core.list_keys()) {
         tracing::debug!(%error, "preparing the storage's next file");
     }

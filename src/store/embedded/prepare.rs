@@ -1,5 +1,5 @@
 //! What is done beside the writes, so that they need not wait for it: the next files are made, the keys of full ones
-//! are written down, and files that are not needed are removed.
+//! are written down, and room that is not needed is given back.
 
 use std::io;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use crate::store::embedded::walk::Chain;
 
 /// Files that are ready for new records, beside those that are kept for other needs.
 const READY: usize = 1;
+/// Zeros that are written at once. Linux caches a file in pieces as large as the writes that made it, and goes through
+/// a whole piece for each batch in it: with 1 MiB, a batch takes a sixth more processor time.
+const ZEROS: usize = 128 * 1024;
 
 impl EngineCore {
     /// Has the next files ready, with all of their room, so that appending to them changes nothing but their content.
@@ -41,6 +44,37 @@ impl EngineCore {
                 }
             }
         }
+    }
+
+    /// Shortens files that were left less than half full. Each start leaves one, which would keep all of its room until
+    /// it is the oldest and there is something to clean.
+    pub(super) fn trim(&self) -> io::Result<()> {
+        let left: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
+        for number in left {
+            let Some((file, end)) = self.file_to_trim(&self.writer(), number) else { continue };
+            let mut length = file.length()?;
+            if length <= 2 * end {
+                continue;
+            }
+
+            while length > end {
+                // It is not used again while the log is locked; and writes wait for no more than a piece.
+                let log = self.writer();
+                if self.file_to_trim(&log, number).is_none() {
+                    break;
+                }
+                length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
+                file.truncate(length)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A file that still counts, with the end of its last frame. None while frames are missing: behind damage there may
+    /// be what somebody wants to save.
+    fn file_to_trim(&self, log: &Log, number: u32) -> Option<(Arc<dyn DiskFile>, u64)> {
+        let index = self.shared.read();
+        index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|stored| (stored.file.clone(), stored.end))
     }
 
     /// Writes down the keys of files that are full.
@@ -83,14 +117,16 @@ impl Log {
 /// Makes a file of this length, in pieces that hold up no other sync for long.
 fn fill(disk: &dyn Disk, name: &str, length: u64) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name)?;
-    let zeros = vec![0; usize::try_from(length.min(limits::STORE_FILL_PIECE)).map_err(io::Error::other)?];
+    let zeros = vec![0; ZEROS];
 
     let mut at = 0;
     while at < length {
-        let piece = &zeros[..zeros.len().min(usize::try_from(length - at).unwrap_or(usize::MAX))];
+        let piece = &zeros[..ZEROS.min(usize::try_from(length - at).unwrap_or(usize::MAX))];
         file.write(at, piece)?;
-        file.sync()?;
         at += piece.len() as u64;
+        if at == length || at.is_multiple_of(limits::STORE_FILL_PIECE) {
+            file.sync()?;
+        }
     }
     Ok(file)
 }

@@ -124,6 +124,9 @@ async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_i
     }
 
     let engine = open(dir.path(), OFTEN).await;
+    contract::eventually("keys are written down again", async || files("keys").len() >= 6).await;
+    engine.close().await.unwrap();
+    let engine = open(dir.path(), OFTEN).await;
     for path in files("log") {
         let bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(64).position(|window| window == [2; 64]) {
@@ -133,6 +136,31 @@ async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_i
     assert_eq!(held(&engine, 2, true).await, header(2));
     assert_eq!(get(&engine, 1, [2]).await, Some(UNREADABLE));
     assert_eq!(held(&engine, 2, true).await, Some(UNREADABLE).into(), "whoever writes it is to repair it");
+    engine.close().await.unwrap();
+    assert_eq!(held(&open(dir.path(), OFTEN).await, 2, true).await, Some(UNREADABLE).into());
+}
+
+#[tokio::test]
+async fn a_start_does_not_cost_the_room_of_a_whole_file() {
+    const STARTS: u8 = 12;
+    let dir = tempfile::tempdir().unwrap();
+    for start in 0..STARTS {
+        let engine = open(dir.path(), OFTEN).await;
+        engine.write(engine.epoch(), vec![put(1, [start], "x")]).await.unwrap();
+        // Without it, the next start makes a file that is only as long as what is in it.
+        contract::eventually("the next file is ready", async || prepared(dir.path()) >= 2).await;
+        engine.close().await.unwrap();
+    }
+
+    let engine = open(dir.path(), OFTEN).await;
+    contract::eventually("all but the newest and the next two are short", async || prepared(dir.path()) <= 3).await;
+    assert_eq!(contract::contents(&engine).await.len(), usize::from(STARTS));
+}
+
+/// How many files have all the room of a new one.
+fn prepared(path: &Path) -> usize {
+    let lengths = fs::read_dir(path.join("log")).unwrap().filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len()));
+    lengths.filter(|length| *length >= limits::STORE_FILE_MIN).count()
 }
 
 #[tokio::test]

@@ -233,6 +233,16 @@ impl DiskFile for Open {
             Ok(())
         })
     }
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.with(|_, content| {
+            let length = usize::try_from(length).map_err(io::Error::other)?;
+            content.seen.truncate(length);
+            content.durable.truncate(length);
+            content.dirty.retain(|sector| sector * SECTOR < length);
+            Ok(())
+        })
+    }
 }
 
 impl Open {

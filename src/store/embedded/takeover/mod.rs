@@ -24,6 +24,8 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tracing::Dispatch;
+
 use crate::limits;
 use crate::store::OpenError;
 use crate::store::StoreIdentity;
@@ -233,7 +235,9 @@ impl Takeover<'_> {
     /// Puts in the place of the old database one that earlier versions refuse with a reason.
     fn leave_sign(&self) -> Result<(), OpenError> {
         self.discard("db.sign")?;
-        Old::create(&self.at("db.sign"), &self.sign()).map_err(|fault| self.unreadable(fault))?;
+        // fjall would tell every new node's operator of a database that is none.
+        let create = || Old::create(&self.at("db.sign"), &self.sign());
+        tracing::dispatcher::with_default(&Dispatch::none(), create).map_err(|fault| self.unreadable(fault))?;
         if self.at("db").exists() && !self.at("db.taken").exists() {
             self.rename("db", "db.taken")?;
         }
