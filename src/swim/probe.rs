@@ -24,6 +24,10 @@ pub(super) const REFUSAL_COUNTS: Duration = Duration::from_secs(2);
 /// After so many answers by a stream in turn, a closed port says nothing about a member.
 const ELSEWHERE: u32 = 3;
 
+/// A ping is overdue after so many round trips of its member, and no sooner than this.
+const OVERDUE_TRIPS: u32 = 8;
+const OVERDUE_MIN: Duration = Duration::from_millis(30);
+
 /// In one turn out of so many, another member is probed beside the next in order.
 const DRAWN_EVERY: u32 = 3;
 
@@ -48,6 +52,9 @@ pub(super) struct Probe {
     /// When that is due.
     at: Duration,
     began: Duration,
+    /// How long the first ping is waited for.
+    overdue: Duration,
+    /// How long pings alone are waited for.
     direct: Duration,
     indirect: Duration,
     pings: u32,
@@ -143,11 +150,15 @@ impl Swim {
 
         self.counters.probes += 1;
         let seq = self.next_seq();
+        // Unless the port is closed, a second ping and a knock change nothing: they need not wait as long as relays do.
+        let rtt = self.table.get(target).and_then(|member| member.rtt);
+        let overdue = rtt.map_or(direct, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct / 2);
         let probe = Probe {
             target,
             next: if direct.is_zero() { Step::Widen } else { Step::Again },
-            at: now + direct / 2,
+            at: now + overdue,
             began: now,
+            overdue,
             direct,
             indirect,
             pings: 0,
@@ -181,7 +192,7 @@ impl Swim {
 
         let step = probe.next;
         (probe.next, probe.at) = match step {
-            Step::Again => (Step::Widen, probe.at + probe.direct / 2),
+            Step::Again => (Step::Widen, probe.at + probe.direct - probe.overdue),
             Step::Widen => (Step::Last, probe.at + probe.indirect / 2),
             Step::Last | Step::Fail => (Step::Fail, probe.at + probe.indirect / 2),
         };
@@ -317,12 +328,14 @@ impl Swim {
             member.detours = if from == probe.target { 0 } else { member.detours.saturating_add(1) };
         }
 
+        // Nobody knows which of two pings is answered. But a member that has become slower must be learnt to be, or it
+        // would be pinged twice for ever.
+        let took = now.saturating_sub(probe.began);
+        let tells_round_trip = probe.pings == 1 || probe.pings == 2 && took < probe.direct / 2;
         if from != probe.target {
             self.counters.probes_relayed += 1;
-        } else if probe.pings == 1
-            && let Some(member) = self.table.get_mut(from)
-        {
-            member.note_round_trip(now.saturating_sub(probe.began));
+        } else if let Some(member) = self.table.get_mut(from).filter(|_| tells_round_trip) {
+            member.note_round_trip(took);
         }
         self.answered(now, probe.target);
     }

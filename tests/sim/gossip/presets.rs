@@ -65,6 +65,26 @@ fn with_the_pace_of_a_site_members_beyond_a_satellite_are_not_suspected_over_and
 }
 
 #[test]
+fn members_that_have_become_slower_are_not_pinged_twice_for_ever() {
+    let scenario = "presets::members_that_have_become_slower_are_not_pinged_twice_for_ever";
+    let sent_in_a_minute = |net: &mut Net| {
+        let sent = |net: &Net| net.hosts.iter().map(|host| host.bytes_out).sum::<u64>();
+        net.run_for(Duration::from_secs(60));
+        let before = sent(net);
+        net.run_for(Duration::from_secs(60));
+        (sent(net) - before) as f64
+    };
+
+    for seed in seeds(3) {
+        let mut net = near(Config::lan())(seed, 3);
+        let near = sent_in_a_minute(&mut net);
+        net.conditions.latency = Duration::from_millis(25);
+        let slower = sent_in_a_minute(&mut net);
+        judge::at_most(&net, scenario, "bytes in times of those before", slower / near, 1.2);
+    }
+}
+
+#[test]
 fn across_continents_a_death_is_seen_within_20_s() {
     let scenario = "presets::across_continents_a_death_is_seen_within_20_s";
     for seed in seeds(4) {
