@@ -5,11 +5,13 @@
 //! a simulation pauses. An `Env` is also a scope: its tasks are counted, told to stop, awaited, and in the end dropped.
 
 mod backoff;
+mod idle;
 mod jobs;
 #[cfg(test)]
 pub(crate) mod still;
 
 pub(crate) use backoff::Backoff;
+pub(crate) use idle::Turns;
 pub use jobs::{JobStatus, at_once, pause, resting};
 
 use std::future::Future;
@@ -21,13 +23,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tokio::sync::Notify;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio::time::sleep_until;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::env::idle::Idle;
 use crate::env::jobs::Jobs;
 
 /// How finely tokio keeps timers that end within some seconds, and not within this time.
@@ -81,8 +83,7 @@ pub struct Env {
     world: Arc<dyn World>,
     /// When its time begins, which is once somebody asks.
     born: Arc<OnceLock<Instant>>,
-    /// Told when something has woken the process anyway.
-    awake: Arc<Notify>,
+    idle: Arc<Idle>,
     jobs: Arc<Jobs>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -106,7 +107,7 @@ impl Env {
         Self {
             world,
             born: Arc::default(),
-            awake: Arc::default(),
+            idle: Arc::default(),
             jobs: Arc::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -119,7 +120,7 @@ impl Env {
         Self {
             world: self.world.clone(),
             born: self.born.clone(),
-            awake: self.awake.clone(),
+            idle: self.idle.clone(),
             jobs: self.jobs.clone(),
             tasks: TaskTracker::new(),
             stop: self.stop.child_token(),
@@ -164,24 +165,26 @@ impl Env {
         result.await.ok()
     }
 
-    /// Waits for its turn: each [`Env::wake_idle`] is for the one that waits longest. For looks at what nobody tells
+    /// Waits for its turn: each is for the one that waits longest. For looks at what nobody tells
     /// of, about once in each `pause`: in an idle process they ride on what has woken it anyway, and one at a time
     /// needs no second thread. Where nobody is awake for far longer, it ends by itself.
     pub async fn idle_tick(&self, pause: Duration) {
-        let overdue = self.next_tick(pause) + 2 * pause;
-        let woken = async {
-            tokio::select! {
-                biased;
-                () = self.awake.notified() => {}
-                () = sleep_until(overdue) => {}
-            }
-        };
-        resting(woken).await;
+        resting(self.idle.wait(self.next_tick(pause), pause)).await;
     }
 
     /// Ends the longest of all waits of [`Env::idle_tick`].
     pub fn wake_idle(&self) {
-        self.awake.notify_one();
+        self.idle.give_turn();
+    }
+
+    /// Does that at the pace at which looks are to be made.
+    pub(crate) fn turns(&self) -> Turns {
+        Turns::new(self.idle.clone())
+    }
+
+    /// Says that something has happened, so that there may be something to see for those looks.
+    pub(crate) fn stir(&self) {
+        self.idle.stir();
     }
 
     /// Waits for the next whole multiple of `pause` since this world began, which is at most `pause` away. Whatever

@@ -409,6 +409,10 @@ pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Shortest time between two looks, which are five kinds.
 pub const LOOK_TURN: Duration = Duration::from_millis(200);
+/// Once nothing has happened for so long, looks are rarer by this factor.
+pub(crate) const LOOK_CALM_AFTER: Duration = Duration::from_secs(20);
+/// See [`LOOK_CALM_AFTER`].
+pub(crate) const LOOK_CALM_FACTOR: u32 = 8;
 /// How often each tree is compared with each other owner's.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The same where this side's tree has not changed since: if the other's has, that side asks.

@@ -130,6 +130,7 @@ impl Peers {
     /// Connects to every member but this one, in the background and for as long as it is a member: those of the view,
     /// and those that gossip knows beside them.
     pub(crate) fn follow(&self, view: &ClusterView) {
+        self.env.stir();
         let mut known = self.known_mut();
         let mut wanted = known.addresses.clone();
         for (id, member) in view.members() {

@@ -409,7 +409,9 @@ impl LinkCore {
                         self.endpoint.counters().reconnects.one();
                     }
 
+                    scope.stir();
                     let (connection, error) = self.stay_up(connection, used).await;
+                    scope.stir();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
                     if connection.has_answered() {
                         // It was a good connection: the peer was probably restarted, or the path broke for a moment.

@@ -86,6 +86,11 @@ impl Served {
             core.meters.requests_open.hold().keep();
         }
 
+        // These go to and fro in a cluster at rest, too.
+        if !matches!(kind, Kind::Watch | Kind::Gossip | Kind::Layout | Kind::SyncRoots | Kind::Checkpoint) {
+            core.env.stir();
+        }
+
         let awaited = traced.map_or(Awaited::ByReaping, |traced| traced.request.about().awaited);
         let waits = awaited == Awaited::ByNobody;
         let work = if waits { InFlight::default().begin() } else { core.in_flight.begin() };

@@ -12,7 +12,7 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-use crate::env::Backoff;
+use crate::env::{Backoff, Turns};
 use crate::limits;
 use crate::members::gossip::members::SavedMembers;
 use crate::members::gossip::namesake;
@@ -111,9 +111,9 @@ struct Driver {
     file: StateFile,
     /// Whether there is something to write.
     unsaved: bool,
-    /// When somebody may look at something next, and when what came by connections and what is to be kept is looked at.
-    next_turn: Instant,
-    next_look: Instant,
+    turns: Turns,
+    /// When what came by connections and what is to be kept was last looked at.
+    looked: Option<Instant>,
     warnings: Warnings,
     /// Room for one writing of the file at a time.
     writing: Arc<Semaphore>,
@@ -155,8 +155,8 @@ impl Driver {
             credentials: 0,
             file,
             unsaved: true,
-            next_turn: Instant::now(),
-            next_look: Instant::now(),
+            turns: gossip.env.turns(),
+            looked: None,
             warnings: Warnings::default(),
             writing: Arc::new(Semaphore::new(1)),
             gossip,
@@ -174,7 +174,7 @@ impl Driver {
 
         loop {
             // A look waits for the next probe, which is seldom longer than it may wait.
-            let overdue = self.next_look + limits::LOOK_EVERY;
+            let overdue = self.looked.map_or_else(Instant::now, |at| at + self.turns.pause()) + limits::LOOK_EVERY;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();
@@ -219,15 +219,9 @@ impl Driver {
         self.apply_events();
 
         let now = Instant::now();
-        if now >= self.next_turn {
-            // What was missed meanwhile is made up for, one at each time it wakes up.
-            self.next_turn =
-                (self.next_turn + limits::LOOK_TURN).max(now.checked_sub(limits::LOOK_EVERY).unwrap_or(now));
-            self.gossip.env.wake_idle();
-        }
-
-        if now >= self.next_look {
-            self.next_look = now + limits::LOOK_EVERY;
+        self.turns.awake(now);
+        if self.looked.is_none_or(|at| now >= at + self.turns.pause()) {
+            self.looked = Some(now);
             self.learn();
             self.save_later();
             let of_member = |node| self.swim.member(node).map(|seen| seen.record);
@@ -283,7 +277,10 @@ impl Driver {
             Order::Closed(address) => self.swim.handle(now, Input::Unreachable { address }),
             Order::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
             Order::Expect(node, process_id) => self.opener.expect(node, process_id, now),
-            Order::Learnt => self.learn(),
+            Order::Learnt => {
+                self.gossip.env.stir();
+                self.learn();
+            }
             Order::Change(change) => match self.swim.update(now, change) {
                 Ok(changed) => self.unsaved |= changed,
                 Err(error) => tracing::warn!(%error, "this node's record cannot be changed"),
@@ -431,6 +428,7 @@ impl Driver {
     fn apply_events(&mut self) {
         for event in self.swim.take_events() {
             self.unsaved = true;
+            self.gossip.env.stir();
             match event {
                 Event::Joined(record) | Event::Alive(record) => {
                     self.log_event(record.node(), "alive");

@@ -90,6 +90,10 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
         }
 
         let found = worse(own.storage(), checked);
+        if found != StorageHealth::Ok || told != Some(found) {
+            gossip.env.stir();
+        }
+
         let better = told.is_some_and(|told| found.rank() < told.rank());
         if !better {
             better_since = None;

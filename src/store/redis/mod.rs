@@ -333,10 +333,14 @@ async fn keep(link: Weak<Link>, env: Env) {
         };
 
         let Some(link) = link.upgrade() else { return };
+        let epoch = link.epoch();
         if surveys {
             link.survey(&mut evicted).await;
         } else {
             link.look().await;
+        }
+        if link.epoch() != epoch {
+            env.stir();
         }
     }
 }

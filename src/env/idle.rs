@@ -1,0 +1,124 @@
+//! Looks at what nobody tells of, such as a connection that is back or a comparison that is due.
+//!
+//! What they cost an idle process is mostly to wake it up, and to fetch their code. So they take turns, and ride on
+//! what has woken it anyway; and where nothing has happened for a while, the process is *calm*, and they are rare.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use crate::limits;
+
+/// What all looks of a process share.
+#[derive(Debug, Default)]
+pub(super) struct Idle {
+    turn: Notify,
+    is_stirred: AtomicBool,
+    is_calm: AtomicBool,
+}
+
+impl Idle {
+    /// Waits for a turn. Where nobody gives one, it ends by itself some pauses after `due`.
+    pub(super) async fn wait(&self, due: Instant, pause: Duration) {
+        // Before it asks, so that it misses no end of the calm.
+        let turn = self.turn.notified();
+        let overdue = due + 2 * pause * self.slowed();
+        tokio::select! {
+            biased;
+            () = turn => {}
+            () = sleep_until(overdue) => {}
+        }
+    }
+
+    /// Ends the longest of all waits.
+    pub(super) fn give_turn(&self) {
+        self.turn.notify_one();
+    }
+
+    pub(super) fn stir(&self) {
+        // Each request comes by here, and mostly need not write.
+        if !self.is_stirred.load(Ordering::Relaxed) {
+            self.is_stirred.store(true, Ordering::SeqCst);
+            if self.is_calm.swap(false, Ordering::SeqCst) {
+                self.turn.notify_waiters();
+            }
+        }
+    }
+
+    fn slowed(&self) -> u32 {
+        if self.is_calm.load(Ordering::SeqCst) { limits::LOOK_CALM_FACTOR } else { 1 }
+    }
+}
+
+/// Gives looks their turns: for the one task that is woken often anyway.
+#[derive(Debug)]
+pub(crate) struct Turns {
+    idle: Arc<Idle>,
+    last: Instant,
+    calm_from: Instant,
+}
+
+impl Turns {
+    pub(super) fn new(idle: Arc<Idle>) -> Self {
+        let now = Instant::now();
+        Self { idle, last: now, calm_from: now + limits::LOOK_CALM_AFTER }
+    }
+
+    /// The time between two looks of one kind now.
+    pub(crate) fn pause(&self) -> Duration {
+        limits::LOOK_EVERY * self.idle.slowed()
+    }
+
+    /// The process is awake: one look may be made, if it is time.
+    pub(crate) fn awake(&mut self, now: Instant) {
+        // In this order, whoever stirs meanwhile is seen here, or ends the calm itself.
+        self.idle.is_calm.store(now >= self.calm_from, Ordering::SeqCst);
+        if self.idle.is_stirred.swap(false, Ordering::SeqCst) {
+            self.idle.is_calm.store(false, Ordering::SeqCst);
+            self.calm_from = now + limits::LOOK_CALM_AFTER;
+        }
+
+        let due = self.last + limits::LOOK_TURN * self.idle.slowed();
+        if now >= due {
+            // What was missed meanwhile is made up for, one at each time it wakes up.
+            self.last = due.max(now.checked_sub(limits::LOOK_EVERY).unwrap_or(now));
+            self.idle.give_turn();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::poll;
+
+    use super::*;
+    use crate::env::Env;
+
+    #[tokio::test(start_paused = true)]
+    async fn looks_are_rare_while_nothing_happens_and_are_made_at_once_when_something_does() {
+        let env = Env::real();
+        let mut turns = env.turns();
+        tokio::time::sleep(limits::LOOK_CALM_AFTER).await;
+        turns.awake(Instant::now());
+        assert_eq!(turns.pause(), limits::LOOK_EVERY * limits::LOOK_CALM_FACTOR);
+        env.idle_tick(limits::LOOK_EVERY).await;
+
+        let mut looks = [(); 2].map(|()| Box::pin(env.idle_tick(limits::LOOK_EVERY)));
+        for _ in 0..2 {
+            for look in &mut looks {
+                assert!(poll!(look).is_pending());
+            }
+            tokio::time::sleep(4 * limits::LOOK_EVERY).await;
+        }
+
+        env.stir();
+        for look in &mut looks {
+            assert!(poll!(look).is_ready());
+        }
+        turns.awake(Instant::now());
+        assert_eq!(turns.pause(), limits::LOOK_EVERY);
+    }
+}
