@@ -11,7 +11,8 @@ use crate::outcome::Outcome;
 use crate::trouble;
 
 /// All scenarios.
-pub(crate) const NAMES: [&str; 9] = ["join", "kill", "silent", "restart", "loss", "sick", "halves", "oneway", "idle"];
+pub(crate) const NAMES: [&str; 10] =
+    ["join", "kill", "silent", "restart", "loss", "sick", "halves", "oneway", "idle", "dead"];
 
 const DETECTED: Duration = Duration::from_secs(3);
 const TAIL: Duration = Duration::from_secs(5);
@@ -34,7 +35,8 @@ pub(crate) fn run(name: &str, lab: &mut Lab<'_>, outcome: &mut Outcome) -> Resul
         "sick" => trouble::sick(lab, outcome),
         "halves" => trouble::halves(lab, outcome),
         "oneway" => trouble::one_way(lab, outcome),
-        "idle" => idle(lab, outcome),
+        "idle" => idle(lab, outcome, "idle", &[]),
+        "dead" => idle(lab, outcome, "dead", &[1]),
         other => Err(format!("there is no scenario {other}")),
     }
 }
@@ -139,9 +141,11 @@ fn restart(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
     Ok(())
 }
 
-/// Nothing happens.
-fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Nothing happens, after these members were killed for good.
+fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome, name: &'static str, dead: &[usize]) -> Result<(), String> {
     lab.start_all()?;
+    dead.iter().try_for_each(|member| lab.kill(&[*member]))?;
+    let living: Vec<usize> = lab.all().into_iter().filter(|member| !dead.contains(member)).collect();
     std::thread::sleep(SETTLE);
     let read = |lab: &Lab<'_>| -> Vec<[f64; 6]> {
         let of = |member| {
@@ -152,7 +156,7 @@ fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
                     .map(|number| f64::from(u32::try_from(number).unwrap_or(u32::MAX)));
             [of_process(meter::cpu_ms), of_process(meter::wakes), bytes, packets, stream_bytes, stream_packets]
         };
-        lab.all().into_iter().map(of).collect()
+        living.iter().copied().map(of).collect()
     };
     let began = Instant::now();
     let before = read(lab);
@@ -161,15 +165,14 @@ fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
     let rate = |at: usize| -> Vec<f64> {
         before.iter().zip(&after).map(|(before, after)| (after[at] - before[at]) / seconds).collect()
     };
-    outcome.figures("idle", "processor time, ms a second", &rate(0), Some(0.5));
-    outcome.figures("idle", "wake-ups of threads a second", &rate(1), None);
-    outcome.figures("idle", "gossip sent, bytes a second (IP)", &rate(2), Some(300.0));
-    outcome.figures("idle", "gossip sent, packets a second", &rate(3), None);
-    outcome.figures("idle", "QUIC or TCP sent, bytes a second (IP)", &rate(4), None);
-    outcome.figures("idle", "QUIC or TCP sent, packets a second", &rate(5), None);
-    let memory: Vec<f64> =
-        lab.all().into_iter().filter_map(|member| lab.pid(member)).map(meter::resident_mib).collect();
-    outcome.figures("idle", "resident memory, MiB", &memory, None);
-    outcome.figures("idle", "suspicions", &[trouble::count(&lab.said(began, State::Suspect, |_| true))], Some(0.0));
+    outcome.figures(name, "processor time, ms a second", &rate(0), dead.is_empty().then_some(0.5));
+    outcome.figures(name, "wake-ups of threads a second", &rate(1), None);
+    outcome.figures(name, "gossip sent, bytes a second (IP)", &rate(2), dead.is_empty().then_some(300.0));
+    outcome.figures(name, "gossip sent, packets a second", &rate(3), None);
+    outcome.figures(name, "QUIC or TCP sent, bytes a second (IP)", &rate(4), None);
+    outcome.figures(name, "QUIC or TCP sent, packets a second", &rate(5), None);
+    let memory: Vec<f64> = living.iter().filter_map(|member| lab.pid(*member)).map(meter::resident_mib).collect();
+    outcome.figures(name, "resident memory, MiB", &memory, None);
+    outcome.figures(name, "suspicions", &[trouble::count(&lab.said(began, State::Suspect, |_| true))], Some(0.0));
     Ok(())
 }
