@@ -57,17 +57,17 @@
 //!
 //! | members | killed: seen by all, median and worst | silent: seen by all, median and worst | runs |
 //! |---|---|---|---|
-//! | 3 | 1.80 s, 2.94 s | 3.08 s, 3.94 s | 300 |
-//! | 16 | 1.66 s, 2.86 s | 3.10 s, 3.98 s | 300 |
-//! | 128 | 1.90 s, 2.82 s | 3.38 s, 4.20 s | 100 |
-//! | 1000 | 2.04 s, 2.70 s | 3.52 s, 4.20 s | 10 |
+//! | 3 | 1.74 s, 2.94 s | 3.08 s, 3.94 s | 300 |
+//! | 16 | 1.62 s, 2.60 s | 3.10 s, 4.56 s | 300 |
+//! | 128 | 1.92 s, 2.74 s | 3.40 s, 4.26 s | 100 |
+//! | 1000 | 2.02 s, 2.76 s | 3.50 s, 4.20 s | 10 |
 //!
 //! Simulated hosts are as terse as Linux, which says only about once a second to each other host that a port is closed.
 //! Real processes are in `netem/README.md`. The other presets, 200 runs each (`presets::figures`):
 //!
 //! | preset, members, surroundings | killed: median and worst | silent: median and worst |
 //! |---|---|---|
-//! | local, 5, below 2 ms | 1.16 s, 1.84 s | 1.72 s, 2.18 s |
+//! | local, 5, below 2 ms | 1.16 s, 1.68 s | 1.72 s, 2.18 s |
 //! | wan, 16, 150 ms there and back and 1 % lost each way | 5.70 s, 8.42 s | 9.42 s, 11.92 s |
 //!
 //! In the latter surroundings nobody was suspected in 600 s.
@@ -75,7 +75,7 @@
 //! With every path losing 40 %, in 300 s: no false death in 10 runs of 16 members, 5 of 32 and one of 128.
 //!
 //! An idle member sends 211 B/s, sealing and headers included (40 and 28 bytes a datagram), whatever the size. At 40 %
-//! loss it sends 2.5 kB/s among 16, 3.7 kB/s among 32 and 13 kB/s among 128, since each refutation is a signed record
+//! loss it sends 2.5 kB/s among 16, 3.6 kB/s among 32 and 13 kB/s among 128, since each refutation is a signed record
 //! that all tell each other. Rounds of gossip bound it: three datagrams each 200 ms, 20 kB/s, beside what probes carry.
 //! The core takes about 16 microseconds of CPU a second for an idle member.
 
