@@ -187,6 +187,11 @@ impl Env {
         self.idle.stir();
     }
 
+    /// Whether nothing has happened for a while, and not since this moment either.
+    pub(crate) fn is_calm_since(&self, moment: Instant) -> bool {
+        self.idle.is_calm_since(moment)
+    }
+
     /// Waits for the next whole multiple of `pause` since this world began, which is at most `pause` away. Whatever
     /// happens now and then does so at the same moments: an idle process is woken once for all of it.
     pub async fn tick(&self, pause: Duration) {

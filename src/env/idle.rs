@@ -3,8 +3,8 @@
 //! What they cost an idle process is mostly to wake it up, and to fetch their code. So they take turns, and ride on
 //! what has woken it anyway; and where nothing has happened for a while, the process is *calm*, and they are rare.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -18,6 +18,8 @@ pub(super) struct Idle {
     turn: Notify,
     is_stirred: AtomicBool,
     is_calm: AtomicBool,
+    /// When it was last found stirred, and `None` before anybody has looked.
+    stirred_at: Mutex<Option<Instant>>,
 }
 
 impl Idle {
@@ -48,6 +50,15 @@ impl Idle {
         }
     }
 
+    /// Whether it is calm, and nothing has happened since then.
+    pub(super) fn is_calm_since(&self, moment: Instant) -> bool {
+        self.is_calm.load(Ordering::SeqCst) && self.stirred_at().is_some_and(|at| at < moment)
+    }
+
+    fn stirred_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.stirred_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn slowed(&self) -> u32 {
         if self.is_calm.load(Ordering::SeqCst) { limits::LOOK_CALM_FACTOR } else { 1 }
     }
@@ -58,13 +69,13 @@ impl Idle {
 pub(crate) struct Turns {
     idle: Arc<Idle>,
     last: Instant,
-    calm_from: Instant,
 }
 
 impl Turns {
     pub(super) fn new(idle: Arc<Idle>) -> Self {
         let now = Instant::now();
-        Self { idle, last: now, calm_from: now + limits::LOOK_CALM_AFTER }
+        *idle.stirred_at() = Some(now);
+        Self { idle, last: now }
     }
 
     /// The time between two looks of one kind now.
@@ -75,10 +86,11 @@ impl Turns {
     /// The process is awake: one look may be made, if it is time.
     pub(crate) fn awake(&mut self, now: Instant) {
         // In this order, whoever stirs meanwhile is seen here, or ends the calm itself.
-        self.idle.is_calm.store(now >= self.calm_from, Ordering::SeqCst);
+        let is_calm = self.idle.stirred_at().is_some_and(|at| now >= at + limits::LOOK_CALM_AFTER);
+        self.idle.is_calm.store(is_calm, Ordering::SeqCst);
         if self.idle.is_stirred.swap(false, Ordering::SeqCst) {
             self.idle.is_calm.store(false, Ordering::SeqCst);
-            self.calm_from = now + limits::LOOK_CALM_AFTER;
+            *self.idle.stirred_at() = Some(now);
         }
 
         let due = self.last + limits::LOOK_TURN * self.idle.slowed();
@@ -114,11 +126,17 @@ mod tests {
             tokio::time::sleep(4 * limits::LOOK_EVERY).await;
         }
 
+        let calm = Instant::now();
+        assert!(env.is_calm_since(calm));
         env.stir();
         for look in &mut looks {
             assert!(poll!(look).is_ready());
         }
         turns.awake(Instant::now());
         assert_eq!(turns.pause(), limits::LOOK_EVERY);
+
+        tokio::time::sleep(limits::LOOK_CALM_AFTER).await;
+        turns.awake(Instant::now());
+        assert!(env.is_calm_since(Instant::now()) && !env.is_calm_since(calm));
     }
 }

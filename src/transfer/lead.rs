@@ -24,6 +24,8 @@ use crate::wire::layout::{LayoutReply, LayoutRequest};
 const TICK: Duration = Duration::from_millis(250);
 /// The same while none is.
 const CALM: Duration = Duration::from_secs(30);
+/// Time between questions for a later layout while nothing at all happens: each wakes two nodes several times.
+const AT_REST: Duration = Duration::from_secs(240);
 /// Longest wait for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Longest wait for a member to end what it began by an earlier layout.
@@ -42,7 +44,8 @@ pub(super) async fn run(mover: Arc<Mover>) {
     loop {
         let calm = leader.step(mover).await;
         let pause = if calm { CALM } else { TICK };
-        if calm || heard.is_none_or(|at: Instant| at.elapsed() > PATIENCE) {
+        let is_at_rest = |at: Instant| mover.env.is_calm_since(at) && at.elapsed() < AT_REST;
+        if heard.is_none_or(|at: Instant| if calm { !is_at_rest(at) } else { at.elapsed() > PATIENCE }) {
             refresh(mover, heard.is_some()).await;
             heard = Some(Instant::now());
         }

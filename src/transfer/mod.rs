@@ -50,6 +50,8 @@ use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// For how long a node that lost its votes gives none: whatever it may have voted on is decided or given up by then.
 const ABSTINENCE: Duration = Duration::from_secs(30);
+/// What long waits for news become while nothing at all happens.
+const AT_REST: Duration = Duration::from_secs(30);
 
 /// What it takes to move data to those who are to own it.
 pub(crate) struct Mover {
@@ -287,6 +289,9 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
         }
     };
 
+    // In a calm process, together with whatever else is done twice a minute.
+    let is_calm = patience >= AT_REST / 3 && mover.env.is_calm_since(Instant::now());
+    let patience = if is_calm { AT_REST } else { patience };
     tokio::select! {
         biased;
         () = news => {}
