@@ -11,7 +11,7 @@ mod jobs;
 pub(crate) mod still;
 
 pub(crate) use backoff::Backoff;
-pub(crate) use idle::Turns;
+pub use idle::Turns;
 pub use jobs::{JobStatus, at_once, pause, resting};
 
 use std::future::Future;
@@ -177,18 +177,18 @@ impl Env {
         self.idle.give_turn();
     }
 
-    /// Does that at the pace at which looks are to be made.
-    pub(crate) fn turns(&self) -> Turns {
-        Turns::new(self.idle.clone())
+    /// Does that at a pace: each look is made about once in `pause`, and none sooner than `turn` after another.
+    pub fn turns(&self, pause: Duration, turn: Duration) -> Turns {
+        Turns::new(self.idle.clone(), pause, turn)
     }
 
     /// Says that something has happened, so that there may be something to see for those looks.
-    pub(crate) fn stir(&self) {
+    pub fn stir(&self) {
         self.idle.stir();
     }
 
     /// Whether nothing has happened for a while, and not since this moment either.
-    pub(crate) fn is_calm_since(&self, moment: Instant) -> bool {
+    pub fn is_calm_since(&self, moment: Instant) -> bool {
         self.idle.is_calm_since(moment)
     }
 

@@ -229,7 +229,7 @@ pub const STORE_READ_TRIES: u32 = 64;
 /// Bytes that the next file is filled with between two syncs.
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
 /// Bytes by which a file is shortened at once.
-pub(crate) const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
+pub const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
 /// Bytes that may wait in memory to be synced; with more, the embedded engine does not wait for the interval.
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Largest value that the embedded engine keeps among the records that were used lately.
@@ -409,10 +409,6 @@ pub const TREE_FILE_MAX: u64 = 128 * 1024 * 1024;
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Shortest time between two looks, which are five kinds.
 pub const LOOK_TURN: Duration = Duration::from_millis(200);
-/// Once nothing has happened for so long, looks are rarer by this factor.
-pub(crate) const LOOK_CALM_AFTER: Duration = Duration::from_secs(20);
-/// See [`LOOK_CALM_AFTER`].
-pub(crate) const LOOK_CALM_FACTOR: u32 = 8;
 /// How often each tree is compared with each other owner's.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The same where this side's tree has not changed since: if the other's has, that side asks.

@@ -146,16 +146,16 @@ pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
     decode_with(record, true)
 }
 
-/// Decodes the beginning of such a record, which ends somewhere behind its header. Values are given as empty ones.
+/// Decodes the beginning of a record that was checked, which ends somewhere behind its header. Values are given as empty ones.
 ///
 /// # Errors
-/// As [`decode_checked`].
-pub(crate) fn decode_header(beginning: &Bytes) -> Result<Siblings, RecordError> {
+/// [`RecordError`] when the bytes are no beginning of a record that this program knows.
+pub fn decode_header(beginning: &Bytes) -> Result<Siblings, RecordError> {
     decode_with(beginning, false)
 }
 
 /// Bytes of a record before its values.
-pub(crate) fn header_bytes(record: &[u8], state: &Siblings) -> usize {
+pub fn header_bytes(record: &[u8], state: &Siblings) -> usize {
     record.len().saturating_sub(state.value_bytes())
 }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use crate::limits;
+/// Once nothing has happened for so long, looks are rarer by this factor.
+const CALM_AFTER: Duration = Duration::from_secs(20);
+const CALM_FACTOR: u32 = 8;
 
 /// What all looks of a process share.
 #[derive(Debug, Default)]
@@ -60,43 +62,45 @@ impl Idle {
     }
 
     fn slowed(&self) -> u32 {
-        if self.is_calm.load(Ordering::SeqCst) { limits::LOOK_CALM_FACTOR } else { 1 }
+        if self.is_calm.load(Ordering::SeqCst) { CALM_FACTOR } else { 1 }
     }
 }
 
 /// Gives looks their turns: for the one task that is woken often anyway.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub struct Turns {
     idle: Arc<Idle>,
+    pause: Duration,
+    turn: Duration,
     last: Instant,
 }
 
 impl Turns {
-    pub(super) fn new(idle: Arc<Idle>) -> Self {
+    pub(super) fn new(idle: Arc<Idle>, pause: Duration, turn: Duration) -> Self {
         let now = Instant::now();
         *idle.stirred_at() = Some(now);
-        Self { idle, last: now }
+        Self { idle, pause, turn, last: now }
     }
 
     /// The time between two looks of one kind now.
-    pub(crate) fn pause(&self) -> Duration {
-        limits::LOOK_EVERY * self.idle.slowed()
+    pub fn pause(&self) -> Duration {
+        self.pause * self.idle.slowed()
     }
 
     /// The process is awake: one look may be made, if it is time.
-    pub(crate) fn awake(&mut self, now: Instant) {
+    pub fn awake(&mut self, now: Instant) {
         // In this order, whoever stirs meanwhile is seen here, or ends the calm itself.
-        let is_calm = self.idle.stirred_at().is_some_and(|at| now >= at + limits::LOOK_CALM_AFTER);
+        let is_calm = self.idle.stirred_at().is_some_and(|at| now >= at + CALM_AFTER);
         self.idle.is_calm.store(is_calm, Ordering::SeqCst);
         if self.idle.is_stirred.swap(false, Ordering::SeqCst) {
             self.idle.is_calm.store(false, Ordering::SeqCst);
             *self.idle.stirred_at() = Some(now);
         }
 
-        let due = self.last + limits::LOOK_TURN * self.idle.slowed();
+        let due = self.last + self.turn * self.idle.slowed();
         if now >= due {
             // What was missed meanwhile is made up for, one at each time it wakes up.
-            self.last = due.max(now.checked_sub(limits::LOOK_EVERY).unwrap_or(now));
+            self.last = due.max(now.checked_sub(self.pause).unwrap_or(now));
             self.idle.give_turn();
         }
     }
@@ -109,21 +113,23 @@ mod tests {
     use super::*;
     use crate::env::Env;
 
+    const PAUSE: Duration = Duration::from_secs(1);
+
     #[tokio::test(start_paused = true)]
     async fn looks_are_rare_while_nothing_happens_and_are_made_at_once_when_something_does() {
         let env = Env::real();
-        let mut turns = env.turns();
-        tokio::time::sleep(limits::LOOK_CALM_AFTER).await;
+        let mut turns = env.turns(PAUSE, PAUSE / 5);
+        tokio::time::sleep(CALM_AFTER).await;
         turns.awake(Instant::now());
-        assert_eq!(turns.pause(), limits::LOOK_EVERY * limits::LOOK_CALM_FACTOR);
-        env.idle_tick(limits::LOOK_EVERY).await;
+        assert_eq!(turns.pause(), PAUSE * CALM_FACTOR);
+        env.idle_tick(PAUSE).await;
 
-        let mut looks = [(); 2].map(|()| Box::pin(env.idle_tick(limits::LOOK_EVERY)));
+        let mut looks = [(); 2].map(|()| Box::pin(env.idle_tick(PAUSE)));
         for _ in 0..2 {
             for look in &mut looks {
                 assert!(poll!(look).is_pending());
             }
-            tokio::time::sleep(4 * limits::LOOK_EVERY).await;
+            tokio::time::sleep(4 * PAUSE).await;
         }
 
         let calm = Instant::now();
@@ -133,9 +139,9 @@ mod tests {
             assert!(poll!(look).is_ready());
         }
         turns.awake(Instant::now());
-        assert_eq!(turns.pause(), limits::LOOK_EVERY);
+        assert_eq!(turns.pause(), PAUSE);
 
-        tokio::time::sleep(limits::LOOK_CALM_AFTER).await;
+        tokio::time::sleep(CALM_AFTER).await;
         turns.awake(Instant::now());
         assert!(env.is_calm_since(Instant::now()) && !env.is_calm_since(calm));
     }

@@ -155,7 +155,7 @@ impl Driver {
             credentials: 0,
             file,
             unsaved: true,
-            turns: gossip.env.turns(),
+            turns: gossip.env.turns(limits::LOOK_EVERY, limits::LOOK_TURN),
             looked: None,
             warnings: Warnings::default(),
             writing: Arc::new(Semaphore::new(1)),
