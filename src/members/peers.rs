@@ -201,6 +201,13 @@ impl Peers {
         }
     }
 
+    /// Has the connection to a member closed unless it gives a sign of life.
+    pub(crate) fn doubt(&self, node: NodeId) {
+        if let Some(peer) = self.get(node) {
+            peer.link.doubt();
+        }
+    }
+
     /// Those whose connection stands, whatever gossip says.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
         self.known().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
