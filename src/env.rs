@@ -172,12 +172,7 @@ impl Env {
         resting(self.idle.wait(self.next_tick(pause), pause)).await;
     }
 
-    /// Ends the longest of all waits of [`Env::idle_tick`].
-    pub fn wake_idle(&self) {
-        self.idle.give_turn();
-    }
-
-    /// Does that at a pace: each look is made about once in `pause`, and none sooner than `turn` after another.
+    /// Gives those turns at a pace: each look is made about once in `pause`, and none sooner than `turn` after another.
     pub fn turns(&self, pause: Duration, turn: Duration) -> Turns {
         Turns::new(self.idle.clone(), pause, turn)
     }
@@ -318,10 +313,10 @@ mod tests {
         let (mut first, mut other) = (std::pin::pin!(child.idle_tick(second)), std::pin::pin!(env.idle_tick(second)));
         assert!(futures_util::poll!(first.as_mut()).is_pending() && futures_util::poll!(other.as_mut()).is_pending());
         tokio::time::sleep(second).await;
-        env.wake_idle();
+        env.idle.give_turn();
         assert!(futures_util::poll!(other.as_mut()).is_pending());
         assert!(futures_util::poll!(first.as_mut()).is_ready());
-        env.wake_idle();
+        env.idle.give_turn();
         assert!(futures_util::poll!(other.as_mut()).is_ready());
         env.idle_tick(second).await;
         assert_eq!(env.born().elapsed(), 4 * second);

@@ -146,7 +146,8 @@ pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
     decode_with(record, true)
 }
 
-/// Decodes the beginning of a record that was checked, which ends somewhere behind its header. Values are given as empty ones.
+/// Decodes the beginning of a record that was checked, which ends somewhere behind its header. Values are given as
+/// empty ones.
 ///
 /// # Errors
 /// [`RecordError`] when the bytes are no beginning of a record that this program knows.

@@ -17,16 +17,14 @@ use crate::repair::sync;
 use crate::replica::places::Owners;
 use crate::replica::{Reap, Step};
 use crate::transfer::Mover;
-use crate::transfer::news;
 use crate::transfer::orphans;
 use crate::transfer::tasks;
+use crate::transfer::{idle_pause, news};
 use crate::types::NodeId;
 use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::sync::TreeId;
 
-/// Pause between looks, while nothing can be dropped.
-const CALM: Duration = Duration::from_secs(10);
 /// The same after something was dropped: what stood in the way of the rest, mostly another exchange, is soon over. It
 /// doubles up to the other one.
 const SOON: Duration = Duration::from_millis(250);
@@ -38,12 +36,12 @@ const SETTLING: Duration = Duration::from_secs(2);
 pub(super) async fn run(mover: Arc<Mover>) {
     let mover = &mover;
     let mut redirected = 0;
-    let mut pause = CALM;
+    let mut pause = idle_pause(mover);
     let mut looked_at = mover.view();
 
     loop {
         news(mover, &looked_at, pause).await;
-        pause = (pause * 2).min(CALM);
+        pause = (pause * 2).min(idle_pause(mover));
         let view = mover.view();
         let is_other = view.version() != looked_at.version();
         looked_at = view.clone();

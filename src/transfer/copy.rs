@@ -17,7 +17,7 @@ use crate::limits;
 use crate::repair::sync;
 use crate::transfer::Mover;
 use crate::transfer::ask_by_name;
-use crate::transfer::news;
+use crate::transfer::{idle_pause, news};
 use crate::types::{Copies, NodeId};
 use crate::view::ClusterView;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -27,8 +27,6 @@ use crate::wire::sync::TreeId;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Pause before it is looked again whether what is here of a tree has been read.
 const READING: Duration = Duration::from_millis(50);
-/// Pause while there is nothing to do.
-const CALM: Duration = Duration::from_secs(10);
 /// Longest wait for an owner to work by the layout.
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(15);
 
@@ -42,7 +40,8 @@ pub(super) async fn run(mover: Arc<Mover>) {
             && view.layout().next.as_ref().is_some_and(|next| next.placement.has(&mover.own_name()))
             && !mover.ownership.tasks.holds_copying(&view);
 
-        let pause = if is_due { if copy(mover, &view).await { Duration::ZERO } else { PAUSE } } else { CALM };
+        let pause =
+            if is_due { if copy(mover, &view).await { Duration::ZERO } else { PAUSE } } else { idle_pause(mover) };
         mover.ownership.copying.rest();
         news(mover, &view, pause).await;
     }

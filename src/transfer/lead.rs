@@ -23,9 +23,9 @@ use crate::wire::layout::{LayoutReply, LayoutRequest};
 /// Pause between looks while a change is under way.
 const TICK: Duration = Duration::from_millis(250);
 /// The same while none is.
-const CALM: Duration = Duration::from_secs(30);
-/// Time between questions for a later layout while nothing at all happens: each wakes two nodes several times.
-const AT_REST: Duration = Duration::from_secs(240);
+const SETTLED: Duration = Duration::from_secs(30);
+/// Time between questions for a later layout in a calm process: each wakes two nodes several times.
+const ASK_WHEN_CALM: Duration = Duration::from_secs(240);
 /// Longest wait for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Longest wait for a member to end what it began by an earlier layout.
@@ -42,10 +42,13 @@ pub(super) async fn run(mover: Arc<Mover>) {
     let mut heard = None;
 
     loop {
-        let calm = leader.step(mover).await;
-        let pause = if calm { CALM } else { TICK };
-        let is_at_rest = |at: Instant| mover.env.is_calm_since(at) && at.elapsed() < AT_REST;
-        if heard.is_none_or(|at: Instant| if calm { !is_at_rest(at) } else { at.elapsed() > PATIENCE }) {
+        let is_settled = leader.step(mover).await;
+        let pause = if is_settled { SETTLED } else { TICK };
+        let is_recent = |at: Instant| match is_settled {
+            true => mover.env.is_calm_since(at) && at.elapsed() < ASK_WHEN_CALM,
+            false => at.elapsed() <= PATIENCE,
+        };
+        if !heard.is_some_and(is_recent) {
             refresh(mover, heard.is_some()).await;
             heard = Some(Instant::now());
         }

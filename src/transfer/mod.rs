@@ -50,8 +50,10 @@ use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// For how long a node that lost its votes gives none: whatever it may have voted on is decided or given up by then.
 const ABSTINENCE: Duration = Duration::from_secs(30);
-/// What long waits for news become while nothing at all happens.
-const AT_REST: Duration = Duration::from_secs(30);
+/// Pause between looks while there is nothing to do.
+const IDLE: Duration = Duration::from_secs(10);
+/// The same in a calm process: together with whatever else is done twice a minute.
+const CALM: Duration = Duration::from_secs(30);
 
 /// What it takes to move data to those who are to own it.
 pub(crate) struct Mover {
@@ -278,6 +280,11 @@ impl OwnerChanges for Ownership {
     }
 }
 
+/// The pause between looks while there is nothing to do.
+fn idle_pause(mover: &Mover) -> Duration {
+    if mover.env.is_calm_since(Instant::now()) { CALM } else { IDLE }
+}
+
 /// Waits until there is another view than this one, or a task was paused or goes on, but no longer than that.
 async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     let held = mover.ownership.held.notified();
@@ -289,9 +296,6 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
         }
     };
 
-    // In a calm process, together with whatever else is done twice a minute.
-    let is_calm = patience >= AT_REST / 3 && mover.env.is_calm_since(Instant::now());
-    let patience = if is_calm { AT_REST } else { patience };
     tokio::select! {
         biased;
         () = news => {}
