@@ -28,6 +28,11 @@ impl Headers {
         Self { bytes: 0, bytes_max, was_full: false }
     }
 
+    /// All are gone.
+    pub(super) fn clear(&mut self) {
+        self.bytes = 0;
+    }
+
     /// How much they take.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

@@ -118,7 +118,8 @@ pub(crate) struct Index {
     pub(super) unsynced: Vec<Unsynced>,
     cache: Cache,
     headers: Headers,
-    room: Room,
+    /// Bytes for the cache and the headers together.
+    room: usize,
     keys: u64,
     live: u64,
 }
@@ -142,7 +143,7 @@ impl Index {
             unsynced: Vec::new(),
             cache: Cache::new(room.all),
             headers: Headers::new(room.headers),
-            room,
+            room: room.all,
             keys: 0,
             live: 0,
         }
@@ -168,7 +169,7 @@ impl Index {
             }
         }
 
-        self.cache.resize(self.room.all.saturating_sub(self.headers.bytes()));
+        self.cache.resize(self.room.saturating_sub(self.headers.bytes()));
         if let Some(stored) = self.files.get_mut(&file) {
             stored.end = stored.end.max(at + head.length());
         }
@@ -297,7 +298,7 @@ impl Index {
         self.files = BTreeMap::new();
         self.unsynced = Vec::new();
         self.cache.clear();
-        self.headers = Headers::new(self.room.headers);
+        self.headers.clear();
         self.keys = 0;
         self.live = 0;
     }

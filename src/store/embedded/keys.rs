@@ -20,7 +20,7 @@ use crate::store::embedded::walk::walk;
 const PLACE: u64 = 8;
 const CHECKSUM_BYTES: usize = 8;
 /// Written at once.
-const PIECE: usize = 1024 * 1024;
+const PIECE: usize = 128 * 1024;
 
 /// The name of the file with the keys of a log file.
 pub(super) fn name(log: &str) -> String {
@@ -30,7 +30,8 @@ pub(super) fn name(log: &str) -> String {
 /// Writes the keys of a file. Whether they arrive is not waited for.
 pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chain) -> io::Result<()> {
     let keys = disk.create(&name(log))?;
-    let mut piece = Vec::new();
+    // One that grows step by step takes fresh pages of the system's for each file.
+    let mut piece = Vec::with_capacity(2 * PIECE);
     let mut written = 0;
 
     walk(&mut Reader::new(file)?, chain, |reader, at, head| {

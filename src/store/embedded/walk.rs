@@ -128,7 +128,9 @@ impl<'a> Reader<'a> {
         let mut entries = Entries::new(head);
         while let Some(entry) = entries.next(listed) {
             if entry.header_bytes() > 0 {
-                let value = self.bytes(at + entry.offset, entry.length.into()).ok()??;
+                let value = self.bytes(at + entry.offset, entry.length.into());
+                let value =
+                    value.inspect_err(|error| tracing::warn!(%error, "reading a record of the storage")).ok()??;
                 (format::checksum(value) == entry.checksum).then_some(())?;
                 headers.extend_from_slice(&value[..entry.header_bytes()]);
             }
