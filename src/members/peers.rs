@@ -17,7 +17,7 @@ use crate::members::explains::Explains;
 use crate::members::losses::Losses;
 use crate::members::peer::{MemberHealth, Peer, PeerState};
 use crate::net::link::{Link, LinkSettings, LinkState};
-use crate::net::{Endpoint, Expect, NetError};
+use crate::net::{Endpoint, NetError};
 use crate::types::{NodeId, NodeName, TraceId};
 use crate::view::ClusterView;
 use crate::wire::blob;
@@ -146,7 +146,7 @@ impl Peers {
                 continue;
             }
 
-            let link = Link::new(&self.endpoint, Expect::Node(name), addresses, self.settings.clone(), &self.env);
+            let link = Link::duplex(&self.endpoint, name, addresses, self.settings.clone(), &self.env);
             link.start();
             known.peers.insert(id, Arc::new(Peer::new(link)));
         }
@@ -201,13 +201,6 @@ impl Peers {
         }
     }
 
-    /// Has the connection to a member closed unless it gives a sign of life.
-    pub(crate) fn doubt(&self, node: NodeId) {
-        if let Some(peer) = self.get(node) {
-            peer.link.doubt();
-        }
-    }
-
     /// Those whose connection stands, whatever gossip says.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
         self.known().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
@@ -250,9 +243,7 @@ impl Peers {
 
     /// Whether the connection to a member leads to this address.
     pub(crate) fn is_at(&self, node: NodeId, address: SocketAddr) -> bool {
-        // A socket for both families has IPv4 addresses as IPv6 ones.
-        let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
-        self.get(node).and_then(|peer| peer.link.address()).is_some_and(|at| plain(at) == plain(address))
+        self.get(node).is_some_and(|peer| peer.link.is_at(address))
     }
 
     /// How often a member was lost of late.

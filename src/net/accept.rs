@@ -8,15 +8,18 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 
 use quinn::ConnectionError;
+use tokio::sync::mpsc;
 
 use crate::limits;
 use crate::meter::Gauge;
 use crate::net::counters::HandshakeFailure;
 use crate::net::counters::NetCounters;
-use crate::net::error::CloseCode;
+use crate::net::duplex::Duplex;
+use crate::net::duplex::Expected;
+use crate::net::duplex::Offers;
 use crate::net::error::describe;
 use crate::net::error::handshake_failure;
-use crate::net::peer::Peer;
+use crate::net::established::Established;
 use crate::net::serve::Handler;
 use crate::net::serve::Serving;
 use crate::net::serve::Site;
@@ -26,15 +29,25 @@ struct Door {
     connections: Gauge,
     handshakes: Gauge,
     refusals: Refusals,
+    offers: Arc<Offers>,
     counters: Arc<NetCounters>,
 }
 
+/// Where the connections come from that an endpoint serves.
+pub(crate) struct Arrivals {
+    pub(crate) endpoint: quinn::Endpoint,
+    /// Those that this side has made, and on which the other side asks, too.
+    pub(crate) made: mpsc::Receiver<Duplex>,
+    pub(crate) offers: Arc<Offers>,
+}
+
 /// Accepts connections until the site stops.
-pub(crate) async fn accept(endpoint: quinn::Endpoint, handler: impl Handler, site: Site) {
+pub(crate) async fn accept(Arrivals { endpoint, mut made, offers }: Arrivals, handler: impl Handler, site: Site) {
     let door = Arc::new(Door {
         connections: Gauge::default(),
         handshakes: Gauge::default(),
         refusals: Refusals::new(site.counters.clone()),
+        offers,
         counters: site.counters.clone(),
     });
 
@@ -42,6 +55,10 @@ pub(crate) async fn accept(endpoint: quinn::Endpoint, handler: impl Handler, sit
         let incoming = tokio::select! {
             biased;
             () = site.env.stopped() => return,
+            Some(Duplex { established, serving }) = made.recv() => {
+                site.env.spawn("net/connection", Serving::new(established, serving, handler.clone(), site.clone()).run());
+                continue;
+            }
             incoming = endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
@@ -55,12 +72,13 @@ pub(crate) async fn accept(endpoint: quinn::Endpoint, handler: impl Handler, sit
         let door = door.clone();
         let handler = handler.clone();
         let serve = site.clone();
-        site.env.spawn("net/connection", async move { door.admit(incoming, handler, serve).await });
+        let expected = door.offers.expect(incoming.remote_address());
+        site.env.spawn("net/connection", async move { door.admit(incoming, expected, handler, serve).await });
     }
 }
 
 impl Door {
-    async fn admit(&self, incoming: quinn::Incoming, handler: impl Handler, site: Site) {
+    async fn admit(&self, incoming: quinn::Incoming, expected: Expected, handler: impl Handler, site: Site) {
         let counted = self.connections.hold_within(limits::CONNECTIONS_MAX, 1);
         let shaking = self.handshakes.hold_within(limits::HANDSHAKES_MAX, 1);
         let (Some(_counted), Some(shaking)) = (counted, shaking) else {
@@ -69,23 +87,22 @@ impl Door {
             return;
         };
 
-        let begun = tokio::time::Instant::now();
+        let heard = tokio::time::Instant::now();
         let address = incoming.remote_address();
         let Some(quic) = self.shake_hands(incoming, address).await else { return };
         drop(shaking);
 
-        let peer = match Peer::of(&quic) {
-            Ok(peer) => Arc::new(peer),
-            Err(error) => {
-                self.refusals.note(address, HandshakeFailure::Role, &error.to_string());
-                quic.close(CloseCode::Role.code(), error.to_string().as_bytes());
-                return;
-            }
+        let established = match Established::accepted(quic, heard) {
+            Ok(established) => established,
+            Err(error) => return self.refusals.note(address, HandshakeFailure::Role, &error.to_string()),
         };
-
         self.counters.handshakes_ok.one();
-        tracing::debug!(peer = %peer.label(), "connected");
-        Serving::new(quic, peer, begun, handler, site).run().await;
+        tracing::debug!(peer = %established.peer.label(), "connected");
+
+        let scope = site.env.child();
+        let _offered = Duplex::of(&established, &scope).and_then(|duplex| self.offers.make(duplex));
+        drop(expected);
+        Serving::new(established, scope, handler, site).run().await;
     }
 
     async fn shake_hands(&self, incoming: quinn::Incoming, address: SocketAddr) -> Option<quinn::Connection> {

@@ -14,10 +14,10 @@ use std::sync::Weak;
 use crate::limits;
 use crate::net::identity::Identity;
 
-/// Which side made a connection.
+/// Which side asks on a connection. Where both do, it counts once for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// The other side, which asks on it.
+    /// The other side.
     In,
     /// This side.
     Out,
@@ -73,7 +73,7 @@ impl fmt::Debug for Party {
 /// How much there is with one party, in one direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartyCount {
-    /// Which side made the connections.
+    /// Which side asks on the connections.
     pub direction: Direction,
     /// A node's name, or `clients`.
     pub peer: String,

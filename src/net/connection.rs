@@ -14,12 +14,14 @@ use bytes::Bytes;
 use bytes::BytesMut;
 use quinn::ReadError;
 use quinn::RecvStream;
+use quinn::WriteError;
 use tokio::sync::OnceCell;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
 
 use crate::env::Env;
+use crate::env::StopOnDrop;
 use crate::limits;
 use crate::net::bulk;
 use crate::net::census::Direction;
@@ -29,6 +31,7 @@ use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
 use crate::net::error::NetError;
 use crate::net::error::lost;
+use crate::net::established::Established;
 use crate::net::frame;
 use crate::net::frame::FrameError;
 use crate::net::frame::FrameReader;
@@ -39,6 +42,7 @@ use crate::net::keepalive::Silence;
 use crate::net::keepalive::Wakeup;
 use crate::net::keepalive::Watched;
 use crate::net::lane::Lane;
+use crate::net::lane::WriteFailed;
 use crate::net::pack;
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
@@ -47,7 +51,8 @@ use crate::net::transit;
 /// What is sent to have a peer acknowledge something; nobody reads it.
 const SIGN_OF_LIFE: &[u8] = &[0];
 
-/// One connection to a node, for asking it. Clones share it; it is closed when the last is dropped.
+/// One connection to a node, for asking it. Clones share it. When the last is dropped it is closed; if the node asks on
+/// it, too, once that is answered.
 #[derive(Clone)]
 pub struct Connection(Arc<Handle>);
 
@@ -69,12 +74,8 @@ struct Handle {
     /// Held by whoever does: requests that come together need it done once.
     calibrating: tokio::sync::Mutex<()>,
     env: Env,
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.shared.quic.close(CloseCode::Done.code(), b"no longer needed");
-    }
+    _open: Arc<Established>,
+    _serving: Option<StopOnDrop>,
 }
 
 /// Lanes of a far path, where a lost packet would hold up all requests of its lane for a round trip. On near ones that
@@ -84,6 +85,8 @@ const LANES_FAR: usize = 16;
 const LOOK_EVERY: usize = 64;
 /// A peer that is always slow to answer is asked so often. It has the quickest of these to measure by then.
 const CALIBRATIONS: usize = 5;
+/// Time to read replies that have arrived.
+const READING_LAST: Duration = Duration::from_millis(20);
 
 /// What the connection's tasks hold.
 pub(crate) struct Shared {
@@ -91,6 +94,8 @@ pub(crate) struct Shared {
     peer: Arc<Peer>,
     pending: Pending,
     bulk: Semaphore,
+    /// Lanes that the peer has not ended.
+    lanes_open: AtomicUsize,
     /// Requests in bulk that wait for their reply.
     bulk_pending: AtomicUsize,
     silence: Silence,
@@ -105,10 +110,9 @@ pub(crate) struct Shared {
 
 /// What a connection is made from.
 pub(crate) struct ConnectionParts {
-    pub(crate) quic: quinn::Connection,
-    pub(crate) peer: Arc<Peer>,
-    /// Before the first packet of its handshake was sent.
-    pub(crate) begun: Instant,
+    pub(crate) established: Arc<Established>,
+    /// What serves the peer on it, if that asks, too.
+    pub(crate) serving: Option<Env>,
     /// How many, or 0 for as many as the path's length suggests.
     pub(crate) lanes: usize,
     pub(crate) counters: Arc<NetCounters>,
@@ -121,16 +125,17 @@ pub(crate) struct ConnectionParts {
 
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
-        let is_prompt = transit::is_prompt(parts.begun.elapsed(), parts.quic.rtt());
-        let calibrations = if parts.peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
+        let Established { quic, peer, begun, is_prompt, .. } = &*parts.established;
+        let calibrations = if peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
 
-        let party = parts.counters.census.join(Direction::Out, parts.peer.identity());
+        let party = parts.counters.census.join(Direction::Out, peer.identity());
         let shared = Arc::new(Shared {
             party,
-            quic: parts.quic,
-            peer: parts.peer,
-            pending: Pending::new(parts.begun),
+            quic: quic.clone(),
+            peer: peer.clone(),
+            pending: Pending::new(*begun),
             bulk: Semaphore::new(limits::FRAME_MAX),
+            lanes_open: AtomicUsize::new(0),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),
             wakeup: parts.wakeup,
@@ -154,6 +159,8 @@ impl Connection {
             calibrations: AtomicUsize::new(calibrations),
             calibrating: tokio::sync::Mutex::default(),
             env: parts.env,
+            _open: parts.established,
+            _serving: parts.serving.map(StopOnDrop),
         }))
     }
 
@@ -201,7 +208,7 @@ impl Connection {
             Ok(Some(Ok((status, body)))) => shared.verdict(status, body),
             Ok(Some(Err(error))) => Err(error),
             Ok(None) => Err(shared.lost("the connection was dropped")),
-            Err(_) => Err(shared.lost("no reply came before the deadline")),
+            Err(_) => Err(shared.unanswered()),
         }
     }
 
@@ -302,7 +309,7 @@ impl Connection {
         shared.counters.frames_sent.one();
         let mut reader = FrameReader::bulk(receive);
         let reply = timeout_at(deadline, reader.whole()).await;
-        let mut reply = reply.map_err(|_| shared.lost("no reply came before the deadline"))?.map_err(|error| {
+        let mut reply = reply.map_err(|_| shared.unanswered())?.map_err(|error| {
             shared.quic.close_reason().map_or_else(|| shared.lost(error.to_string()), |reason| shared.lost_by(&reason))
         })?;
 
@@ -361,16 +368,20 @@ impl Connection {
         self.0.env.spawn("net/lane-writer", async move {
             // A peer that is busy may stop reading for a while. Requests have deadlines of their own, and QUIC tells
             // when the peer is gone.
-            if let Err(error) = writing.write(send, limits::DEADLINE_MAX).await {
-                writer.fail(CloseCode::SlowReader, &error.to_string());
+            match writing.write(send, limits::DEADLINE_MAX).await {
+                Ok(()) => {}
+                // It reads no more, and still answers what it has read.
+                Err(WriteFailed::Stream(WriteError::Stopped(_))) => writer.drain().await,
+                Err(error) => writer.fail(CloseCode::SlowReader, &error.to_string()),
             }
         });
 
         let reader = shared.clone();
         let read = lane.clone();
+        shared.lanes_open.fetch_add(1, Ordering::Relaxed);
         self.0.env.spawn("net/lane-reader", async move {
             match reader.read_replies(receive).await {
-                Ok(()) => reader.drain().await,
+                Ok(()) => drop(tokio::join!(reader.drain(), reader.lane_ended())),
                 Err(error) => reader.fail(CloseCode::Protocol, &error.to_string()),
             }
             read.close();
@@ -452,6 +463,10 @@ impl Watched for Shared {
         self.pending.len() > 0 || self.bulk_pending.load(Ordering::SeqCst) > 0
     }
 
+    fn is_own(&self) -> bool {
+        self.quic.side().is_client()
+    }
+
     fn heard(&self) -> u64 {
         self.quic.stats().udp_rx.datagrams
     }
@@ -478,6 +493,13 @@ impl Shared {
 
     fn lost(&self, reason: impl AsRef<str>) -> NetError {
         NetError::unanswered(self.peer.label(), reason)
+    }
+
+    /// A request has met its deadline.
+    fn unanswered(&self) -> NetError {
+        // Else requests with little patience would never find out that the peer is gone.
+        self.silence.keep_counting(self, Instant::now());
+        self.lost("no reply came before the deadline")
     }
 
     fn lost_by(&self, error: &quinn::ConnectionError) -> NetError {
@@ -515,11 +537,20 @@ impl Shared {
     }
 
     /// Takes no more requests, because the peer ended a lane. It will close the connection when it has answered what
-    /// it took; this side closes it when that takes too long.
+    /// it took, and has the answers that it wants; this side closes it when that takes too long.
     async fn drain(&self) {
         self.pending.drain(self.not_sent("it is shutting down"));
         if tokio::time::timeout(self.patience, self.quic.closed()).await.is_err() {
             self.quic.close(CloseCode::Done.code(), b"no longer needed");
+        }
+    }
+
+    /// With the last lane, requests that the peer has not read fail: the connection may stay for long after it.
+    async fn lane_ended(&self) {
+        if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
+            // Large replies have arrived by now, and are still being read.
+            tokio::time::sleep(READING_LAST).await;
+            self.pending.end(self.lost("it is shutting down"));
         }
     }
 

@@ -11,23 +11,27 @@ use std::time::Duration;
 use quinn::AsyncUdpSocket;
 use quinn::Runtime;
 use rustls::crypto::CryptoProvider;
+use tokio::sync::mpsc;
 
 use crate::env::Env;
 use crate::limits;
 use crate::net::accept;
+use crate::net::accept::Arrivals;
 use crate::net::chain::ChainLink;
 use crate::net::connection::Connection;
 use crate::net::connection::ConnectionParts;
 use crate::net::connection::Shared as Connected;
 use crate::net::counters::NetCounters;
+use crate::net::duplex::Duplex;
+use crate::net::duplex::Offers;
 use crate::net::error::CloseCode;
 use crate::net::error::NetError;
 use crate::net::error::handshake_failure;
 use crate::net::error::lost;
+use crate::net::established::Established;
 use crate::net::identity::Certificate;
 use crate::net::keepalive;
 use crate::net::keepalive::Keepalive;
-use crate::net::peer::Peer;
 use crate::net::runtime::EnvRuntime;
 use crate::net::serve::Handler;
 use crate::net::serve::Site;
@@ -119,11 +123,15 @@ struct Shared {
     certificate: Mutex<Certificate>,
     /// It and those that stand for it.
     chain: Mutex<Arc<[ChainLink]>>,
-    serves: std::sync::atomic::AtomicBool,
+    /// What is to be served, until that begins.
+    unserved: Mutex<Option<Arrivals>>,
+    /// Has a connection served that this side has made.
+    made: mpsc::Sender<Duplex>,
+    offers: Arc<Offers>,
     /// What is needed to build the configuration again when certificates change.
     rebuild: Rebuild,
     counters: Arc<NetCounters>,
-    /// Looks after the connections from here.
+    /// Looks after the connections on which this side asks.
     keepalive: Arc<Keepalive<Connected>>,
     /// Scope of everything that serves.
     serving: Env,
@@ -154,7 +162,7 @@ impl Endpoint {
         let quic = rebuild.build(&material, env)?;
 
         let scope = env.child();
-        let runtime: Arc<dyn Runtime> = Arc::new(EnvRuntime::new(scope.child(), rebuild.settings.mtu_upper_bound));
+        let runtime: Arc<dyn Runtime> = Arc::new(EnvRuntime(scope.child()));
         let socket = open(socket, &*runtime)?;
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic.endpoint.clone(), None, socket, runtime)
             .map_err(|source| BindError::Socket { address: "given socket".to_owned(), source })?;
@@ -165,12 +173,18 @@ impl Endpoint {
         let keep = watched.clone().keep(keepalive::pause(keep_alive, patience), patience, scope.clone());
         scope.spawn("net/keepalive", keep);
 
+        let offers = Arc::new(Offers::default());
+        let (made, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
+        let arrivals = Arrivals { endpoint: endpoint.clone(), made: to_serve, offers: offers.clone() };
+
         Ok(Self(Arc::new(Shared {
             quic: endpoint,
             config: Mutex::new(quic),
             certificate: Mutex::new(material.certificate().clone()),
             chain: Mutex::new(material.links().clone()),
-            serves: std::sync::atomic::AtomicBool::new(false),
+            unserved: Mutex::new(Some(arrivals)),
+            made,
+            offers,
             rebuild,
             counters: Arc::default(),
             keepalive: watched,
@@ -181,9 +195,8 @@ impl Endpoint {
 
     /// Begins to accept connections and to answer requests with the handler. To be called once.
     pub fn serve(&self, handler: impl Handler) {
-        let server = self.config().server;
-        self.0.serves.store(true, std::sync::atomic::Ordering::Relaxed);
-        self.0.quic.set_server_config(Some(server));
+        let Some(arrivals) = self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        self.0.quic.set_server_config(Some(self.config().server));
 
         let site = Site {
             counters: self.0.counters.clone(),
@@ -191,7 +204,7 @@ impl Endpoint {
             env: self.0.serving.clone(),
             room: Arc::default(),
         };
-        self.0.serving.spawn("net/accept", accept::accept(self.0.quic.clone(), handler, site));
+        self.0.serving.spawn("net/accept", accept::accept(arrivals, handler, site));
     }
 
     /// Connects to a node, with the given number of lanes (at most [`crate::limits::LANES_MAX`]; 0 takes as many as the
@@ -200,9 +213,38 @@ impl Endpoint {
     /// # Errors
     /// `NotSent` when nobody answers, `Refused` when one side does not accept the other.
     pub async fn connect(&self, address: SocketAddr, expect: &Expect, lanes: usize) -> Result<Connection, NetError> {
+        let established = self.shake_hands(self.config().client, address, expect).await?;
+        Ok(self.ask_on(established, None, lanes))
+    }
+
+    /// The same, and if the node agrees, it is served on this connection, too.
+    pub(super) async fn connect_duplex(
+        &self,
+        address: SocketAddr,
+        expect: &Expect,
+        lanes: usize,
+    ) -> Result<Connection, NetError> {
+        // One that is ending takes no requests, and still has some of its own.
+        if self.0.serving.is_stopping() {
+            return self.connect(address, expect, lanes).await;
+        }
+
+        let established = self.shake_hands(self.config().duplex, address, expect).await?;
+        let Some(duplex) = Duplex::of(&established, &self.0.serving.child()) else {
+            return Ok(self.ask_on(established, None, lanes));
+        };
+        self.0.made.send(duplex.clone()).await.map_err(|_| NetError::Closed)?;
+        Ok(self.ask_on(duplex.established, Some(duplex.serving), lanes))
+    }
+
+    async fn shake_hands(
+        &self,
+        client: quinn::ClientConfig,
+        address: SocketAddr,
+        expect: &Expect,
+    ) -> Result<Arc<Established>, NetError> {
         let label =
             expect.node().map_or_else(|| format!("node at {address}"), |name| format!("node {name} at {address}"));
-        let client = self.config().client;
         let begun = tokio::time::Instant::now();
         let connecting = match self.0.quic.connect_with(client, address, &server_name(expect.node())) {
             Ok(connecting) => connecting,
@@ -214,13 +256,17 @@ impl Endpoint {
             self.0.counters.handshake_failed(handshake_failure(&error));
             lost(&label, &error).before_sending()
         })?;
-        let peer = Peer::of(&quic).map_err(|error| NetError::refused(&label, error.to_string()))?;
+        let established =
+            Established::made(quic, begun).map_err(|error| NetError::refused(&label, error.to_string()))?;
         self.0.counters.handshakes_ok.one();
+        Ok(established)
+    }
 
+    /// Begins to ask on a connection. What serves it, if anything does, is stopped when that ends.
+    pub(super) fn ask_on(&self, established: Arc<Established>, serving: Option<Env>, lanes: usize) -> Connection {
         let connection = Connection::new(ConnectionParts {
-            quic,
-            peer: Arc::new(peer),
-            begun,
+            established,
+            serving,
             lanes,
             counters: self.0.counters.clone(),
             patience: limits::DRAIN_MAX,
@@ -228,7 +274,12 @@ impl Endpoint {
             env: self.0.env.clone(),
         });
         self.0.keepalive.add(connection.shared());
-        Ok(connection)
+        connection
+    }
+
+    /// The connections of other nodes on which they may be asked.
+    pub(super) fn offers(&self) -> &Offers {
+        &self.0.offers
     }
 
     /// Uses new certificates from now on. Connections that exist stay as they are.
@@ -237,7 +288,7 @@ impl Endpoint {
     /// When they cannot be used; the old ones then stay in use.
     pub fn reload(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let fresh = self.0.rebuild.build(material, &self.0.env)?;
-        if self.0.serves.load(std::sync::atomic::Ordering::Relaxed) {
+        if self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
             self.0.quic.set_server_config(Some(fresh.server.clone()));
         }
         *self.0.config.lock().unwrap_or_else(PoisonError::into_inner) = fresh;

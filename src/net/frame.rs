@@ -90,6 +90,11 @@ pub(crate) fn put_reply(buffer: &mut BytesMut, id: u64, status: Status, body: &[
     debug_assert_eq!(placed, Placed::Lane, "the caller sends large replies on streams of their own");
 }
 
+/// Writes a reply whose body `encode` appends; false, and nothing of it is left, if that does not fit a lane.
+pub(crate) fn put_reply_if_small(buffer: &mut BytesMut, id: u64, encode: impl FnOnce(&mut BytesMut)) -> bool {
+    put(buffer, |buffer| encode(put_reply_head(buffer, id, Status::Done))) == Placed::Lane
+}
+
 /// The beginning of a bulk stream of this kind that carries this request or reply head and then `body` bytes.
 pub(crate) fn bulk_prefix(kind: u8, body: usize, head: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut prefix = BytesMut::with_capacity(1 + LENGTH + HEAD_MAX);

@@ -28,6 +28,8 @@ use crate::limits;
 pub(crate) trait Watched: Send + Sync {
     /// Whether somebody waits for an answer on it.
     fn awaits(&self) -> bool;
+    /// Whether this side has made it. That side's signs of life keep it open for both.
+    fn is_own(&self) -> bool;
     /// Packets that have come on it so far.
     fn heard(&self) -> u64;
     /// Sends what its peer must acknowledge.
@@ -56,11 +58,16 @@ impl Silence {
 
     /// Doubts that the peer is there: it is called now, and the connection ends if it does not answer in time.
     pub(crate) fn doubt(&self, connection: &impl Watched, now: Instant) {
+        self.keep_counting(connection, now);
+        connection.call();
+    }
+
+    /// Counts it until something comes after now, whether or not an answer is awaited.
+    pub(crate) fn keep_counting(&self, connection: &impl Watched, now: Instant) {
+        let heard = connection.heard();
         let mut silent = self.lock();
         silent.doubted = true;
-        silent.since.get_or_insert((connection.heard(), now));
-        drop(silent);
-        connection.call();
+        silent.since = silent.since.filter(|(before, _)| *before == heard).or(Some((heard, now)));
     }
 
     /// Looks whether a connection is dead, if somebody cares. Returns whether somebody does.
@@ -193,7 +200,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
         for connection in all {
             let watched = connection.as_ref().as_ref().look(&*connection, now, patience);
             any |= watched;
-            if signs && !watched {
+            if signs && !watched && connection.is_own() {
                 connection.call();
             }
         }
@@ -224,6 +231,9 @@ mod tests {
     impl Watched for Fake {
         fn awaits(&self) -> bool {
             self.awaits.load(Ordering::Relaxed)
+        }
+        fn is_own(&self) -> bool {
+            true
         }
         fn heard(&self) -> u64 {
             self.heard.load(Ordering::Relaxed)
@@ -296,6 +306,18 @@ mod tests {
         fake.after(began, 2);
         fake.awaits.store(true, Ordering::Relaxed);
         assert_eq!(fake.after(began, 60), (2, false), "the rest between was nobody's fault");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_came_before_a_doubt_does_not_end_it() {
+        let fake = Fake::default();
+        let began = Instant::now();
+        fake.awaits.store(true, Ordering::Relaxed);
+        fake.after(began, 0);
+        fake.heard.store(7, Ordering::Relaxed);
+        fake.awaits.store(false, Ordering::Relaxed);
+        fake.silence.keep_counting(&fake, began);
+        assert_eq!([1, 3].map(|at| fake.after(began, at).1), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,10 +22,12 @@ use tokio::time::timeout_at;
 use crate::env::{Backoff, Env};
 use crate::limits;
 use crate::net::connection::Connection;
+use crate::net::duplex::Offer;
 use crate::net::endpoint::Endpoint;
 use crate::net::endpoint::Expect;
 use crate::net::error::NetError;
 use crate::net::tls::FIRST_PROTOCOL;
+use crate::types::NodeName;
 
 /// How many times longer the waits are for a peer that is known to be gone.
 const GONE: u32 = 60;
@@ -104,6 +106,8 @@ impl Drop for Handle {
 struct LinkCore {
     endpoint: Endpoint,
     expect: Expect,
+    /// Where the peer's own connection is found, if the two are to share one.
+    offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,
     phase: Phases,
@@ -123,9 +127,32 @@ impl Link {
     /// A link to whoever is expected at the addresses (`IP:PORT` or `HOST:PORT`, tried in order, at most
     /// [`limits::ADDRESSES_MAX`]). Nothing is connected yet.
     pub fn new(endpoint: &Endpoint, expect: Expect, addresses: Vec<String>, settings: LinkSettings, env: &Env) -> Self {
+        Self::with(endpoint, (expect, None), addresses, settings, env)
+    }
+
+    /// The same from a node, whose endpoint serves, to another: where they can, their links share one connection.
+    pub fn duplex(
+        endpoint: &Endpoint,
+        to: NodeName,
+        addresses: Vec<String>,
+        settings: LinkSettings,
+        env: &Env,
+    ) -> Self {
+        let offer = endpoint.offers().of(&to);
+        Self::with(endpoint, (Expect::Node(to), Some(offer)), addresses, settings, env)
+    }
+
+    fn with(
+        endpoint: &Endpoint,
+        (expect, offer): (Expect, Option<Arc<Offer>>),
+        addresses: Vec<String>,
+        settings: LinkSettings,
+        env: &Env,
+    ) -> Self {
         let core = LinkCore {
             endpoint: endpoint.clone(),
             expect,
+            offer,
             settings,
             addresses: Mutex::new(addresses),
             phase: Phases::default(),
@@ -245,12 +272,9 @@ impl Link {
         }
     }
 
-    /// Where the peer is, while the link is up.
-    pub fn address(&self) -> Option<SocketAddr> {
-        match &*self.0.core.phase.now() {
-            Phase::Up(connection) => Some(connection.peer().address()),
-            _ => None,
-        }
+    /// Whether the link is up, and the peer at this address.
+    pub fn is_at(&self, address: SocketAddr) -> bool {
+        matches!(&*self.0.core.phase.now(), Phase::Up(connection) if connection.peer().is_at(address))
     }
 
     /// Whether requests are spread over several lanes now, so that a lost packet holds up few of them.
@@ -296,7 +320,7 @@ impl Link {
     }
 
     /// Uses other addresses from the next attempt on, which comes at once if the link is down. A connection that stands
-    /// is replaced once there is one to the new addresses; requests under way on it are not disturbed.
+    /// is replaced once there is one to the new addresses; what this side has asked on it is still answered.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         let mut current = self.0.core.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *current != addresses;
@@ -413,7 +437,9 @@ impl LinkCore {
                     let (connection, error) = self.stay_up(connection, used).await;
                     scope.stir();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
-                    if connection.has_answered() {
+                    let is_replaced =
+                        self.offer.as_ref().is_some_and(|offer| offer.stands(connection.peer().address()));
+                    if connection.has_answered() || is_replaced {
                         // It was a good connection: the peer was probably restarted, or the path broke for a moment.
                         backoff.reset();
                         self.phase.set(Phase::Connecting);
@@ -431,6 +457,7 @@ impl LinkCore {
             tokio::select! {
                 biased;
                 () = self.retry.notified() => backoff.reset(),
+                () = self.offered() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -443,6 +470,10 @@ impl LinkCore {
             tokio::select! {
                 biased;
                 error = connection.closed() => return (connection, error),
+                () = self.offered() => {
+                    connection = self.one_of_both(connection);
+                    continue;
+                }
                 () = self.moved.notified() => {}
             }
 
@@ -455,6 +486,57 @@ impl LinkCore {
             match self.attempt().await {
                 Ok(fresh) => (connection, used) = (fresh, addresses),
                 Err(error) => tracing::debug!(peer = %self.label(), %error, "not reached at its new address yet"),
+            }
+        }
+    }
+
+    /// Waits until the peer has made a connection that the two may share.
+    async fn offered(&self) {
+        match &self.offer {
+            Some(offer) => offer.made().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Begins to ask on that connection, if there is one from this address.
+    fn take_offer(&self, from: SocketAddr) -> Option<Connection> {
+        let duplex = self.offer.as_ref()?.take(from)?;
+        let connection = self.endpoint.ask_on(duplex.established, Some(duplex.serving), self.settings.lanes);
+        // Its maker may have ended since.
+        connection.doubt();
+        Some(connection)
+    }
+
+    /// Which connection stays when the peer has made one beside this one.
+    fn one_of_both(&self, own: Connection) -> Connection {
+        let is_first = self.endpoint.certificate().identity.name() < own.peer().identity().name();
+        let theirs = if is_first && own.peer().is_duplex() { None } else { self.take_offer(own.peer().address()) };
+
+        theirs.unwrap_or_else(|| {
+            // Unless both came at the same time, the peer has lost this one.
+            own.doubt();
+            own
+        })
+    }
+
+    /// A connection to whoever is at an address: one that it has made or is making, or else a new one.
+    async fn connect(&self, address: SocketAddr) -> Result<Connection, NetError> {
+        let Self { endpoint, expect, settings, .. } = self;
+        if self.offer.is_none() {
+            return endpoint.connect(address, expect, settings.lanes).await;
+        }
+
+        endpoint.offers().after_handshake(address).await;
+        let mut own = std::pin::pin!(endpoint.connect_duplex(address, expect, settings.lanes));
+        loop {
+            if let Some(connection) = self.take_offer(address) {
+                return Ok(connection);
+            }
+            // Its own first: once that handshake is done, the peer may ask on it.
+            tokio::select! {
+                biased;
+                made = &mut own => return made,
+                () = self.offered() => {}
             }
         }
     }
@@ -485,8 +567,7 @@ impl LinkCore {
             let left = give_up.saturating_duration_since(Instant::now());
             let share = left / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
             for address in resolved {
-                let connect = self.endpoint.connect(address, &self.expect, self.settings.lanes);
-                failure = match timeout(share, connect).await {
+                failure = match timeout(share, self.connect(address)).await {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) => error,
                     Err(_) => NetError::not_sent(&self.label(), format!("nobody answered at {address}")),

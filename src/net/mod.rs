@@ -2,8 +2,8 @@
 //!
 //! A request and its reply are opaque bytes: nothing here knows a command. An `Endpoint` is one UDP socket; it serves
 //! a `Handler` and makes `Connection`s; a `Link` keeps one connection to one node and makes it again when it is
-//! lost; a `Pool` holds the links of a process. Who a peer is comes from its certificate (`Identity`); what it may
-//! do is for the handler to decide.
+//! lost; a `Pool` holds the links of a process. The links of two nodes share a connection (`duplex`). Who a peer is
+//! comes from its certificate (`Identity`); what it may do is for the handler to decide.
 
 #[doc(hidden)]
 pub mod census;
@@ -29,6 +29,8 @@ pub mod tls;
 mod bulk;
 mod chain;
 mod congestion;
+mod duplex;
+mod established;
 mod frame;
 mod keepalive;
 mod lane;

@@ -23,6 +23,7 @@ pub struct Peer {
     /// Identity and address, for error texts.
     label: Arc<str>,
     protocol: u8,
+    is_duplex: bool,
     quic: quinn::Connection,
 }
 
@@ -34,7 +35,9 @@ impl Peer {
         let certificate = chain.and_then(|chain| chain.first()).ok_or(IdentityError::NoRole)?;
         let certificate = Certificate::parse(certificate)?;
         let label = format!("{} at {}", certificate.identity, quic.remote_address()).into();
-        Ok(Self { certificate, label, protocol: tls::protocol_of(quic), quic: quic.clone() })
+        let (protocol, is_duplex) = tls::protocol_of(quic);
+        let is_duplex = is_duplex && matches!(certificate.identity, Identity::Node(_));
+        Ok(Self { certificate, label, protocol, is_duplex, quic: quic.clone() })
     }
 
     /// Who it is.
@@ -57,6 +60,11 @@ impl Peer {
         self.quic.remote_address()
     }
 
+    /// Whether it is at this address now.
+    pub fn is_at(&self, address: SocketAddr) -> bool {
+        plain(self.address()) == plain(address)
+    }
+
     /// Which of this process's connections it is.
     pub fn number(&self) -> ConnectionNumber {
         ConnectionNumber(self.quic.stable_id())
@@ -65,6 +73,11 @@ impl Peer {
     /// Whether requests between it and this side say when they were sent: not in the first protocol.
     pub(super) fn is_timed(&self) -> bool {
         self.protocol() > FIRST_PROTOCOL
+    }
+
+    /// Whether it is a node with which both sides ask on this connection.
+    pub(super) fn is_duplex(&self) -> bool {
+        self.is_duplex
     }
 
     /// The round trip to it, as QUIC estimates it.
@@ -87,4 +100,9 @@ impl Peer {
     pub fn label(&self) -> &Arc<str> {
         &self.label
     }
+}
+
+/// An address as it is compared: a socket for both families has IPv4 addresses as IPv6 ones.
+pub(super) fn plain(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -1,6 +1,7 @@
 //! The way back to whoever asked on a lane. It can be kept and used later, so a request needs no task while it waits.
 
 use std::future::Future;
+use std::ops::Deref;
 use std::panic::AssertUnwindSafe;
 use std::panic::catch_unwind;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use bytes::BytesMut;
 use futures_util::FutureExt;
 use quinn::SendStream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -20,16 +22,15 @@ use crate::env::Env;
 use crate::limits;
 use crate::net::bulk;
 use crate::net::counters::NetCounters;
-use crate::net::error::CloseCode;
+use crate::net::established::Established;
 use crate::net::frame;
 use crate::net::frame::Status;
 use crate::net::lane::Lane;
-use crate::net::peer::Peer;
 
-/// What all replies of one connection share.
+/// What all replies of one connection share. It keeps that open until the last request is answered and the answer has
+/// arrived.
 pub(crate) struct Replies {
-    pub(super) quic: quinn::Connection,
-    pub(super) peer: Arc<Peer>,
+    pub(super) established: Arc<Established>,
     pub(super) counters: Arc<NetCounters>,
     /// How long the peer may leave replies unread.
     pub(super) patience: Duration,
@@ -84,10 +85,11 @@ impl Replies {
     }
 }
 
-/// Ends the connection when nothing serves it any more: the last request is answered and the answer has arrived.
-impl Drop for Replies {
-    fn drop(&mut self) {
-        self.quic.close(CloseCode::Done.code(), b"shutting down");
+impl Deref for Replies {
+    type Target = Established;
+
+    fn deref(&self) -> &Established {
+        &self.established
     }
 }
 
@@ -121,6 +123,20 @@ impl Responder {
     pub fn send(self, body: Bytes) {
         let (status, body) = framed(body);
         self.send_as(status, body);
+    }
+
+    /// The same with a body of about `size` bytes that `encode` appends: where it can, straight to the lane.
+    pub fn send_with(mut self, size: usize, encode: impl Fn(&mut BytesMut)) {
+        if size <= limits::LANE_FRAME_MAX {
+            self.lane.push_if_room(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
+        }
+        if self.is_answered {
+            return self.replies.counters.frames_sent.one();
+        }
+
+        let mut body = BytesMut::with_capacity(size);
+        encode(&mut body);
+        self.send(body.freeze());
     }
 
     /// Answers with what this comes to. Its first stretch, up to where it first waits, runs here.

@@ -25,17 +25,7 @@ use crate::env::Env;
 const TRANSMIT_MAX: usize = 65_000;
 
 /// A [`Runtime`] whose tasks die with an [`Env`].
-pub(crate) struct EnvRuntime {
-    env: Env,
-    segments_max: usize,
-}
-
-impl EnvRuntime {
-    /// A runtime for an endpoint whose packets may grow to this many bytes.
-    pub(crate) fn new(env: Env, mtu_upper_bound: u16) -> Self {
-        Self { env, segments_max: (TRANSMIT_MAX / usize::from(mtu_upper_bound).max(1)).max(1) }
-    }
-}
+pub(crate) struct EnvRuntime(pub(crate) Env);
 
 impl fmt::Debug for EnvRuntime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,12 +39,11 @@ impl Runtime for EnvRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.env.spawn_boxed("net/quic", future);
+        self.0.spawn_boxed("net/quic", future);
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let inner = TokioRuntime.wrap_udp_socket(socket)?;
-        Ok(Arc::new(FewerSegments { inner, max: self.segments_max }))
+        Ok(Arc::new(InParts(TokioRuntime.wrap_udp_socket(socket)?)))
     }
 
     fn now(&self) -> Instant {
@@ -62,22 +51,21 @@ impl Runtime for EnvRuntime {
     }
 }
 
-/// A socket that lets quinn hand over no more packets at once than the kernel takes. Without it a batch of large
-/// packets exceeds 64 KiB, and the kernel refuses the whole batch, which quinn takes for a packet too large for the
-/// path.
+/// A socket that hands over no more packets at once than the kernel takes. Without it a batch of large packets exceeds
+/// 64 KiB, and the kernel refuses the whole batch, which quinn takes for a packet too large for the path.
 #[derive(Debug)]
-struct FewerSegments {
-    inner: Arc<dyn AsyncUdpSocket>,
-    max: usize,
-}
+struct InParts(Arc<dyn AsyncUdpSocket>);
 
-impl AsyncUdpSocket for FewerSegments {
+impl AsyncUdpSocket for InParts {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.inner.clone().create_io_poller()
+        self.0.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.inner.try_send(transmit)
+        let Some(packet) = transmit.segment_size else { return self.0.try_send(transmit) };
+        // Where a later part finds no room, quinn sends all again, and the peer drops the packets that it has.
+        let mut parts = transmit.contents.chunks((TRANSMIT_MAX / packet).max(1) * packet);
+        parts.try_for_each(|contents| self.0.try_send(&Transmit { contents, ..*transmit }))
     }
 
     fn poll_recv(
@@ -86,22 +74,22 @@ impl AsyncUdpSocket for FewerSegments {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.inner.poll_recv(cx, buffers, meta)
+        self.0.poll_recv(cx, buffers, meta)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.inner.local_addr()
+        self.0.local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.inner.max_transmit_segments().min(self.max)
+        self.0.max_transmit_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.max_receive_segments()
+        self.0.max_receive_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.inner.may_fragment()
+        self.0.may_fragment()
     }
 }

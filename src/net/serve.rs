@@ -24,6 +24,7 @@ use crate::net::census::Direction;
 use crate::net::census::Party;
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
+use crate::net::established::Established;
 use crate::net::frame;
 use crate::net::frame::FrameError;
 use crate::net::frame::FrameReader;
@@ -82,6 +83,8 @@ pub(crate) struct Serving<H> {
     room: Arc<BulkRoom>,
     limits: Bounds,
     transit: Transit,
+    /// Once this is stopped, no more requests are taken. Tasks belong to the site's scope, which waits for them.
+    scope: Env,
 }
 
 impl<H> Deref for Serving<H> {
@@ -98,15 +101,15 @@ struct Bounds {
 }
 
 impl<H: Handler> Serving<H> {
-    /// Of a connection whose first packet came at `begun`.
-    pub(crate) fn new(quic: quinn::Connection, peer: Arc<Peer>, begun: Instant, handler: H, site: Site) -> Arc<Self> {
+    /// To be served until `scope`, which lies inside the site's, is stopped.
+    pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, site: Site) -> Arc<Self> {
         let limits = Bounds { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
-        let party = site.counters.census.join(Direction::In, peer.identity());
+        let party = site.counters.census.join(Direction::In, established.peer.identity());
         let Site { counters, patience, env, room } = site;
-        let transit = Transit::new(begun);
-        let replies = Replies { quic, peer, counters, patience, env, large: Semaphore::new(limits::FRAME_MAX) };
-        Arc::new(Self { replies: Arc::new(replies), handler, party, room, limits, transit })
+        let transit = Transit::new(established.heard);
+        let replies = Replies { established, counters, patience, env, large: Semaphore::new(limits::FRAME_MAX) };
+        Arc::new(Self { replies: Arc::new(replies), handler, party, room, limits, transit, scope })
     }
 
     /// Serves the peer until it goes or this side stops.
@@ -117,7 +120,7 @@ impl<H: Handler> Serving<H> {
         loop {
             let stream = tokio::select! {
                 biased;
-                () = self.env.stopped() => return,
+                () = self.scope.stopped() => return,
                 stream = self.quic.accept_bi() => stream,
             };
             // An error is the connection's end, which its streams learn by themselves.
@@ -135,7 +138,7 @@ impl<H: Handler> Serving<H> {
     async fn stream(self: Arc<Self>, send: SendStream, mut receive: RecvStream) -> Result<(), FrameError> {
         let kind = tokio::select! {
             biased;
-            () = self.env.stopped() => return Ok(()),
+            () = self.scope.stopped() => return Ok(()),
             kind = FrameReader::kind(&mut receive) => kind,
         };
 
@@ -169,7 +172,7 @@ impl<H: Handler> Serving<H> {
     /// Reads a lane until it ends or this side stops, and then waits for the requests under way.
     async fn lane(self: Arc<Self>, lane: &Arc<Lane>, receive: RecvStream) -> Result<(), FrameError> {
         let mut reader = FrameReader::lane(receive);
-        let stopped = self.env.stopped();
+        let stopped = self.scope.stopped();
         tokio::pin!(stopped);
 
         loop {

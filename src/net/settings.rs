@@ -31,6 +31,7 @@ use crate::env::Env;
 use crate::limits;
 use crate::net::congestion::TolerantConfig;
 use crate::net::tls::ALPN;
+use crate::net::tls::DUPLEX;
 use crate::net::tls::TlsError;
 use crate::net::tls::TlsMaterial;
 use crate::net::tls::WallClock;
@@ -97,6 +98,8 @@ pub(crate) struct QuicConfig {
     pub(crate) endpoint: quinn::EndpointConfig,
     pub(crate) server: quinn::ServerConfig,
     pub(crate) client: quinn::ClientConfig,
+    /// Of a client that proposes that both sides ask.
+    pub(crate) duplex: quinn::ClientConfig,
 }
 
 /// What [`QuicConfig`] is built from.
@@ -129,7 +132,8 @@ impl<'a> QuicSource<'a> {
         let clock = Arc::new(WallClock(self.env.clone()));
         let setup = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
 
-        let tls = self.material.server(self.provider, clock.clone(), self.alpn)?;
+        let with_duplex = [&[DUPLEX], self.alpn].concat();
+        let tls = self.material.server(self.provider, clock.clone(), &with_duplex)?;
         let crypto = QuicServerConfig::try_from(tls).map_err(|error| setup(&error))?;
         let mut token_key = [0; 64];
         seeds.fill_bytes(&mut token_key);
@@ -138,13 +142,18 @@ impl<'a> QuicSource<'a> {
         server.transport_config(Arc::new(self.transport(Side::Server)?));
         server.migration(true).max_incoming(limits::HANDSHAKES_MAX).time_source(clock.clone());
 
-        let tls = self.material.client(self.provider, clock, self.alpn)?;
-        let crypto = QuicClientConfig::try_from(tls).map_err(|error| setup(&error))?;
-        let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-        client.transport_config(Arc::new(self.transport(Side::Client)?));
-        client.initial_dst_cid_provider(initial_ids(seed(&mut seeds)));
+        let transport = Arc::new(self.transport(Side::Client)?);
+        let ids = initial_ids(seed(&mut seeds));
+        let proposing = |alpn| -> Result<_, TlsError> {
+            let tls = self.material.client(self.provider, clock.clone(), alpn)?;
+            let crypto = QuicClientConfig::try_from(tls).map_err(|error| setup(&error))?;
+            let mut client = quinn::ClientConfig::new(Arc::new(crypto));
+            client.transport_config(transport.clone()).initial_dst_cid_provider(ids.clone());
+            Ok(client)
+        };
 
-        Ok(QuicConfig { endpoint: self.endpoint(&mut seeds)?, server, client })
+        let (client, duplex) = (proposing(self.alpn)?, proposing(&with_duplex)?);
+        Ok(QuicConfig { endpoint: self.endpoint(&mut seeds)?, server, client, duplex })
     }
 
     fn endpoint(&self, seeds: &mut StdRng) -> Result<quinn::EndpointConfig, TlsError> {
@@ -183,6 +192,7 @@ impl<'a> QuicSource<'a> {
             .datagram_receive_buffer_size(Some(limits::SIGNS_OF_LIFE_BYTES));
 
         // The connecting side opens lanes and bulk requests; the serving side opens streams for large replies only.
+        // Where both ask, `duplex` raises this.
         let (bidirectional, unidirectional) = match side {
             Side::Server => (limits::LANES_MAX + limits::BULK_STREAMS_MAX, 0),
             Side::Client => (0, limits::BULK_STREAMS_MAX),

@@ -46,6 +46,8 @@ use crate::types::NodeName;
 
 /// The protocol versions this build speaks, newest first; both sides settle on the newest they share.
 pub const ALPN: &[&[u8]] = &[b"dynamomini/2", b"dynamomini/1"];
+/// The newest version, with both sides asking. Only a node's link to another proposes it, and servers prefer it.
+pub(crate) const DUPLEX: &[u8] = b"dynamomini-duplex/2";
 /// The first version, which every build speaks.
 pub const FIRST_PROTOCOL: u8 = 1;
 
@@ -280,11 +282,12 @@ impl TlsMaterial {
     }
 }
 
-/// The protocol version that both sides of a connection settled on.
-pub(crate) fn protocol_of(quic: &quinn::Connection) -> u8 {
+/// The protocol version that both sides of a connection settled on, and whether it is [`DUPLEX`].
+pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
     let handshake = quic.handshake_data();
     let handshake = handshake.as_ref().and_then(|any| any.downcast_ref::<quinn::crypto::rustls::HandshakeData>());
-    number_of(handshake.and_then(|data| data.protocol.as_deref()).unwrap_or_default())
+    let name = handshake.and_then(|data| data.protocol.as_deref()).unwrap_or_default();
+    (number_of(name), name == DUPLEX)
 }
 
 /// The newest protocol version that this build speaks.

@@ -312,7 +312,7 @@ fn network(peers: &Peers) -> Vec<Family> {
         Family::gauge("dynamomini_connections", "Connections, of both directions.", total(endpoint.open_connections())),
         Family::gauge(
             "dynamomini_connections_served",
-            "Connections made by peers and clients.",
+            "Connections on which peers and clients ask.",
             total(net.served.get()),
         ),
         failed,
@@ -326,9 +326,9 @@ fn network(peers: &Peers) -> Vec<Family> {
     families
 }
 
-/// Connections and lanes by peer and by who made them: `in` are those that are served. All clients are one peer.
+/// Connections and lanes by peer and by who asks: `in` are those that are served. All clients are one peer.
 fn parties(net: &NetCounters) -> impl Iterator<Item = Family> {
-    let mut connections = Family::new("dynamomini_peer_connections", "Connections with a peer, by who made them.");
+    let mut connections = Family::new("dynamomini_peer_connections", "Connections with a peer, by who asks on them.");
     let mut lanes = Family::new("dynamomini_lanes", "Lanes that are open with a peer, by who opened them.");
     let help = "Bytes that wait to be written to the lanes with a peer.";
     let mut queued = Family::new("dynamomini_lane_queue_bytes", help);

@@ -16,6 +16,7 @@ mod world;
 mod client;
 mod cluster;
 
+mod duplex;
 mod gossip;
 mod hints;
 mod late;

@@ -31,7 +31,7 @@ use crate::world::Simulation;
 use crate::world::simulate;
 
 #[derive(Clone)]
-struct Echo;
+pub(crate) struct Echo;
 
 impl Handler for Echo {
     async fn handle(&self, request: Incoming) -> Bytes {
@@ -41,17 +41,31 @@ impl Handler for Echo {
 }
 
 /// One process: its world, its address, its endpoint.
-struct Process {
+pub(crate) struct Process {
     world: Arc<SimWorld>,
-    env: Env,
-    address: SocketAddr,
-    endpoint: Endpoint,
+    pub(crate) env: Env,
+    pub(crate) address: SocketAddr,
+    pub(crate) endpoint: Endpoint,
 }
 
-/// Starts a life of a process at an address; its keys outlive it.
+/// Starts a life of the client, or of the node that echoes.
 fn start(simulation: &Simulation, network: &Network, uri: &str, incarnation: u32) -> Process {
     let node = uri.starts_with("dynamomini://node");
-    let address: SocketAddr = if node { "10.0.0.1:1" } else { "10.0.0.2:1" }.parse().unwrap();
+    let address = if node { "10.0.0.1:1" } else { "10.0.0.2:1" }.parse().unwrap();
+    let process = start_at(simulation, network, (uri, incarnation), address);
+    if node {
+        process.endpoint.serve(Echo);
+    }
+    process
+}
+
+/// Starts a life of a process at an address; its keys outlive it. It serves nobody yet.
+pub(crate) fn start_at(
+    simulation: &Simulation,
+    network: &Network,
+    (uri, incarnation): (&str, u32),
+    address: SocketAddr,
+) -> Process {
     let authority = Authority::new("simulated");
     let issued = authority.issue(&[uri]);
     let provider = provider(simulation.derive(&format!("{uri}/{incarnation}/tls")));
@@ -65,9 +79,6 @@ fn start(simulation: &Simulation, network: &Network, uri: &str, incarnation: u32
     let socket = Socket::Abstract(network.socket(address));
     let settings = TransportSettings::default();
     let endpoint = Endpoint::bind(BindConfig { socket, material, provider, keys, settings }, &env).unwrap();
-    if node {
-        endpoint.serve(Echo);
-    }
     Process { world, env, address, endpoint }
 }
 
@@ -152,7 +163,7 @@ fn a_large_request_that_nobody_waits_for_any_more_is_not_sent_to_its_end() {
 }
 
 /// Power cut: first nothing can be sent any more, then everything is gone.
-fn crash(network: &Network, process: Process) {
+pub(crate) fn crash(network: &Network, process: Process) {
     network.close(process.address);
     process.world.crash();
 }
@@ -191,6 +202,23 @@ fn a_cut_in_one_direction_stops_replies_and_heals() {
         network.set(server.address.ip(), client.address.ip(), |link| link.blocked = false);
         ask().await.unwrap();
         assert!(network.log().is_empty());
+    });
+}
+
+#[test]
+fn a_silent_connection_is_lost_though_no_request_waits_that_long() {
+    simulate(3, 0.0, |simulation| async move {
+        let network = Network::new(&simulation, Conditions::default());
+        let server = start(&simulation, &network, "dynamomini://node/n1", 1);
+        let client = start(&simulation, &network, "dynamomini://client/c", 1);
+        let connection = client.endpoint.connect(server.address, &Expect::AnyNode, 1).await.unwrap();
+        let ask = || connection.request(Duration::from_millis(100), |buffer| buffer.put_u8(1));
+        ask().await.unwrap();
+
+        crash(&network, server);
+        ask().await.unwrap_err();
+        let lost = tokio::time::timeout(2 * TransportSettings::default().idle_timeout, connection.closed()).await;
+        assert!(lost.unwrap().to_string().contains("nothing came from it"));
     });
 }
 

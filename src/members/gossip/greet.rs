@@ -208,8 +208,6 @@ impl Gossip {
             Ok(_) => false,
             Err(error) => {
                 tracing::debug!(peer = %node, why = error.why, "a greeting was not answered");
-                // It may have ended before gossip heard of it, and then nobody else doubts its connection.
-                self.peers.doubt(node);
                 false
             }
         }

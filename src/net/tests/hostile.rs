@@ -152,6 +152,11 @@ async fn peers_that_share_no_protocol_version_refuse_each_other() {
     unharmed(address).await;
 }
 
+#[test]
+fn nodes_that_share_a_connection_speak_the_newest_protocol() {
+    assert!(crate::net::tls::DUPLEX.ends_with(format!("/{}", crate::net::newest_protocol()).as_bytes()));
+}
+
 #[tokio::test]
 async fn the_newest_shared_protocol_version_is_taken() {
     let both = config(NODE, &[b"dynamomini/2", b"dynamomini/1"]);

@@ -168,3 +168,18 @@ async fn a_small_request_does_not_wait_for_a_large_one() {
     assert!(!in_bulk.is_finished(), "the large request was over before the small one could overtake it");
     assert!(in_bulk.await.unwrap().unwrap() == large);
 }
+
+#[tokio::test]
+async fn a_batch_of_large_packets_is_not_taken_for_one_that_the_path_does_not_carry() {
+    let large = TransportSettings { mtu_upper_bound: limits::LOOPBACK_PACKET_MAX, ..TransportSettings::default() };
+    let (server, client) = (endpoint_with(material(NODE), large.clone()), endpoint_with(material(CLIENT), large));
+    server.serve(Echo);
+    let connection = connect(&client, server.local_addr().unwrap()).await.unwrap();
+    until("packets are large", || connection.peer().stats().path.current_mtu > 16_000).await;
+
+    for _ in 0..10 {
+        assert_eq!(ask(&connection, &[7; 150_000]).await.unwrap().len(), 150_000);
+    }
+    let stats = connection.peer().stats();
+    assert!(stats.path.black_holes_detected == 0 && stats.path.current_mtu > 16_000, "{stats:?}");
+}
