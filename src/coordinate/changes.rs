@@ -322,8 +322,12 @@ impl Teller<'_> {
 
         let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
             let (_, key) = record::split_namespaced_key(&storage_key.key)?;
-            let mut found =
-                get::found(policy, &coordinator.places.of(namespace, &key), &state?, coordinator.env.wall_ms());
+            let mut found = get::found(
+                policy.conflict,
+                &coordinator.places.of(namespace, &key),
+                &state?,
+                coordinator.env.wall_ms(),
+            );
             if self.keys_only {
                 found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
             }

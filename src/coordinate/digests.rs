@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
 use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
@@ -12,13 +13,62 @@ use crate::wire::rpc::{Fetched, Reply, Request, StorageKeyRef};
 
 type Answer = Result<Fetched, PeerError>;
 
+/// An answer that has come, or is still to come.
+pub(super) enum Answering {
+    Now(Answer),
+    Later(oneshot::Receiver<Answer>),
+}
+
+impl Answering {
+    pub(super) async fn answer(self) -> Answer {
+        let stopped = |_| Err(PeerError { why: "this node is shutting down".to_owned(), maybe: false });
+        match self {
+            Self::Now(answer) => answer,
+            Self::Later(answer) => answer.await.unwrap_or_else(stopped),
+        }
+    }
+}
+
+/// What a read without a task does with its answer.
+pub(super) type Callback = Box<dyn FnOnce(Answering) + Send + Sync>;
+
+/// Who waits for an answer.
+enum Asker {
+    Task(oneshot::Sender<Answer>),
+    /// It is called at this moment at the latest.
+    Entry(Instant, Callback),
+}
+
+impl Asker {
+    fn slow_at(&self) -> Option<Instant> {
+        if let Self::Entry(slow_at, _) = self { Some(*slow_at) } else { None }
+    }
+
+    /// Has it wait by itself from now on.
+    fn left_waiting(self) -> Self {
+        let Self::Entry(_, callback) = self else { return self };
+        let (reply, answer) = oneshot::channel();
+        callback(Answering::Later(answer));
+        Self::Task(reply)
+    }
+
+    fn tell(self, answer: Answer) {
+        match self {
+            // Whoever has enough answers meanwhile waits for no more.
+            Self::Task(reply) => drop(reply.send(answer)),
+            Self::Entry(_, callback) => callback(Answering::Now(answer)),
+        }
+    }
+}
+
 /// What a read asks a peer.
 pub(crate) struct Question {
     storage_key: StorageKeyRef,
     options: CallOptions,
     /// What it is a part of, for traces.
     span: Span,
-    reply: oneshot::Sender<Answer>,
+    /// Until the question is sent.
+    asker: Option<Asker>,
 }
 
 impl Outbox<Question> {
@@ -30,9 +80,19 @@ impl Outbox<Question> {
         options: CallOptions,
     ) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.post(node, Question { storage_key, options, span: Span::current(), reply });
-        let stopped = || PeerError { why: "this node is shutting down".to_owned(), maybe: false };
-        answer.await.map_err(|_| stopped())?
+        self.post(node, Question { storage_key, options, span: Span::current(), asker: Some(Asker::Task(reply)) });
+        Answering::Later(answer).answer().await
+    }
+
+    /// The same for a read without a task. All that go as one message share a timer, by the earliest `slow_at`.
+    pub(super) fn ask(
+        self: &Arc<Self>,
+        node: NodeId,
+        (storage_key, options, span): (StorageKeyRef, CallOptions, Span),
+        slow_at: Instant,
+        callback: Callback,
+    ) {
+        self.post(node, Question { storage_key, options, span, asker: Some(Asker::Entry(slow_at, callback)) });
     }
 }
 
@@ -50,26 +110,38 @@ impl Parcel for Question {
     }
 
     async fn send(mut message: Vec<Self>, peers: &Peers, node: NodeId) {
-        if message.len() > 1 {
-            return send_together(peers, node, message).await;
-        }
-        let Some(Self { storage_key, options, span, reply }) = message.pop() else { return };
+        let mut askers: Vec<Asker> = message.iter_mut().filter_map(|one| one.asker.take()).collect();
+        let mut asked = std::pin::pin!(ask(peers, node, &message));
 
-        let answer = async {
-            let answer = peers.fetch(node, vec![storage_key], true, options).await?.pop().ok_or_else(empty)?;
-            answer.map_err(PeerError::from)
+        let prompt = match askers.iter().filter_map(Asker::slow_at).min() {
+            Some(slow_at) => timeout_at(slow_at, &mut asked).await.ok(),
+            None => None,
         };
-        // Whoever has enough answers meanwhile waits for no more.
-        drop(reply.send(answer.instrument(span).await));
+        let answers = match prompt {
+            Some(answers) => answers,
+            None => {
+                askers = askers.into_iter().map(Asker::left_waiting).collect();
+                asked.await
+            }
+        };
+        askers.into_iter().zip(answers).for_each(|(asker, answer)| asker.tell(answer));
     }
 }
 
-async fn send_together(peers: &Peers, node: NodeId, message: Vec<Question>) {
+/// One answer for each question.
+async fn ask(peers: &Peers, node: NodeId, message: &[Question]) -> Vec<Answer> {
+    if let [Question { storage_key, options, span, .. }] = message {
+        let answer = async {
+            let answer = peers.fetch(node, vec![storage_key.clone()], true, *options).await?.pop().ok_or_else(empty)?;
+            answer.map_err(PeerError::from)
+        };
+        return vec![answer.instrument(span.clone()).await];
+    }
+
     let storage_keys = message.iter().map(|one| (one.options.trace, one.storage_key.clone())).collect();
     let digests = |reply| match reply {
         Reply::Fetch(digests) => Ok(digests),
         other => Err(unexpected(other)),
     };
-    let answers = ask_for_all(peers, node, "fetch", Request::Digests(storage_keys), &message, digests).await;
-    message.into_iter().zip(answers).for_each(|(one, answer)| drop(one.reply.send(answer)));
+    ask_for_all(peers, node, "fetch", Request::Digests(storage_keys), message, digests).await
 }

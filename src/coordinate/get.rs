@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
+use tracing::Span;
 
 use crate::base::Base;
 use crate::coordinate::Coordinator;
@@ -34,12 +35,16 @@ use crate::wire::rpc::{self, Fetched, GetDone, GetRequest, KeyContext, ReplicaWr
 /// Keys of one request that are read at the same time.
 const AT_ONCE: usize = 16;
 
-/// Reads each key; one outcome each, in order.
-pub(crate) async fn get(
-    coordinator: &Arc<Coordinator>,
-    request: GetRequest,
-    scope: RequestScope<'_>,
-) -> Result<Vec<Result<GetDone, ServeError>>, ServeError> {
+/// One outcome for each key, in order.
+pub(crate) type Outcomes = Result<Vec<Result<GetDone, ServeError>>, ServeError>;
+
+/// What a get is in traces.
+pub(crate) fn span(request: &GetRequest) -> Span {
+    tracing::debug_span!("coordinate_get", keys = request.keys.len())
+}
+
+/// Reads each key.
+pub(crate) async fn get(coordinator: &Arc<Coordinator>, request: GetRequest, scope: RequestScope<'_>) -> Outcomes {
     if request.keys.len() > limits::BATCH_KEYS_MAX {
         let text = format!("{} keys in one request, the limit is {}", request.keys.len(), limits::BATCH_KEYS_MAX);
         return Err(ServeError::Limit(text));
@@ -56,7 +61,7 @@ pub(crate) async fn get(
         let level = Level { needed, strict: request.strict };
         let state =
             read(coordinator, ring(&view, &request.namespace)?, policy, &place.storage_key, level, scope).await?;
-        Ok(found(policy, &place, &state, coordinator.env.wall_ms()))
+        Ok(found(policy.conflict, &place, &state, coordinator.env.wall_ms()))
     };
 
     if let [key] = &request.keys[..] {
@@ -93,7 +98,7 @@ async fn within_bounds(
 }
 
 /// What a client sees of a key's state.
-pub(crate) fn found(policy: &NamespacePolicy, place: &Place, state: &Siblings, wall_ms: u64) -> GetDone {
+pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, wall_ms: u64) -> GetDone {
     let info = |version: &Version| SiblingInfo {
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
@@ -101,7 +106,7 @@ pub(crate) fn found(policy: &NamespacePolicy, place: &Place, state: &Siblings, w
         stamp: version.stamp,
     };
 
-    let siblings = match policy.conflict {
+    let siblings = match conflict {
         ConflictPolicy::Siblings => state.live(wall_ms).map(info).collect(),
         ConflictPolicy::LastWriteWins => state.latest(wall_ms).map(info).into_iter().collect(),
     };
@@ -127,18 +132,58 @@ pub(super) async fn read(
     ring: &Ring,
     policy: &NamespacePolicy,
     storage_key: &StorageKey,
-    Level { needed, strict }: Level,
+    level: Level,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let (candidates, trip) = candidates(coordinator, ring, policy, storage_key, needed);
+    let (candidates, trip) = candidates(coordinator, ring, policy, storage_key, level.needed);
     coordinator.read_hedge.began();
-    let mut fast = Asking::start(coordinator, storage_key, scope, needed, trip, &candidates, false);
+    let mut fast = Asking::start(coordinator, storage_key, scope, level.needed, trip, &candidates, false);
     if coordinator.read_hedge.is_far(trip) {
         // This node's own record is not lost on the way, so others need not send theirs.
         let is_own = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         fast.ask_another(is_own, fast.began);
     }
+    conclude(fast, ring, level, candidates).await
+}
 
+/// A read whose first candidate, this node, has answered, and whose second is asked for its digest.
+pub(super) struct Begun {
+    pub(super) candidates: Vec<(NodeId, Role)>,
+    pub(super) trip: Duration,
+    pub(super) began: Instant,
+    pub(super) own: Found,
+}
+
+/// Goes on with such a read, which needs two answers.
+pub(super) async fn resume(
+    coordinator: &Arc<Coordinator>,
+    ring: &Ring,
+    storage_key: &StorageKey,
+    level: Level,
+    scope: RequestScope<'_>,
+    Begun { candidates, trip, began, own }: Begun,
+    second: impl Future<Output = Result<Found, PeerError>> + Send + 'static,
+) -> Result<Siblings, ServeError> {
+    let (quorum, asked) = GetQuorum::start(level.needed, candidates.iter().copied());
+    let mut fast =
+        Asking { coordinator, storage_key, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
+    fast.on_answer(coordinator.id, Ok(own));
+
+    if let Some(&node) = asked.get(1) {
+        let coordinator = coordinator.clone();
+        fast.asked.push(Box::pin(async move { (node, timed(&coordinator, began, second.await)) }));
+    }
+    conclude(fast, ring, level, candidates).await
+}
+
+/// Waits for the answers, and goes on where they differ.
+async fn conclude(
+    mut fast: Asking<'_>,
+    ring: &Ring,
+    Level { needed, strict }: Level,
+    candidates: Vec<(NodeId, Role)>,
+) -> Result<Siblings, ServeError> {
+    let Asking { coordinator, storage_key, scope, trip, .. } = fast;
     let step = fast.decide().await;
     coordinator.passed(scope.stages, Stage::GetQuorum, fast.began);
     match step {
@@ -164,7 +209,7 @@ pub(super) async fn read(
 
 /// Whom to ask, best first: this node, near owners, owners that were silent of late, stand-ins for owners that are
 /// down, owners that are down. And the longest round trip to those of them that are asked first.
-fn candidates(
+pub(super) fn candidates(
     coordinator: &Coordinator,
     ring: &Ring,
     policy: &NamespacePolicy,
@@ -190,6 +235,11 @@ fn candidates(
     (candidates, trip)
 }
 
+/// Whether so many of the first candidates are there, and are owners that can be reached.
+pub(super) fn are_owners(candidates: &[(NodeId, Role)], needed: u8) -> bool {
+    candidates.get(..usize::from(needed)).is_some_and(|first| first.iter().all(|(_, role)| *role == Role::Owner))
+}
+
 /// What a replica has answered.
 pub(super) struct Found {
     pub(super) fetched: Fetched,
@@ -200,6 +250,13 @@ pub(super) struct Found {
 impl From<Fetched> for Found {
     fn from(fetched: Fetched) -> Self {
         Self { fetched, is_checked: false }
+    }
+}
+
+impl From<Held> for Found {
+    fn from(held: Held) -> Self {
+        let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
+        Self { fetched, is_checked: held.is_checked }
     }
 }
 
@@ -455,10 +512,12 @@ pub(super) async fn ask_replica(
         // Boxed, since most reads need no room for it.
         false => Box::pin(coordinator.peers.fetch(node, vec![storage_key], digest_only, options)).await.and_then(one),
     };
-    if answer.is_ok() {
-        coordinator.read_hedge.answered(began.elapsed());
-    }
-    (node, answer.map(Found::from))
+    (node, timed(&coordinator, began, answer.map(Found::from)))
+}
+
+/// Notes how long another replica took, if it has answered.
+fn timed(coordinator: &Coordinator, began: Instant, answer: Result<Found, PeerError>) -> Result<Found, PeerError> {
+    answer.inspect(|_| coordinator.read_hedge.answered(began.elapsed()))
 }
 
 /// The answer for the only key that was asked for.
@@ -479,9 +538,7 @@ async fn own(
         let fetched = Box::pin(fetch(base, vec![storage_key], digest_only, options.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
-        let held = base.replica.fetch_held(vec![storage_key], Some(options.deadline)).await?.pop().unwrap_or_default();
-        let fetched = held.value.map_or(Fetched::Missing, |record| Fetched::Record(Blob(record)));
-        Found { fetched, is_checked: held.is_checked }
+        base.replica.fetch_held(vec![storage_key], Some(options.deadline)).await?.pop().unwrap_or_default().into()
     };
     base.replica.still_reads(epoch).map(|()| found)
 }

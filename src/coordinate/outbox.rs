@@ -7,7 +7,9 @@
 //! Where requests are spread over several lanes, each goes by itself, so that a lost packet holds up few.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 
 use futures_util::future::join_all;
 use tracing::Id;
@@ -64,23 +66,54 @@ impl<P: Parcel> Outbox<P> {
             waiting.len() == 1
         };
         if is_first {
-            self.env.spawn("message", deliver(self.clone(), node));
+            self.env.spawn("message", Delivery(Some(self.clone()), node).run());
         }
     }
 }
 
-/// Sends what has gathered for a peer.
-async fn deliver<P: Parcel>(outbox: Arc<Outbox<P>>, node: NodeId) {
-    tokio::task::yield_now().await;
-    let parcels = outbox.lock().remove(&node).unwrap_or_default();
-    let peers = &outbox.peers;
+/// Takes what has gathered for a peer, also if its task is dropped before that: parcels would keep their node alive for
+/// ever.
+struct Delivery<P: Parcel>(Option<Arc<Outbox<P>>>, NodeId);
 
-    let most = if peers.state(node).takes_together() { PARCELS_MAX } else { 1 };
-    let mut messages = messages(parcels, most);
-    match messages.len() {
-        1 => P::send(messages.remove(0), peers, node).await,
-        _ => drop(join_all(messages.into_iter().map(|message| P::send(message, peers, node))).await),
+impl<P: Parcel> Delivery<P> {
+    fn take(&mut self) -> Option<(Vec<P>, Arc<Outbox<P>>)> {
+        let outbox = self.0.take()?;
+        let parcels = outbox.lock().remove(&self.1)?;
+        Some((parcels, outbox))
     }
+
+    async fn run(mut self) {
+        others_first().await;
+        let Some((parcels, outbox)) = self.take() else { return };
+        let (peers, node) = (&outbox.peers, self.1);
+
+        let most = if peers.state(node).takes_together() { PARCELS_MAX } else { 1 };
+        let mut messages = messages(parcels, most);
+        match messages.len() {
+            1 => P::send(messages.remove(0), peers, node).await,
+            _ => drop(join_all(messages.into_iter().map(|message| P::send(message, peers, node))).await),
+        }
+    }
+}
+
+impl<P: Parcel> Drop for Delivery<P> {
+    fn drop(&mut self) {
+        drop(self.take());
+    }
+}
+
+/// Lets the tasks run that are ready. Tokio's `yield_now` would wait until none is, as the writers of lanes do: the
+/// message would miss the packet in which the peer gets its answers.
+async fn others_first() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// What goes together: of one layout, not more than `most`, and not too large. Unlike in repair, the parcel that would

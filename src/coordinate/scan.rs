@@ -49,7 +49,7 @@ pub(crate) async fn scan(
 
     let wall_ms = coordinator.env.wall_ms();
     let show = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found = get::found(policy, &coordinator.places.of(&namespace, key), state, wall_ms);
+        let mut found = get::found(policy.conflict, &coordinator.places.of(&namespace, key), state, wall_ms);
         if keys_only {
             found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
         }

@@ -44,10 +44,10 @@ impl Handler for Serve {
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
         let decoded = blob::decode::<Traced>(&incoming.body);
-        let admitted = decoded.as_ref().ok().and_then(|traced| self.admit_put(&incoming, traced));
+        let admitted = decoded.as_ref().ok().and_then(|traced| self.admit_now(&incoming, traced));
 
         match (decoded, admitted) {
-            (Ok(traced), Some(admitted)) => self.begin_put(incoming, traced, admitted, responder),
+            (Ok(traced), Some(admitted)) => self.begin(incoming, traced, admitted, responder),
             (decoded, _) => {
                 let serve = self.clone();
                 responder.run(async move { encoded(&serve.answer(Asker::of(&incoming), decoded).await) });
@@ -57,13 +57,13 @@ impl Handler for Serve {
 }
 
 impl Serve {
-    /// The turn of a client's put, if [`Serve::admit`] would let it in without a wait. It needs no task then.
-    fn admit_put(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
+    /// The turn of a client's put or get, if [`Serve::admit`] would let it in without a wait. It needs no task then.
+    fn admit_now(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
         let core = &self.0;
         let from = incoming.peer.identity();
-        let is_put = matches!(traced.request, Request::Put(_) | Request::Set(_));
+        let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
         let is_of_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_put || !is_of_client || !core.gate.is_open() {
+        if !is_plain || !is_of_client || !core.gate.is_open() {
             return None;
         }
 
@@ -71,22 +71,34 @@ impl Serve {
         core.clients.try_enter(traced.request.about().work, incoming.body.len())
     }
 
-    /// Hands such a put to the coordinator, with what is to be done when it ends.
-    fn begin_put(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
+    /// Hands such a request to the coordinator, with what is to be done when it ends.
+    fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
         let asker = Asker::of(&incoming);
         let (served, scope) = Served::begin(&self.0, &asker, Some(&traced));
         let _entered = asker.span(&traced).entered();
 
-        let mode = WriteMode { replaces: matches!(traced.request, Request::Set(_)), until: None };
-        let (Request::Put(request) | Request::Set(request)) = traced.request else { return };
         let peer = incoming.peer;
-        let answer = move |outcomes: Outcomes, stages: &Stages| {
+        let answer = move |reply: Result<Reply, ServeError>, stages: &Stages| {
             drop(admitted);
-            let reply = outcomes.map_or_else(Reply::Error, Reply::Put);
+            let reply = reply.unwrap_or_else(Reply::Error);
             served.end(peer.label(), &reply, stages);
-            responder.send(encoded(&reply));
+            responder.send_with(room_for(&reply), |frame| encode(&reply, frame));
         };
-        coordinate::begin_put(&self.0.puts, Put { request, mode, is_forwarded: false }, scope, Box::new(answer));
+
+        let replaces = matches!(traced.request, Request::Set(_));
+        match traced.request {
+            Request::Put(request) | Request::Set(request) => {
+                let put = Put { request, mode: WriteMode { replaces, until: None }, is_forwarded: false };
+                let answer = move |outcomes: Outcomes, stages: &Stages| answer(outcomes.map(Reply::Put), stages);
+                coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
+            }
+            Request::Get(get) => {
+                let answer = move |outcomes: Result<_, _>, stages: &Stages| answer(outcomes.map(Reply::Get), stages);
+                coordinate::begin_get(&self.0.coordinator, get, scope, answer);
+            }
+            // No other is let in here.
+            _ => {}
+        }
     }
 
     /// Answers a request, if it could be read.
@@ -230,7 +242,7 @@ impl Serve {
     }
 
     async fn get(&self, get: GetRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
-        let span = tracing::debug_span!("coordinate_get", keys = get.keys.len());
+        let span = coordinate::get_span(&get);
         Box::pin(coordinate::get(&self.0.coordinator, get, scope).instrument(span)).await.map(Reply::Get)
     }
 

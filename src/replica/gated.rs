@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use crate::replica::Replica;
 use crate::replica::read_gate::ReadGate;
-use crate::store::{StorageKey, StoreError};
+use crate::store::{Held, StorageKey, StoreError};
 use crate::types::Epoch;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
@@ -32,6 +32,14 @@ impl Replica {
     /// Refuses what was read of a storage that has begun another epoch meanwhile: it may have lost what it held.
     pub(crate) fn still_reads(&self, epoch: Epoch) -> Result<(), ServeError> {
         if self.gate.answers(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.no_reads()) }
+    }
+
+    /// A record, if this node answers reads now and memory alone can tell it.
+    pub(crate) fn recall(&self, storage_key: &StorageKey) -> Option<Held> {
+        let epoch = Some(self.epoch()).filter(|epoch| self.gate.answers(*epoch))?;
+        let held = self.engine.recall(std::slice::from_ref(storage_key))?.pop();
+        let _span = tracing::debug_span!("storage_read", keys = 1);
+        self.still_reads(epoch).ok().and(held)
     }
 
     /// Reads records that are to be given to others. Refused while this node catches up, since others may have dropped

@@ -479,11 +479,11 @@ impl Cluster {
         self.running[&number].node.observer().status().await.in_flight
     }
 
-    /// A gauge without labels among the metrics of a node.
-    pub(crate) async fn gauge(&self, number: usize, name: &str) -> f64 {
+    /// A gauge or counter without labels among the metrics of a node.
+    pub(crate) async fn metric(&self, number: usize, name: &str) -> f64 {
         let families = self.running[&number].node.observer().metrics().await;
         match families.iter().find(|family| family.name == name).map(|family| &family.samples[0].value) {
-            Some(Value::Gauge(value)) => *value,
+            Some(Value::Gauge(value) | Value::Counter(value)) => *value,
             other => panic!("{name} is {other:?}"),
         }
     }

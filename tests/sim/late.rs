@@ -233,9 +233,9 @@ fn a_second_copy_on_the_disk_of_a_node_that_was_away_changes_nothing_and_its_nam
             assert_eq!(values(&later, key).await.unwrap(), [""; 0], "{key} is back");
         }
 
-        assert!(cluster.gauge(1, NAMES).await > 0.0);
+        assert!(cluster.metric(1, NAMES).await > 0.0);
         let back = Instant::now();
-        while cluster.gauge(1, NAMES).await > 0.0 {
+        while cluster.metric(1, NAMES).await > 0.0 {
             assert!(back.elapsed() < 2 * LONG, "names stay though no copy is left");
             tokio::time::sleep(Duration::from_secs(60)).await;
             later.set("other", "value").await.unwrap();
@@ -251,7 +251,7 @@ fn a_notice_that_does_not_reach_the_node_that_answered_is_given_to_another() {
         let cluster = Cluster::start(simulation, Conditions::default(), 4).await;
         let client = cluster.client(1).await;
         join_all((0..USUAL.warm).map(|number| client.set(format!("warm {number}"), "w"))).await;
-        let names = async || cluster.gauge(1, "dynamomini_repeated_write_names").await;
+        let names = async || cluster.metric(1, "dynamomini_repeated_write_names").await;
         let before = names().await;
 
         let view = client.view();

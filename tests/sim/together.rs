@@ -1,16 +1,17 @@
-//! Puts that come at the same time go their way together, and yet each by its own terms.
+//! Puts, and gets, that come at the same time go their way together, and yet each by its own terms.
 
 use std::time::Duration;
 
-use dynamomini::client::{BatchPut, CausalContext, PutOptions, SetOptions};
-use dynamomini::store::{DiskFaults, Durability};
-use dynamomini::types::Condition;
+use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions, SetOptions};
+use dynamomini::store::{DiskFaults, Durability, Mutation, StorageKey};
+use dynamomini::types::{Condition, Consistency};
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
-use crate::world::simulate;
+use crate::replicas::records;
+use crate::world::{Simulation, simulate};
 
 const SHORT: Duration = Duration::from_millis(100);
 /// How long what holds the puts up takes.
@@ -83,5 +84,56 @@ fn a_put_that_is_refused_takes_no_other_along_and_nothing_stays_open() {
         assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::limits::SIBLINGS_MAX);
         assert!(conditional.is_err());
         assert_eq!(cluster.in_flight(1).await, open);
+    });
+}
+
+/// Writes keys through n1, whose values are their names, and waits until all owners have them.
+async fn with_keys(simulation: Simulation, keys: &[&'static str]) -> (Cluster, Client) {
+    let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+    let client = cluster.pinned(1, 1).await;
+    for key in keys {
+        client.set_with(*key, *key, SetOptions::default().w(Consistency::All)).await.unwrap();
+    }
+    (cluster, client)
+}
+
+#[test]
+fn of_gets_that_go_together_only_the_one_whose_replicas_differ_reads_again() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, client) = with_keys(simulation, &["missed"]).await;
+        let engine = &cluster.engines()[&1];
+        let held = records(engine, cluster.info.partitions.buckets()).await;
+        let missed = held.into_keys().map(|(bucket, key)| Mutation::Delete { slot: StorageKey { bucket, key } });
+        engine.write(engine.epoch(), missed.collect()).await.unwrap();
+        client.set_with("agreed", "agreed", SetOptions::default().w(Consistency::All)).await.unwrap();
+        let open = cluster.in_flight(1).await;
+
+        let found = join_all(["agreed", "missed", "absent"].map(|key| client.get(key))).await;
+        let values: Vec<_> = found.into_iter().map(|found| found.unwrap().value().unwrap()).collect();
+        assert_eq!(values, [Some("agreed".into()), Some("missed".into()), None]);
+        assert_eq!(cluster.metric(1, "dynamomini_digest_mismatches_total").await, 1.0);
+        assert_eq!(cluster.in_flight(1).await, open);
+    });
+}
+
+#[test]
+fn a_get_keeps_its_own_deadline_and_takes_the_answer_of_the_slow_replica_that_it_asked_first() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, client) = with_keys(simulation, &["hurried", "patient"]).await;
+        for other in [2, 3] {
+            cluster.network.set(address(other).ip(), address(1).ip(), |link| link.latency = HELD);
+        }
+
+        let began = Instant::now();
+        let get = async |key: &'static str, timeout| {
+            let options = GetOptions { timeout: Some(timeout), ..GetOptions::default() };
+            (client.get_with(key, options).await, began.elapsed())
+        };
+        let (hurried, patient) = join(get("hurried", SHORT), get("patient", 20 * HELD)).await;
+
+        assert!(hurried.0.is_err() && hurried.1 <= SHORT + SHORT / 10, "{hurried:?}");
+        // The one that is asked beside it answers 10 ms later at least.
+        assert!(patient.0.is_ok() && (HELD..HELD + Duration::from_millis(10)).contains(&patient.1), "{patient:?}");
+        assert!(cluster.metric(1, "dynamomini_hedges_total").await >= 2.0);
     });
 }
