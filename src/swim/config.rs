@@ -50,7 +50,8 @@ impl Config {
             relays: 3,
             suspicion_min: Duration::from_millis(1_800),
             suspicion_max: Duration::from_millis(8_000),
-            suspicion_refused: Duration::from_millis(350),
+            // Long enough for a round of gossip, and for each accuser's second ping.
+            suspicion_refused: Duration::from_millis(250),
             accusers: 3,
             gossip_interval: Duration::from_millis(200),
             fanout: 3,
