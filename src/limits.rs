@@ -79,8 +79,6 @@ pub const REQUEST_BYTES_PER_CONNECTION_MAX: usize = 128 * 1024 * 1024;
 pub const BULK_REQUEST_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Bytes asked of the system for each of a UDP socket's two buffers.
 pub const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
-/// Largest UDP payload between the nodes of `dev`, and of a client that reaches its nodes on loopback.
-pub const LOOPBACK_PACKET_MAX: u16 = 16 * 1024;
 /// Lanes one peer may open on a connection.
 pub const LANES_MAX: u32 = 16;
 /// Bulk streams one peer may have open on a connection.

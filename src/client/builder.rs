@@ -13,7 +13,6 @@ use crate::client::hedge::Patience;
 use crate::client::route::Routes;
 use crate::client::{Client, ClientError, Hedging, Inner, watch};
 use crate::env::Env;
-use crate::limits;
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings, tls};
 use crate::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
@@ -35,7 +34,7 @@ pub struct ClientBuilder {
     zone: Option<Zone>,
     hedging: Option<Hedging>,
     links: LinkSettings,
-    transport: Option<TransportSettings>,
+    transport: TransportSettings,
     edges: Option<(Endpoint, Env)>,
 }
 
@@ -53,7 +52,7 @@ impl ClientBuilder {
             zone: None,
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
-            transport: None,
+            transport: TransportSettings::default(),
             edges: None,
         }
     }
@@ -130,10 +129,10 @@ impl ClientBuilder {
         self
     }
 
-    /// Settings of the connections. Without them the defaults hold, but with larger packets to nodes on loopback.
+    /// Settings of the connections.
     #[must_use]
     pub fn transport(mut self, transport: TransportSettings) -> Self {
-        self.transport = Some(transport);
+        self.transport = transport;
         self
     }
 
@@ -168,7 +167,7 @@ impl ClientBuilder {
             Some(edges) => edges,
             None => {
                 let env = Env::real();
-                (bind(tls, transport.unwrap_or_else(|| suited_to(&seeds)), &env)?, env)
+                (bind(tls, transport, &env)?, env)
             }
         };
 
@@ -207,15 +206,6 @@ impl ClientBuilder {
     }
 }
 
-/// Large packets save both sides much of their work, but take room to receive: only where the path surely carries them.
-fn suited_to(seeds: &[String]) -> TransportSettings {
-    let mut settings = TransportSettings::default();
-    if seeds.iter().all(|seed| seed.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())) {
-        settings.mtu_upper_bound = limits::LOOPBACK_PACKET_MAX;
-    }
-    settings
-}
-
 /// A socket of either address family, and TLS as this client.
 fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result<Endpoint, ClientError> {
     let bind = |address| {
@@ -232,18 +222,4 @@ fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result
     // A host without IPv6 still has IPv4.
     let endpoint = bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))).or_else(|_| bind(([0, 0, 0, 0], 0).into()));
     endpoint.map_err(|error| ClientError::Config(error.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn packets_are_large_only_where_all_seeds_are_on_loopback() {
-        let largest = |seeds: [&str; 2]| suited_to(&seeds.map(str::to_owned)).mtu_upper_bound;
-        assert_eq!(largest(["127.0.0.1:7400", "[::1]:7401"]), limits::LOOPBACK_PACKET_MAX);
-        for other in ["10.0.0.1:7400", "db1.example.org:7400"] {
-            assert_eq!(largest(["127.0.0.1:7400", other]), TransportSettings::default().mtu_upper_bound);
-        }
-    }
 }

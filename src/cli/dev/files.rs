@@ -52,7 +52,7 @@ fn suited(nodes: u16) -> [(&'static str, u64); 5] {
     let nodes = u64::from(nodes.max(1));
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     [
-        ("net.mtu_max", limits::LOOPBACK_PACKET_MAX.into()),
+        ("net.mtu_max", 16_384),
         ("timeouts.keepalive_ms", 500),
         ("timeouts.idle_ms", 2_000),
         ("runtime.threads", (cores / nodes).max(1)),

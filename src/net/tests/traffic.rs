@@ -171,7 +171,7 @@ async fn a_small_request_does_not_wait_for_a_large_one() {
 
 #[tokio::test]
 async fn a_batch_of_large_packets_is_not_taken_for_one_that_the_path_does_not_carry() {
-    let large = TransportSettings { mtu_upper_bound: limits::LOOPBACK_PACKET_MAX, ..TransportSettings::default() };
+    let large = TransportSettings { mtu_upper_bound: 16_384, ..TransportSettings::default() };
     let (server, client) = (endpoint_with(material(NODE), large.clone()), endpoint_with(material(CLIENT), large));
     server.serve(Echo);
     let connection = connect(&client, server.local_addr().unwrap()).await.unwrap();
