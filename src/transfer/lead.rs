@@ -40,6 +40,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
     // Somebody may have decided something while this node was away.
     pause(TICK).await;
     let mut heard = None;
+    let mut linked = Vec::new();
 
     loop {
         let is_settled = leader.step(mover).await;
@@ -49,7 +50,8 @@ pub(super) async fn run(mover: Arc<Mover>) {
             false => at.elapsed() <= PATIENCE,
         };
         if !heard.is_some_and(is_recent) {
-            refresh(mover, heard.is_some()).await;
+            let before = std::mem::replace(&mut linked, mover.peers.linked());
+            refresh(mover, &to_ask(&linked, &before), heard.is_some()).await;
             heard = Some(Instant::now());
         }
 
@@ -62,11 +64,16 @@ pub(super) async fn run(mover: Arc<Mover>) {
     }
 }
 
-/// Asks another node for its layout. It need not be a member: all that this node knows as members may have left
+/// Those who are back, if any are: the others have been on this node's side of a cut, and may know as little.
+fn to_ask(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
+    let back: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
+    if back.is_empty() { linked.to_vec() } else { back }
+}
+
+/// Asks one of these nodes for its layout. It need not be a member: all that this node knows as members may have left
 /// meanwhile. Where nothing speaks for a later one, only its version is asked for first: a layout grows with the
 /// cluster, and is most of what an idle node would send.
-async fn refresh(mover: &Arc<Mover>, is_routine: bool) {
-    let others = mover.peers.linked();
+async fn refresh(mover: &Arc<Mover>, others: &[NodeId], is_routine: bool) {
     if others.is_empty() {
         return;
     }

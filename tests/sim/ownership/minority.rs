@@ -134,3 +134,22 @@ fn a_majority_that_was_only_cut_off_hands_over_what_it_acknowledged() {
         simulate(seed, 0.0, cut_off);
     }
 }
+
+/// No request tells them, and after their first look nothing happens any more.
+#[test]
+fn an_idle_majority_that_was_cut_off_learns_at_its_next_look_that_it_was_removed() {
+    for seed in seeds(1_000, 2) {
+        simulate(seed, 0.0, |simulation| async move {
+            let cluster = found(&simulation, 5, false).await;
+            cluster.part(&[1, 2], &GONE, true);
+            sleep(Duration::from_secs(20)).await;
+            give_up(&cluster).await;
+            settled_without(&cluster, &GONE).await;
+            sleep(Duration::from_secs(60)).await;
+
+            cluster.part(&[1, 2], &GONE, false);
+            sleep(Duration::from_secs(40)).await;
+            assert_eq!(GONE.map(|number| cluster.layout_of(number).layout.version > 0), [true; 3]);
+        });
+    }
+}
