@@ -78,6 +78,11 @@ impl Replica {
         self.gate.answers(self.epoch())
     }
 
+    /// Whether the storage may have been written to after its last checkpoint.
+    pub(crate) fn was_left_open(&self) -> bool {
+        self.engine.was_left_open()
+    }
+
     /// Renews the epoch of a storage that holds what it held.
     ///
     /// # Errors

@@ -278,6 +278,16 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
 
+    /// Whether it was not closed in order before it was opened: its node crashed, or it was copied while that ran.
+    pub(crate) fn was_left_open(&self) -> bool {
+        match self {
+            Self::Memory(_) => false,
+            Self::Embedded(engine) => engine.was_left_open(),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.was_left_open(),
+        }
+    }
+
     /// Gives the storage a new epoch in place of this one because the node found it damaged; it is durable when this
     /// returns. What is stored stays. The reason is for the log.
     ///

@@ -90,6 +90,8 @@ async fn ask_last_seen(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> 
 struct Seen {
     checkpoints: Vec<Checkpoint>,
     held: Vec<SeenWrite>,
+    /// Whether somebody remembers no write. It may have seen some before it was restarted.
+    has_blank: bool,
 }
 
 impl Seen {
@@ -97,6 +99,7 @@ impl Seen {
         let mut seen = Self::default();
         for sight in sights {
             seen.checkpoints.extend(sight.checkpoint);
+            seen.has_blank |= sight.held.is_empty();
             seen.held.extend(sight.held);
         }
         seen
@@ -158,9 +161,11 @@ async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), S
 
     // An older copy may have named versions since, and have acknowledged others. Who has seen a later version of the
     // same epoch counts them as seen, so that this node would remove them wherever they are. Whoever does not answer
-    // may be the one that knows.
-    let in_doubt = reason.is_some() || !is_complete;
-    if in_doubt && stored.is_some_and(|stored| stored.epoch == epoch && stored.served) {
+    // may be the one that knows, and so may whoever has forgotten what came after the last checkpoint.
+    let in_doubt = reason.is_some() || !is_complete || (seen.has_blank && base.replica.was_left_open());
+    if let Some(stored) = stored.filter(|stored| in_doubt && stored.epoch == epoch && stored.served) {
+        // Tried first, since a renewal that fails for want of room would cost the reads, too.
+        keep_own(base, stored, reason.is_none()).await?;
         let why = reason.unwrap_or("not everybody could say how far this storage had come");
         epoch = base.replica.renew(epoch, why).await?;
     }
@@ -177,16 +182,7 @@ async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), S
         sequence: 0,
     };
 
-    if let Err(error) = base.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: reason.is_none() }).await
-    {
-        let has_no_room = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
-        if reason.is_none() && has_no_room && !base.replica.gate().lacks_room() {
-            tracing::warn!(%error, "this node answers reads, and takes writes once its storage does");
-            base.replica.gate().enter(Phase::Unnoted, epoch, Checkpoint::default());
-        }
-        return Err(error);
-    }
-
+    keep_own(base, Own { checkpoint: own, epoch, served: reason.is_none() }, reason.is_none()).await?;
     match reason {
         None => base.replica.gate().enter(Phase::Serving, epoch, own),
         Some(reason) => {
@@ -196,6 +192,17 @@ async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), S
         }
     }
     Ok(())
+}
+
+/// Stores a checkpoint at the start. A storage that has no room for it answers reads meanwhile, if it is trusted.
+async fn keep_own(base: &Base, own: Own, is_trusted: bool) -> Result<(), StoreError> {
+    base.replica.keep_own_checkpoint(own).await.inspect_err(|error| {
+        let has_no_room = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
+        if is_trusted && has_no_room && !base.replica.gate().lacks_room() {
+            tracing::warn!(%error, "this node answers reads, and takes writes once its storage does");
+            base.replica.gate().enter(Phase::Unnoted, own.epoch, Checkpoint::default());
+        }
+    })
 }
 
 /// Notices a storage that began another epoch by itself.

@@ -64,6 +64,8 @@ pub(crate) struct EngineCore {
     pub(super) opens: u64,
     /// A checksum of where frames were missing between others when it was opened, if any were.
     pub(super) gaps: Option<u64>,
+    /// Whether the session before this one did not end in order.
+    pub(super) was_left_open: bool,
     /// The machine's run, see [`epoch::succeed_on_disk`].
     pub(super) run: String,
     pub(super) epoch: AtomicU64,

@@ -142,6 +142,10 @@ impl Embedded {
         self.core.gaps
     }
 
+    pub(super) fn was_left_open(&self) -> bool {
+        self.core.was_left_open
+    }
+
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
         self.run(move |core| core.renew_epoch(from)).await
     }

@@ -94,8 +94,9 @@ impl Opening {
         let note = self.disk.read_note().map_err(|error| self.file_error(error))?;
         let (trailer, warnings) = self.judge(&loaded, &position_file::found(&note, &hash));
 
-        let Loaded { log, shared, .. } = loaded;
+        let Loaded { log, shared, trailer: last, .. } = loaded;
         let core = EngineCore {
+            was_left_open: last.is_some_and(|last| !last.clean),
             disk: self.disk,
             durability: self.durability,
             hash,

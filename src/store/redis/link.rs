@@ -208,6 +208,8 @@ pub(super) struct Link {
     pub(super) env: Env,
     pub(super) epoch: AtomicU64,
     pub(super) closed: AtomicBool,
+    /// Whether the session before this one did not end in order.
+    pub(super) was_left_open: bool,
     pub(super) session: Mutex<Option<Session>>,
     /// Held while something is written.
     pub(super) turn: tokio::sync::Mutex<()>,

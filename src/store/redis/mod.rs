@@ -107,6 +107,10 @@ impl Redis {
         self.link.epoch()
     }
 
+    pub(super) fn was_left_open(&self) -> bool {
+        self.link.was_left_open
+    }
+
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
         self.link.renew(from).await
     }

@@ -91,6 +91,7 @@ pub(super) async fn open(
         env: env.clone(),
         epoch,
         closed: AtomicBool::new(false),
+        was_left_open: matches!(&remembered, Found::SavedPosition(saved) if !saved.clean),
         session: Mutex::new(None),
         turn: tokio::sync::Mutex::new(()),
         written_bytes: config.cache_bytes,
