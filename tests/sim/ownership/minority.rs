@@ -138,7 +138,7 @@ fn a_majority_that_was_only_cut_off_hands_over_what_it_acknowledged() {
 /// No request tells them, and after their first look nothing happens any more.
 #[test]
 fn an_idle_majority_that_was_cut_off_learns_at_its_next_look_that_it_was_removed() {
-    for seed in seeds(1_000, 2) {
+    for seed in seeds(1_000, 8) {
         simulate(seed, 0.0, |simulation| async move {
             let cluster = found(&simulation, 5, false).await;
             cluster.part(&[1, 2], &GONE, true);
