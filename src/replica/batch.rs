@@ -450,6 +450,14 @@ impl Batch<'_, '_> {
             return;
         }
 
+        let waits = |owner: &NodeId| *owner != done.target && self.is_hinted(*owner, &done.storage_key);
+        let is_last = done.drop_with.as_ref().is_some_and(|owners| !owners.iter().any(waits));
+        let digest = self.cells.get(&done.storage_key).and_then(|cell| record::digest(cell.record.as_ref()?));
+        // It has changed for another owner, whose hint is gone already: without this one it would lie here for ever.
+        if is_last && done.delivered.is_some() && digest != done.delivered {
+            return;
+        }
+
         if let Some(cell) =
             self.cells.get_mut(&hint_record::storage_key(done.target, &done.storage_key)).filter(|cell| cell.is_there())
         {
@@ -462,13 +470,10 @@ impl Batch<'_, '_> {
 
         // A bucket hint of this target need not be looked at: it has the record, as it is here, and the hint stays for
         // others.
-        let Some(owners) = &done.drop_with else { return };
-        let waiting = owners.iter().any(|owner| *owner != done.target && self.is_hinted(*owner, &done.storage_key));
         let own = self.own();
-        let Some(cell) = self.cells.get_mut(&done.storage_key).filter(|cell| !waiting && !cell.dirty) else { return };
+        let Some(cell) = self.cells.get_mut(&done.storage_key).filter(|cell| is_last && !cell.dirty) else { return };
 
-        let digest = cell.record.as_ref().and_then(|record| record::digest(record));
-        let handed_over = done.delivered.is_some() && digest == done.delivered;
+        let handed_over = done.delivered.is_some();
         let count = cell.state.as_ref().map_or(0, |state| state.context().count(own));
         if (handed_over || cell.before == Before::Unreadable) && count <= limits::REAP_COUNT_MAX {
             cell.drop = true;

@@ -226,7 +226,7 @@ pub(crate) struct RemoveHint {
     pub(crate) target: NodeId,
     /// The digest in the hint when the record was read for delivery; a renewed hint stays.
     pub(crate) hint_digest: u64,
-    /// The digest of the record that was delivered, `None` where there was none; a later record stays.
+    /// The digest of the record that was delivered, `None` where there was none; a later record stays, with a hint.
     pub(crate) delivered: Option<u64>,
     /// All owners, when this node is none of them: the record goes with its last hint, also one that cannot be read.
     pub(crate) drop_with: Option<Vec<NodeId>>,

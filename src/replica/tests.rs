@@ -442,6 +442,26 @@ fn a_hint_renewed_while_it_was_delivered_stays() {
     assert_eq!(bench.stored.len(), 2, "hint and record stay for the second delivery");
 }
 
+#[test]
+fn the_last_hint_stays_while_its_record_has_changed_for_another_owner() {
+    let (mut owner, mut bench) = (Bench::new(1), Bench::new(9));
+    let storage_key = key("a");
+    let owners = [NodeId(1), NodeId(2)];
+    let first = owner.mint(&storage_key, &[]).record;
+    bench.apply(&storage_key, &first, &owners[..1]).unwrap();
+    bench.apply(&storage_key, &owner.mint(&storage_key, &[]).record, &owners[1..]).unwrap();
+    bench.remove_hint(&storage_key, owners[1], &owners);
+
+    let delivered = record::digest(&first);
+    let (target, hint_digest, drop_with) = (owners[0], delivered.unwrap(), Some(owners.to_vec()));
+    let done = RemoveHint { storage_key: storage_key.clone(), target, hint_digest, delivered, drop_with };
+    bench.run(&[Op::RemoveHint(done, oneshot::channel().0)]);
+    assert_eq!(bench.stored.len(), 2, "hint and record stay for the second delivery");
+
+    bench.remove_hint(&storage_key, target, &owners);
+    assert!(!bench.stored.contains_key(&storage_key));
+}
+
 /// Nobody but the store itself makes contexts, but anyone with a client certificate can send one.
 #[test]
 fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stored() {
