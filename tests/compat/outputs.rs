@@ -7,12 +7,14 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::process::Stdio;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::lists;
 use crate::processes::Cluster;
 use crate::processes::eventually;
 use crate::processes::program;
+use crate::processes::send;
 
 /// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows
 /// `<<` is typed in.
@@ -190,7 +192,13 @@ async fn scripts_find_every_key_status_route_and_metric() {
     }
     let file = std::fs::read(cluster.dir().join("cluster.json")).unwrap();
     keys(&serde_json::from_slice(&file).unwrap(), "cluster.json", &mut found);
-    assert!(cluster.terminate().await.success(), "{}", cluster.said());
+    // `dev` says what it waits for only if a node is slow to end.
+    let slow = cluster.pid(1, "pid");
+    send(slow, Signal::STOP);
+    send(cluster.dev_pid(), Signal::TERM);
+    eventually("dev waits", async || cluster.events().iter().any(|event| event["event"] == "waiting")).await;
+    send(slow, Signal::CONT);
+    assert!(cluster.dev_ended().await.success(), "{}", cluster.said());
     for event in cluster.events() {
         keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }
