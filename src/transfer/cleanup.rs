@@ -25,8 +25,8 @@ use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::sync::TreeId;
 
-/// The same after something was dropped: what stood in the way of the rest, mostly another exchange, is soon over. It
-/// doubles up to the other one.
+/// Pause between looks after something was dropped: what stood in the way of the rest, mostly another exchange, is soon
+/// over. It doubles up to the idle pause.
 const SOON: Duration = Duration::from_millis(250);
 /// For how long a layout has been settled before anything is dropped: coordinators that hear of it late find those who
 /// owned data before as they were.
