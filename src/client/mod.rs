@@ -25,6 +25,7 @@
 //! | to | see |
 //! |---|---|
 //! | connect without a file | [`Client::builder`] |
+//! | say `put(key, value)` and `put_with`, as with other stores | [`Client::kv`] |
 //! | write a value that ends | [`Client::set_with`] |
 //! | write only if nothing was written since, or if there is nothing | [`Client::put`] |
 //! | read and write many keys at once | [`Client::multi_get`], [`Client::multi_set`] |
@@ -82,6 +83,7 @@ mod config;
 mod error;
 mod explain;
 mod hedge;
+mod kv;
 mod lives;
 mod load;
 mod metrics;
@@ -105,6 +107,7 @@ pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
 pub use explain::Told;
 pub use hedge::Hedging;
+pub use kv::Kv;
 pub use metrics::{ClientMetrics, OperationMetrics};
 pub use resolve::{KeepAll, LastWriteWins, Resolve, UnionOfSets};
 pub use scan::{Scan, ScanOptions};

@@ -19,6 +19,7 @@ mod cluster;
 mod duplex;
 mod gossip;
 mod hints;
+mod kv;
 mod late;
 mod membership;
 mod namesakes;
