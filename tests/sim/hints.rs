@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
+use dynamomini::hash::ClusterHash;
 use dynamomini::layout::Change;
-use dynamomini::store::{DiskFaults, Durability};
-use dynamomini::types::{Bucket, Consistency};
+use dynamomini::store::{DiskFaults, Durability, Mutation, StorageKey};
+use dynamomini::types::{Bucket, Consistency, NodeName};
 use dynamomini::view::ClusterView;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
-use crate::replicas::{PATIENCE, difference_by};
+use crate::replicas::{PATIENCE, converged, difference_by};
 use crate::world::{Simulation, seeds, simulate};
 
 const KEYS: u64 = 40;
@@ -66,6 +67,31 @@ fn a_hint_stays_until_the_owner_has_taken_what_it_is_for() {
             assert!(simulation.elapsed() < give_up, "hints are not delivered");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    });
+}
+
+#[test]
+fn a_record_whose_hint_is_lost_goes_from_its_stand_in_to_its_owners() {
+    simulate(2_950, 0.1, |simulation| async move {
+        let setup = Setup { nodes: 4, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
+        let client = cluster.client(1).await;
+        cluster.cut(AWAY, true);
+        let everywhere = PutOptions { w: Some(Consistency::All), sloppy: Some(true), ..PutOptions::default() };
+        for number in 0..KEYS {
+            while client.put(format!("key{number}"), "value", everywhere.clone()).await.is_err() {}
+        }
+
+        let away = ClusterHash::node_id(&NodeName::new(format!("n{AWAY}")).unwrap()).0.to_be_bytes();
+        let engine = &cluster.engines()[&1];
+        let hints = engine.scan(Bucket::SYSTEM, &away, None, 1_000, usize::MAX).await.unwrap().items;
+        assert!(!hints.is_empty(), "it stood in for nobody");
+        let delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } };
+        engine.write(engine.epoch(), hints.into_iter().map(delete).collect()).await.unwrap();
+        engine.renew_epoch(engine.epoch(), "it lost its hints").await.unwrap();
+
+        cluster.cut(AWAY, false);
+        converged(&cluster).await;
     });
 }
 

@@ -25,7 +25,7 @@ use crate::members::peers::Peers;
 use crate::merkle::Leaves;
 use crate::record;
 use crate::repair::Repairer;
-use crate::repair::recovery::{TICK, decide};
+use crate::repair::recovery::{TICK, decide, lost_hints};
 use crate::repair::sync::records::{Found, Range, walk};
 use crate::repair::sync::{self, Descended, descend, fill};
 use crate::replica::Replica;
@@ -76,6 +76,9 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 
     if decide::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "this node has caught up and answers reads");
+        if let Err(error) = lost_hints::make_anew(repairer).await {
+            tracing::warn!(%error, "hints that the storage may have lost cannot be made anew; their records stay here");
+        }
     }
     Ok(())
 }

@@ -11,6 +11,7 @@
 pub(super) mod catch_up;
 pub(super) mod decide;
 mod last_seen_writes;
+mod lost_hints;
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
