@@ -39,7 +39,7 @@ const AGAIN: Duration = Duration::from_secs(30);
 const MUCH_LATER: Duration = Duration::from_secs(600);
 /// Longest pause after the first attempt to reach a seed, and after any.
 const SEED_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// Greetings in which all certificates are asked for; later only those that are lacking.
+/// Greetings, answered or under way, in which all certificates are asked for; the others ask for those that are lacking.
 const ASK_ALL: u64 = 3;
 
 impl Gossip {
@@ -188,9 +188,9 @@ impl Gossip {
     }
 
     /// Greets a member over its link. Returns whether it answered.
-    pub(crate) async fn greet_peer(&self, node: NodeId) -> bool {
+    pub(crate) async fn greet_peer(&self, node: NodeId, want_all: bool) -> bool {
         let told = self.keys.digest();
-        let hello = self.hello_to(node, self.tally.greetings.get() < ASK_ALL);
+        let hello = self.hello_to(node, want_all);
         let asked = (hello.wall_ms, Instant::now());
         let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
         let answer = self.peers.request(node, request, CallOptions::itself(PATIENCE)).await;
@@ -229,12 +229,13 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
             if busy.len() >= limits::GREETINGS_AT_ONCE || !busy.insert(node) {
                 continue;
             }
+            let want_all = gossip.tally.greetings.get() + busy.len() as u64 <= ASK_ALL;
             drop(busy);
 
             let gossip = gossip.clone();
             let under_way = under_way.clone();
             gossip.env.clone().spawn("gossip/hello", async move {
-                let answered = gossip.greet_peer(node).await;
+                let answered = gossip.greet_peer(node, want_all).await;
                 under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
                 // Those with whom nothing is new are no reason to look for more.
                 if answered && again != Some(node) {

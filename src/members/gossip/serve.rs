@@ -87,7 +87,7 @@ async fn spread(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
     let digest = gossip.keys.digest();
 
     let greetings = up.into_iter().map(|node| async move {
-        let greeted = gossip.greet_peer(node);
+        let greeted = gossip.greet_peer(node, false);
         let answered = tokio::time::timeout(SPREAD, greeted).await.is_ok_and(|answered| answered);
         let met = gossip.met.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let agrees = answered && met.get(&node).is_some_and(|met| met.told == digest && met.digest == digest);
