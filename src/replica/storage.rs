@@ -48,7 +48,9 @@ impl Replica {
 
     /// Closes the storage, once nobody writes any more.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
-        self.engine.clone().close().await
+        // One that was left open may be an older copy. If that is not decided yet, the next start has to know it.
+        let is_in_doubt = self.was_left_open() && self.gate().is_asking();
+        self.engine.clone().close_as(!is_in_doubt).await
     }
 
     /// How much the storage holds, without what the node keeps there for itself. `None` when it does not say in time.

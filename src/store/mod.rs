@@ -497,7 +497,17 @@ impl Engine {
     /// # Errors
     /// [`StoreError`] when the position could not be made: the next open will then renew the epoch.
     pub async fn close(self) -> Result<(), StoreError> {
-        each!(self, engine => engine.close().await)
+        self.close_as(true).await
+    }
+
+    /// Closes the storage. Unless it is to count as closed in order, the next to open it finds it left open.
+    pub(crate) async fn close_as(self, in_order: bool) -> Result<(), StoreError> {
+        match self {
+            Self::Memory(engine) => engine.close().await,
+            Self::Embedded(engine) => engine.close(in_order).await,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.close(in_order).await,
+        }
     }
 }
 

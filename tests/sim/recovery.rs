@@ -306,26 +306,34 @@ fn a_copy_that_is_younger_than_the_last_mark_is_noticed() {
 /// No checkpoint was written since the copy, and those who saw more have forgotten it.
 #[test]
 fn a_young_copy_that_nobody_notices_replaces_no_write_that_it_lacks() {
-    simulate(2_800, 0.1, |simulation| async move {
-        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
-        let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
-        let client = cluster.pinned(1, 3).await;
-        put(&client, "earlier", "value", &CausalContext::default()).await;
-        let copy = cluster.host(3).disk.copy();
-        put(&client, "key", "first", &CausalContext::default()).await;
-        client.close().await;
+    for is_stopped_at_once in [false, true] {
+        simulate(2_800, 0.1, move |simulation| young_copy(simulation, is_stopped_at_once));
+    }
+}
 
-        (1..=3).for_each(|number| cluster.crash(number));
-        cluster.host(3).disk.put_back(copy);
-        for number in 1..=3 {
-            cluster.start_node(number).await;
-        }
-        let client = cluster.pinned(2, 3).await;
-        put(&client, "key", "second", &CausalContext::default()).await;
+async fn young_copy(simulation: Simulation, is_stopped_at_once: bool) {
+    let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+    let mut cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
+    let client = cluster.pinned(1, 3).await;
+    put(&client, "earlier", "value", &CausalContext::default()).await;
+    let copy = cluster.host(3).disk.copy();
+    put(&client, "key", "first", &CausalContext::default()).await;
+    client.close().await;
 
-        let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
-        assert_eq!(client.get_with("key", all).await.unwrap().siblings.len(), 2);
-    });
+    (1..=3).for_each(|number| cluster.crash(number));
+    cluster.host(3).disk.put_back(copy);
+    if is_stopped_at_once {
+        cluster.start_node(3).await;
+        cluster.stop(3).await;
+    }
+    for number in 1..=3 {
+        cluster.start_node(number).await;
+    }
+    let client = cluster.pinned(2, 3).await;
+    put(&client, "key", "second", &CausalContext::default()).await;
+
+    let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+    assert_eq!(client.get_with("key", all).await.unwrap().siblings.len(), 2);
 }
 
 /// Storages that are as they were when their nodes were killed are not taken for copies.

@@ -345,17 +345,17 @@ impl EngineCore {
     }
 
     /// Closes the storage in order.
-    pub(super) fn close(&self) -> Result<(), StoreError> {
+    pub(super) fn close(&self, clean: bool) -> Result<(), StoreError> {
         let mut log = self.writer();
         if self.closed.swap(true, Ordering::AcqRel) {
             return Err(StoreError::Unavailable("it was closed before".to_owned()));
         }
 
-        let trailer = self.next_trailer(true);
+        let trailer = self.next_trailer(clean);
         let written = log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep));
         let closed = written.and_then(|()| {
             self.commits.store(trailer.position.commits, Ordering::Release);
-            self.save_position(true)
+            self.save_position(clean)
         });
 
         self.shared.write().clear();

@@ -218,12 +218,12 @@ impl Embedded {
         self.core.pulse.health()
     }
 
-    pub(super) async fn close(self) -> Result<(), StoreError> {
+    pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
         let left = self.scope.0.shutdown(CLOSE_PATIENCE).await;
         if left > 0 {
             tracing::warn!("the storage's keeper did not end in time");
         }
-        self.run(EngineCore::close).await
+        self.run(move |core| core.close(clean)).await
     }
 
     async fn run<T: Send + 'static>(

@@ -166,7 +166,7 @@ impl Redis {
         self.link.pulse.health()
     }
 
-    pub(super) async fn close(self) -> Result<(), StoreError> {
+    pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
         self.scope.0.shutdown(CLOSE_PATIENCE).await;
         // The last look: what is not there now is lost, and the position file must say how much there was.
         let checked = self.link.get_many(&[]).await;
@@ -176,7 +176,7 @@ impl Redis {
         *self.link.session.lock().unwrap_or_else(PoisonError::into_inner) = None;
 
         checked?;
-        let saved = self.link.save_position(&connector, true).await;
+        let saved = self.link.save_position(&connector, clean).await;
         saved.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 }
