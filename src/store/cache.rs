@@ -110,11 +110,6 @@ impl Cache {
         }
     }
 
-    /// Room for this many bytes from the next record on.
-    pub(super) fn resize(&mut self, bytes_max: usize) {
-        self.bytes_max = bytes_max;
-    }
-
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.bytes_max);
     }

@@ -42,7 +42,7 @@ pub(crate) const ROOMS: &[Room] = &[
     pure("2", "doctor", &["limits", "meter", "types", "wire"]),
     pure("2", "plan", &["types", "hash", "ring", "layout", "wire", "view"]),
     worldly("2–3", "env", &[]),
-    worldly("3", "store", &["limits", "types", "hash", "env"]),
+    worldly("3", "store", &["limits", "types", "hash", "version", "record", "env"]),
     worldly("3", "net", &["limits", "meter", "types", "env"]),
     worldly("4", "client", &["limits", "meter", "types", "version", "layout", "wire", "view", "env", "net"]),
     worldly("5", "stats", &["meter", "types", "wire", "env"]),

@@ -1,5 +1,5 @@
-//! Where each record lies: all keys in memory, in order, with their headers as far as there is room, and of the values
-//! those that were used lately or are not on disk yet.
+//! Where each record lies: all keys in memory, in order, with their headers, and of the values those that were used
+//! lately or are not on disk yet.
 //!
 //! It learns what it knows from frames alone, in the order in which they were written: at the start those that are read
 //! back, later each batch. It reads no file.
@@ -25,8 +25,6 @@ use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::format::Listed;
-use crate::store::embedded::headers::Header;
-use crate::store::embedded::headers::Headers;
 use crate::store::prefix_end;
 use crate::types::Bucket;
 use crate::types::Partitions;
@@ -47,23 +45,8 @@ pub(crate) struct Place {
 #[derive(Clone)]
 struct Indexed {
     place: Place,
-    header: Header,
-}
-
-/// Bytes of memory that an index may take beside its keys.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Room {
-    /// For values and headers together.
-    pub(crate) all: usize,
-    /// For headers, which come first.
-    pub(crate) headers: usize,
-}
-
-impl Room {
-    /// Values keep half of it: reads have no use for headers.
-    pub(crate) fn of(cache_bytes: usize) -> Self {
-        Self { all: cache_bytes, headers: cache_bytes / 2 }
-    }
+    /// With its digest, context and dots at hand, a record is overwritten without being read. Empty if it has none.
+    header: Box<[u8]>,
 }
 
 /// What a frame comes with beside its head and entries.
@@ -117,9 +100,6 @@ pub(crate) struct Index {
     /// All of them are in the newest file, or were to be.
     pub(super) unsynced: Vec<Unsynced>,
     cache: Cache,
-    headers: Headers,
-    /// Bytes for the cache and the headers together.
-    room: usize,
     keys: u64,
     live: u64,
 }
@@ -136,14 +116,12 @@ impl Stored {
 }
 
 impl Index {
-    pub(super) fn new(buckets: Partitions, room: Room) -> Self {
+    pub(super) fn new(buckets: Partitions, cache_bytes: usize) -> Self {
         Self {
             buckets: vec![BTreeMap::new(); buckets.count() as usize + 1],
             files: BTreeMap::new(),
             unsynced: Vec::new(),
-            cache: Cache::new(room.all),
-            headers: Headers::new(room.headers),
-            room: room.all,
+            cache: Cache::new(cache_bytes),
             keys: 0,
             live: 0,
         }
@@ -169,7 +147,6 @@ impl Index {
             }
         }
 
-        self.cache.resize(self.room.saturating_sub(self.headers.bytes()));
         if let Some(stored) = self.files.get_mut(&file) {
             stored.end = stored.end.max(at + head.length());
         }
@@ -197,14 +174,16 @@ impl Index {
         match old {
             Some(old) => {
                 let before = std::mem::replace(&mut old.place, place);
-                self.headers.set(&mut old.header, header);
+                if old.header.len() == header.len() {
+                    old.header.copy_from_slice(header);
+                } else {
+                    old.header = header.into();
+                }
                 drop_live(&mut self.files, &mut self.live, &before, entry.key);
             }
             None => {
-                let mut new = Indexed { place, header: Header::default() };
-                self.headers.set(&mut new.header, header);
                 self.keys += 1;
-                self.buckets[bucket].insert(Key::from_slice(entry.key), new);
+                self.buckets[bucket].insert(Key::from_slice(entry.key), Indexed { place, header: header.into() });
             }
         }
 
@@ -217,17 +196,15 @@ impl Index {
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
         self.cache.forget(bucket, key);
         let Some(bucket) = list_index(&self.buckets, bucket) else { return };
-        let Some(mut old) = self.buckets[bucket].remove(key) else { return };
+        let Some(old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
-        self.headers.set(&mut old.header, &[]);
         drop_live(&mut self.files, &mut self.live, &old.place, key);
     }
 
     /// The header of a record in place of its value; of a short one that is all of it.
     pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
         let Indexed { place, header } = self.buckets[list_index(&self.buckets, bucket)?].get(key)?;
-        let header = header.get()?;
-        Some(Held {
+        (!header.is_empty()).then(|| Held {
             value: Some(Bytes::copy_from_slice(header)),
             is_checked: true,
             is_header: header.len() < place.bytes(),
@@ -287,7 +264,7 @@ impl Index {
     pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8], read: &Place) -> bool {
         let indexed = list_index(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get_mut(key));
         let Some(indexed) = indexed.filter(|indexed| indexed.place == *read) else { return false };
-        self.headers.set(&mut indexed.header, &[]);
+        indexed.header = Box::default();
         self.cache.forget(bucket, key);
         true
     }
@@ -298,7 +275,6 @@ impl Index {
         self.files = BTreeMap::new();
         self.unsynced = Vec::new();
         self.cache.clear();
-        self.headers.clear();
         self.keys = 0;
         self.live = 0;
     }

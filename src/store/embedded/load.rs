@@ -21,7 +21,6 @@ use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::index::Beside;
 use crate::store::embedded::index::Index;
-use crate::store::embedded::index::Room;
 use crate::store::embedded::index::Stored;
 use crate::store::embedded::index::Unsynced;
 use crate::store::embedded::keys;
@@ -61,7 +60,7 @@ pub(crate) enum Refusal {
 pub(crate) struct Wanted {
     pub(crate) owner: String,
     pub(crate) buckets: Partitions,
-    pub(crate) room: Room,
+    pub(crate) cache_bytes: usize,
     pub(crate) file_min: u64,
 }
 
@@ -79,10 +78,10 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         move |error| Refusal::Disk(name, error)
     };
 
-    let Wanted { owner, buckets, room, file_min } = wanted;
+    let Wanted { owner, buckets, cache_bytes, file_min } = wanted;
     let Files { known, spares, name, gaps } = look(&*disk, &owner)?;
     let newest = known.values().next_back().map(|known| known.head.clone());
-    let mut index = Index::new(buckets, room);
+    let mut index = Index::new(buckets, cache_bytes);
     let mut loading = Loading { index: &mut index, trailer: None, gaps };
 
     let mut follows = known.values().map(|known| known.head.follows).skip(1).map(Some).chain([None]);

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `disk` | what the engine asks of a disk; a simulation has one that fails |
 //! | `format` | the bytes |
-//! | `index`, `headers` | where each record lies, what a write needs of it, and values that were used lately |
+//! | `index` | where each record lies, what a write needs of it, and values that were used lately |
 //! | `log`, `clean`, `prepare` | appending, making room, and what is done beside |
 //! | `walk`, `keys`, `load`, `open` | starting |
 //! | `takeover` | storages of earlier versions |
@@ -18,7 +18,6 @@ mod clean;
 pub(crate) mod core;
 pub(crate) mod disk;
 pub(crate) mod format;
-mod headers;
 pub(crate) mod index;
 mod keys;
 pub(crate) mod load;
@@ -61,7 +60,6 @@ use crate::store::Warning;
 use crate::store::embedded::core::Batch;
 use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::disk::Folder;
-use crate::store::embedded::index::Room;
 use crate::store::embedded::open::Opening;
 use crate::store::files::create_directory;
 use crate::store::position_file::PositionFile;
@@ -77,9 +75,8 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
 pub struct EmbeddedOptions {
     /// When writes are safe.
     pub durability: Durability,
-    /// Memory for values that were used lately, in bytes; up to half of it goes to the headers of records. The keys of
-    /// all records are in memory beside it, and of values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not
-    /// synced yet.
+    /// Memory for values that were used lately, in bytes. The keys and headers of all records are in memory beside it,
+    /// and of values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not synced yet.
     pub cache_bytes: usize,
 }
 
@@ -260,8 +257,9 @@ fn open_folder(
 
     let file_min = limits::STORE_FILE_MIN;
     let run = open::machine_run();
-    let (durability, room) = (options.durability, Room::of(options.cache_bytes));
-    let (core, mut warnings) = Opening { disk, folder, lock, durability, room, identity, file_min, run, env }.run()?;
+    let EmbeddedOptions { durability, cache_bytes } = options;
+    let (core, mut warnings) =
+        Opening { disk, folder, lock, durability, cache_bytes, identity, file_min, run, env }.run()?;
     warnings.extend(taken_over);
     Ok((core, warnings))
 }

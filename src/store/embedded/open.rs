@@ -25,7 +25,6 @@ use crate::store::embedded::disk::Disk;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::VERSION;
 use crate::store::embedded::format::checksum;
-use crate::store::embedded::index::Room;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
@@ -49,7 +48,7 @@ pub(crate) struct Opening {
     /// Keeps other processes out, where there can be any.
     pub(crate) lock: Option<File>,
     pub(crate) durability: Durability,
-    pub(crate) room: Room,
+    pub(crate) cache_bytes: usize,
     pub(crate) identity: StoreIdentity,
     /// Smallest length of a file.
     pub(crate) file_min: u64,
@@ -85,7 +84,7 @@ impl Opening {
         let wanted = Wanted {
             owner: owner_text(&self.identity),
             buckets: self.identity.buckets,
-            room: self.room,
+            cache_bytes: self.cache_bytes,
             file_min: self.file_min,
         };
 

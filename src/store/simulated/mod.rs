@@ -29,7 +29,6 @@ use crate::store::StorageKey;
 use crate::store::StoreIdentity;
 use crate::store::Warning;
 use crate::store::embedded::index::Place;
-use crate::store::embedded::index::Room;
 use crate::store::embedded::load::Wanted;
 use crate::store::embedded::load::load;
 use crate::store::embedded::open::Opening;
@@ -99,8 +98,6 @@ struct Platter {
     runs: u64,
     /// Whether it promised more room than it has.
     thin: bool,
-    /// Memory that its engines have for headers: none, too little, or enough.
-    header_bytes: usize,
     faults: DiskFaults,
     rng: StdRng,
 }
@@ -117,7 +114,6 @@ impl Disk {
             life: 0,
             runs: 0,
             thin: rng.random_bool(0.5),
-            header_bytes: [0, 1024, usize::MAX][usize::from(seed[0]) % 3],
             faults: DiskFaults::default(),
             rng,
         };
@@ -147,7 +143,7 @@ impl Disk {
             folder: "simulated".into(),
             lock: None,
             durability,
-            room: Room { all: 0, headers: self.lock().header_bytes },
+            cache_bytes: 0,
             identity: identity.clone(),
             file_min: FILE_MIN,
             run,
@@ -246,7 +242,7 @@ impl Disk {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
         let owner = owner_text(&identity);
         let buckets = identity.buckets;
-        let wanted = Wanted { owner, buckets, room: Room::of(0), file_min: FILE_MIN };
+        let wanted = Wanted { owner, buckets, cache_bytes: 0, file_min: FILE_MIN };
         let Ok(loaded) = load(Arc::new(Mounted::unfailing(self)), wanted) else { return Vec::new() };
 
         let index = loaded.shared.read();

@@ -24,9 +24,12 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tracing::Dispatch;
 
+use crate::hash::ClusterHash;
 use crate::limits;
+use crate::record;
 use crate::store::OpenError;
 use crate::store::StoreIdentity;
 use crate::store::Terms;
@@ -36,7 +39,6 @@ use crate::store::embedded::format::Content;
 use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
-use crate::store::embedded::index::Room;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
@@ -50,6 +52,7 @@ use crate::store::embedded::takeover::database::Record;
 use crate::store::epoch::BatchTrailer;
 use crate::store::epoch::StoragePosition;
 use crate::store::position_file::PositionFile;
+use crate::types::Bucket;
 use crate::types::Epoch;
 
 /// A file in the old database that says that some of it could not be read.
@@ -144,6 +147,7 @@ impl Takeover<'_> {
         let none = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
         let mut last = trailer.unwrap_or(BatchTrailer { position: none, clean: false, synced: false });
 
+        let hash = ClusterHash::new(&self.identity.cluster);
         let mut records = old.records();
         let mut number = 0;
         let mut copied = 0;
@@ -170,16 +174,14 @@ impl Takeover<'_> {
             number += 1;
             copied += batch.len() as u64;
 
-            let entries = batch.iter().map(|(bucket, key, value)| {
-                let content = Content::Value(value);
-                Entry { bucket: *bucket, key, content, header: HeaderLength::NONE }
-            });
+            let entries: Vec<Entry<'_>> = batch.iter().map(|record| entry(&hash, record)).collect();
             let trailer = BatchTrailer {
                 position: StoragePosition { commits: number, ..last.position },
                 clean: false,
                 synced: false,
             };
-            log.append(&shared, &trailer, entries, (Terms { synced: false, is_checked: false }, Need::Upkeep))?;
+            let terms = Terms { synced: false, is_checked: false };
+            log.append(&shared, &trailer, entries.into_iter(), (terms, Need::Upkeep))?;
         }
 
         if lost > 0 || !old.intact {
@@ -222,7 +224,7 @@ impl Takeover<'_> {
         let wanted = Wanted {
             owner: owner_text(self.identity),
             buckets: self.identity.buckets,
-            room: Room::of(0),
+            cache_bytes: 0,
             file_min: limits::STORE_FILE_MIN,
         };
 
@@ -292,4 +294,13 @@ impl Takeover<'_> {
                     .to_owned(),
         }
     }
+}
+
+/// A record as the log has it. Writers believe a header unchecked, so only a record that is whole gets one.
+fn entry<'a>(hash: &ClusterHash, (bucket, key, value): &'a Record) -> Entry<'a> {
+    let state = (*bucket != Bucket::SYSTEM)
+        .then(|| record::decode(hash, key, &Bytes::from_owner(value.clone())).ok())
+        .flatten();
+    let header = state.map_or(HeaderLength::NONE, |state| HeaderLength::of(record::header_bytes(value, &state)));
+    Entry { bucket: *bucket, key, content: Content::Value(value), header }
 }

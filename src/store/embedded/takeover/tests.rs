@@ -8,11 +8,11 @@ use crate::store::contract;
 use crate::store::contract::identity;
 use crate::store::embedded::tests::open;
 use crate::store::embedded::tests::try_open;
-use crate::types::Bucket;
+use crate::types::NodeId;
+use crate::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
 
 /// A directory as an earlier version left it, closed in order or not, with its position file.
 fn earlier(directory: &Path, clean: bool) -> Epoch {
-    use crate::hash::ClusterHash;
     use crate::store::epoch::SavedPosition;
 
     let position = StoragePosition { epoch: Epoch(77), opens: 3, commits: 9 };
@@ -62,6 +62,35 @@ async fn an_earlier_storage_is_taken_over_with_its_epoch_and_refuses_the_earlier
                 .ends_with("storage format 2, which needs a later version of this program")
         );
     }
+}
+
+#[tokio::test]
+async fn whole_records_get_their_headers_and_damaged_ones_none() {
+    let hash = ClusterHash::new(&identity("n1").cluster);
+    let mut state = Siblings::new();
+    let new = NewVersion {
+        request: RequestId { client: 5, sequence: 1 },
+        after: Vec::new(),
+        stamp: Stamp::at(1_000),
+        expires_at: None,
+        value: Some(vec![7; 1000].into()),
+    };
+    state.put(&Context::new(), new, Actor { node: NodeId(1), epoch: Epoch(77) }, 0);
+    let stored = record::encode(&hash, b"whole", &state);
+
+    let dir = tempfile::tempdir().unwrap();
+    earlier(dir.path(), true);
+    let old = Old::open(&dir.path().join("db")).unwrap().unwrap();
+    old.put(1, b"whole", &stored);
+    old.put(1, b"misplaced", &stored);
+    drop(old);
+
+    let engine = open(dir.path(), Durability::EveryBatch).await;
+    let keys = [contract::storage_key(1, b"whole"), contract::storage_key(1, b"misplaced")];
+    let (held, _) = engine.get_to_write(&keys, |_| true).await.unwrap();
+    assert!(held[0].is_header);
+    assert_eq!(record::decode_header(held[0].value.as_ref().unwrap()).unwrap().context(), state.context());
+    assert_eq!(held[1], Some(stored).into());
 }
 
 /// Each state of the directory between two steps.
