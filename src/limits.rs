@@ -429,6 +429,8 @@ pub const SYNC_RECORDS_MAX: usize = 64;
 pub const PIECE_RECORDS: usize = 16;
 /// The same of records that it drops, which takes less.
 pub const DROPPED_RECORDS: usize = 64;
+/// Writes of which a node remembers when they were sent. An overwrite that more of them overtake may leave siblings.
+pub const ASKED_REMEMBERED: usize = 4096;
 /// Pages of records a node puts together for its peers at the same time.
 pub const SYNC_ANSWERS_MAX: usize = 4;
 /// Longest configuration file that is read.

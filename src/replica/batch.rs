@@ -11,11 +11,12 @@ use bytes::Bytes;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record::{self, RecordError};
+use crate::replica::asked::Asked;
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replica::op::Minting;
-use crate::replica::op::{Apply, Forget, Merged, Mint, Minted, Op, Reap, RemoveHint, Step};
+use crate::replica::op::{Apply, Extent, Forget, Merged, Mint, Minted, Op, Reap, RemoveHint, Step};
 use crate::replica::replaced::{Replaced, Storing};
 use crate::replica::sent_twice::{self, Name};
 use crate::replica::stored::{Before, Stored, Unread};
@@ -42,6 +43,8 @@ pub(crate) struct Minter<'a> {
     pub(crate) wall_ms: u64,
     /// What counts begin above since the node was started.
     pub(crate) since_start: u64,
+    /// When the writes were asked for that it named last.
+    pub(crate) asked: &'a mut Asked,
     /// What it remembers of records that were dropped.
     pub(crate) forgotten: &'a mut Forgotten,
     /// What it remembers of requests that were replaced.
@@ -331,8 +334,11 @@ impl Batch<'_, '_> {
 
         let mut seen = Cow::Borrowed(&mint.seen);
         if is_late {
-            let is_own = |version: &Version| version.dot.actor == actor && !mint.extent.came_late;
-            seen.to_mut().merge(&state.context_of(|version| version.stamp <= until || is_own(version)));
+            let Extent { until_ms, came_late } = mint.extent;
+            let waited_ahead = |version: &Version| {
+                version.dot.actor == actor && !came_late && self.minter.asked.was_sent_by(version.request, until_ms)
+            };
+            seen.to_mut().merge(&state.context_of(|version| version.stamp <= until || waited_ahead(version)));
         } else if mint.replaces_all {
             seen.to_mut().merge(state.context());
         }
@@ -350,6 +356,9 @@ impl Batch<'_, '_> {
             Put::Repeated(dot) => (dot, false),
         };
 
+        if is_new {
+            self.minter.asked.note(request, mint.extent.until_ms.min(self.minter.wall_ms));
+        }
         if !state.holds(request) {
             // Only the record may know that it was replaced, and that will not say so for ever.
             self.replaced.push(self.name(&mint.storage_key, request));

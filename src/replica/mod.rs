@@ -4,6 +4,7 @@
 //! result as one atomic batch. So the read-merge-write of a key is never interleaved with another, storage is asked in
 //! batches, and no lock is needed. Coordinated puts, replicated puts, read repair and hints all come through here.
 
+mod asked;
 pub(crate) mod batch;
 mod dropped;
 mod errors;
@@ -50,6 +51,7 @@ use tracing::Instrument;
 use crate::env::{Env, millis};
 use crate::limits;
 use crate::record::{self, RecordError};
+use crate::replica::asked::Asked;
 pub(crate) use crate::replica::errors::stopped_midway;
 use crate::replica::errors::stopping;
 use crate::replica::forgotten::Forgotten;
@@ -124,6 +126,7 @@ impl Replica {
             gate: gate.clone(),
             journal: journal.clone(),
             hint_budget: hint_budget.clone(),
+            asked: Asked::default(),
             forgotten: Forgotten::default(),
             replaced: replaced.clone(),
             floor_known: false,

@@ -130,8 +130,8 @@ impl Mint {
 pub(crate) struct Extent {
     /// By the wall clock. Until then it replaces all there is, afterwards only what was written by then.
     pub(crate) until_ms: u64,
-    /// Whether it was so long on its way here. Otherwise what this node has written before it was asked for before it,
-    /// too, however long both have waited.
+    /// Whether it was so long on its way here. Otherwise it also replaces what waited here ahead of it, however long
+    /// both have waited.
     pub(crate) came_late: bool,
 }
 

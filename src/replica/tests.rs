@@ -11,6 +11,7 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
 use crate::replica::Write;
+use crate::replica::asked::Asked;
 use crate::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record;
@@ -36,6 +37,7 @@ pub(crate) struct Bench {
     /// How often a header was not enough.
     pub(crate) read_whole: usize,
     pub(crate) sequence: u64,
+    pub(crate) asked: Asked,
     pub(crate) forgotten: Forgotten,
     pub(crate) replaced: Replaced,
     /// Whether it remembers what was replaced.
@@ -80,6 +82,7 @@ impl Bench {
             headers: None,
             read_whole: 0,
             sequence,
+            asked: Asked::default(),
             forgotten,
             replaced: Replaced::new(Epoch(1)),
             remembers: true,
@@ -119,6 +122,7 @@ impl Bench {
             clock: &mut self.clock,
             wall_ms: self.wall_ms,
             since_start: self.since_start,
+            asked: &mut self.asked,
             forgotten: &mut self.forgotten,
             replaced: &self.replaced,
         };
@@ -368,7 +372,7 @@ fn a_replica_that_may_know_less_than_others_names_nothing_until_they_were_asked(
 
 #[test]
 fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sent() {
-    let left = |came_late| {
+    let left = |came_late, own_until_ms| {
         let mut bench = Bench::new(1);
         let storage_key = key("a");
         let mut write = |at, node| {
@@ -381,7 +385,9 @@ fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sen
         write(30, 3);
         bench.wall_ms = 40;
         bench.sequence = 40;
-        bench.mint(&storage_key, &[]);
+        let own = bench.version(&storage_key, Some(Context::new()), &[]);
+        let own = Mint { extent: Extent { until_ms: own_until_ms, came_late: false }, ..own };
+        bench.run(&[alone(own)]).pop().unwrap().unwrap();
         bench.wall_ms = 50;
         let mint = bench.version(&storage_key, None, &[]);
         let late = Mint { extent: Extent { until_ms: 20, came_late }, ..mint };
@@ -389,8 +395,9 @@ fn an_overwrite_that_was_long_on_its_way_replaces_what_was_there_when_it_was_sen
         assert!(!minted.may_replace);
         bench.state(&storage_key).versions().iter().map(|version| version.request.sequence).collect::<BTreeSet<u64>>()
     };
-    assert_eq!(left(true), BTreeSet::from([3031, 41, 42]));
-    assert_eq!(left(false), BTreeSet::from([3031, 42]), "what this node wrote before it was asked for before it");
+    assert_eq!(left(true, 15), BTreeSet::from([3031, 41, 42]));
+    assert_eq!(left(false, 15), BTreeSet::from([3031, 42]), "a write that waited ahead of it");
+    assert_eq!(left(false, 140), BTreeSet::from([3031, 41, 42]), "a write that overtook it");
 }
 
 /// A stand-in forgets a key with its last hint. Were it to count from 1 again, its next version

@@ -11,6 +11,7 @@ use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
+use crate::replica::asked::Asked;
 use crate::replica::batch::{self, Minter, Named, Outcome, Plan};
 use crate::replica::errors::{storage_error, write_error};
 use crate::replica::forgotten::Forgotten;
@@ -56,6 +57,7 @@ pub(super) struct Writer {
     pub(super) gate: Arc<ReadGate>,
     pub(super) journal: Arc<Journal>,
     pub(super) hint_budget: Arc<HintBudget>,
+    pub(super) asked: Asked,
     pub(super) forgotten: Forgotten,
     pub(super) replaced: Shared,
     /// Whether the floor was read.
@@ -221,6 +223,7 @@ impl Writer {
                 clock: &mut self.clock,
                 wall_ms: batch.wall_ms,
                 since_start: start_floor,
+                asked: &mut self.asked,
                 forgotten: &mut self.forgotten,
                 replaced: &replaced,
             };
