@@ -74,11 +74,9 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         }
     }
 
+    lost_hints::make_anew(repairer).await.map_err(|error| error.to_string())?;
     if decide::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "this node has caught up and answers reads");
-        if let Err(error) = lost_hints::make_anew(repairer).await {
-            tracing::warn!(%error, "hints that the storage may have lost cannot be made anew; their records stay here");
-        }
     }
     Ok(())
 }

@@ -5,8 +5,11 @@ use futures_util::future::try_join_all;
 
 use crate::base::Base;
 use crate::limits;
+use crate::record;
 use crate::replica::places::Owners;
 use crate::replica::storage_error;
+use crate::store::StorageKey;
+use crate::types::PartitionId;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -18,21 +21,28 @@ pub(super) async fn make_anew(base: &Base) -> Result<(), ServeError> {
         return Ok(());
     }
 
-    let others = |tree| Some(Owners::of(&view, tree).read).filter(|owners| !owners.contains(&base.id));
-    for partition in view.partitions().iter() {
-        if view.all_copies().all(|copies| others(TreeId { partition, copies }).is_none()) {
+    // As the cluster was founded, each partition is one bucket.
+    for (partition, bucket) in view.partitions().iter().zip(view.partitions().buckets()) {
+        let owners = |(namespace, copies)| (namespace, Owners::of(&view, TreeId { partition, copies }).read);
+        let not_owned = view.copies_of_each().map(owners).filter(|(_, owners)| !owners.contains(&base.id));
+        let not_owned: Vec<_> = not_owned.collect();
+        if not_owned.is_empty() || is_empty(base, partition).await? {
             continue;
         }
 
-        let mut walk = base.replica.walk(partition, (limits::HINT_PAGE_MAX, limits::SYNC_BYTES));
-        while let Some(records) = walk.next().await.map_err(|error| storage_error(&error))? {
-            let hints = records.into_iter().filter_map(|(key, _)| {
-                let storage_key = base.places.storage_key_in(partition, key)?;
-                let owners = others(base.places.tree_of(&view, &storage_key)?)?;
-                Some(base.replica.hint_for(storage_key, owners))
-            });
-            try_join_all(hints).await?;
+        for (namespace, owners) in not_owned {
+            let prefix = record::namespaced_key(namespace, &[]);
+            let mut walk = base.replica.walk_bucket(bucket, &prefix, (limits::HINT_PAGE_MAX, limits::SYNC_BYTES));
+            while let Some(records) = walk.next().await.map_err(|error| storage_error(&error))? {
+                let hint = |(key, _)| base.replica.hint_for(StorageKey { bucket, key }, owners);
+                try_join_all(records.into_iter().map(hint)).await?;
+            }
         }
     }
     Ok(())
+}
+
+async fn is_empty(base: &Base, partition: PartitionId) -> Result<bool, ServeError> {
+    let page = base.replica.scan(partition, &[], None, (1, 1)).await;
+    Ok(page.map_err(|error| storage_error(&error))?.items.is_empty())
 }
