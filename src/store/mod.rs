@@ -1,8 +1,8 @@
 //! The storage of one node: bytes in, bytes out, in atomic batches.
 //!
 //! Three engines behind one closed enum, [`Engine`]: memory, an embedded log, and a Redis server of the node's own. In
-//! tests (feature `simulation`) the embedded one runs on a disk that fails from a seed, too. The storage knows neither
-//! versions nor peers; it never expires or merges anything. What it does know about time's arrow is the storage epoch:
+//! tests (feature `simulation`) the embedded one runs on a disk that fails from a seed, too. The storage knows no
+//! peers, and never expires or merges anything; only taking over an older one looks into records. What it does know about time's arrow is the storage epoch:
 //! an engine renews it whenever it may have lost what it once held (see [`epoch`](Engine::epoch)), and refuses batches
 //! that were decided under another.
 //!

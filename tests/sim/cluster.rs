@@ -53,6 +53,8 @@ pub(crate) struct Setup {
     pub(crate) reap_after: Option<Duration>,
     /// When storage on simulated disks is synced; without it, nodes keep their records in memory.
     pub(crate) durability: Option<Durability>,
+    /// Memory that nodes on simulated disks have for values.
+    pub(crate) cache_bytes: usize,
     /// How much clients may have each node do, where it is not the usual.
     pub(crate) bounds: Option<Bounds>,
     /// The same for some nodes.
@@ -288,6 +290,7 @@ impl Cluster {
             Host { disk, files: TempDir::new().unwrap(), skew_ms: 0 }
         });
         world.skew(host.skew_ms);
+        host.disk.set_cache(self.setup.cache_bytes);
         Engine::Embedded(host.disk.open(durability, identity, &world.env()).unwrap().0)
     }
 

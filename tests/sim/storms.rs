@@ -286,7 +286,8 @@ fn draw(rng: &mut StdRng) -> (Conditions, Setup, Durability) {
 /// Eras of faults, each with clients at work; after each all must come together, with nothing lost. Returns the trace.
 async fn scenario(simulation: Simulation) -> u64 {
     let mut rng = simulation.rng("storms");
-    let (conditions, setup, durability) = draw(&mut rng);
+    let (conditions, mut setup, durability) = draw(&mut rng);
+    setup.cache_bytes = [0, 2_000, 1 << 20][simulation.rng("cache").random_range(0..3)];
     let last_wins = setup.last_wins;
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let network = cluster.network.clone();

@@ -74,7 +74,7 @@ impl Log {
 
             if self.cleaner.entries.is_none() && self.cleaner.at >= end {
                 if moved.is_empty() {
-                    self.clean_rest(shared, &mut moved);
+                    self.cleaner.rest(shared, bytes - seen, &mut moved);
                 }
                 break;
             }
@@ -96,22 +96,34 @@ impl Log {
         }
         moved
     }
+}
 
-    /// Finds what the frames of the file did not tell, because some are damaged or a batch failed.
-    fn clean_rest(&mut self, shared: &Shared, moved: &mut Vec<Moved>) {
-        let mut left = shared.read().left_in(self.cleaner.file);
-        left.truncate(limits::STORE_CALL_MAX);
-        for (bucket, key) in left {
-            match read(shared, bucket, &key, &mut self.cleaner.failures) {
-                Ok(Some(value)) => moved.push(Moved { bucket, key, value, header: HeaderLength::NONE }),
+impl Cleaner {
+    /// Takes so many bytes of what the frames of the file did not tell, because some are damaged or a batch failed.
+    fn rest(&mut self, shared: &Shared, bytes: u64, moved: &mut Vec<Moved>) {
+        if self.left.is_empty() {
+            self.left = shared.read().left_in(self.file);
+        }
+
+        let mut seen = 0;
+        while seen < bytes
+            && let Some((bucket, key)) = self.left.pop()
+        {
+            seen += (format::ENTRY + key.len()) as u64;
+            let index = shared.read();
+            let Some(place) = index.place(bucket, &key).filter(|place| place.file == self.file) else { continue };
+            let header = HeaderLength::of(index.header_bytes(bucket, &key));
+            drop(index);
+
+            seen += place.bytes() as u64;
+            match read(shared, bucket, &key, &mut self.failures) {
+                Ok(Some(value)) => moved.push(Moved { bucket, key, value, header }),
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "reading a record of the storage's oldest file"),
             }
         }
     }
-}
 
-impl Cleaner {
     fn next_frame(&mut self, disk: &dyn DiskFile, end: u64) -> io::Result<()> {
         self.frame.resize(usize::try_from(GLANCE.min(end - self.at)).unwrap_or(HEAD), 0);
         disk.read(self.at, &mut self.frame)?;

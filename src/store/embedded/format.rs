@@ -1,32 +1,7 @@
 //! The log byte by byte: the head of a file, and frames.
 //!
-//! Pure: bytes in, values out. Whatever the bytes are, reading them ends, and takes nothing for whole that is not. All
-//! numbers are little-endian, checksums XXH3 with 64 bits. The first frame of a file lies at 4096, and each begins at a
-//! multiple of 8.
-//!
-//! | head of a file, at 0 and at 2048 | bytes | |
-//! |---|---|---|
-//! | 0 | 7, 1 | `DMSTORE`, version of the format |
-//! | 8 | 8 | checksum of what follows |
-//! | 16 | 8, 8 | number of the file; number of the oldest one that counts |
-//! | 32 | 8 | number of the last frame before this file that counts |
-//! | 40 | 2, 2 | length of the owner, count of gaps |
-//! | 44 | | owner; then for each gap the frames before and behind it, 8 bytes each |
-//!
-//! | frame: head, entries, values in the same order | bytes | |
-//! |---|---|---|
-//! | 0 | 8 | checksum of what follows up to the values |
-//! | 8 | 4, 4 | `DMF2`, bytes of the entries |
-//! | 16 | 8, 8, 8 | numbers of this frame, of the one before it, and of the last that was surely on disk |
-//! | 40 | 8, 8 | storage epoch, count of starts |
-//! | 56 | 4, 4 | bytes of the values; 1 if closed in order, plus 2 if every batch is synced |
-//!
-//! | entry | bytes | |
-//! |---|---|---|
-//! | 0 | 8 | checksum of the value |
-//! | 8 | 4, 4, 2 | bucket, length of the value, length of the key |
-//! | 18 | 1, 1 | see [`Kind`]; length of the value's header in 16 bytes, rounded up, or 0 |
-//! | 20 | | key |
+//! Pure: bytes in, values out. Whatever the bytes are, reading them ends, and takes nothing for whole that is not.
+//! `docs/design/stored-form.md` has the layout.
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -203,12 +203,21 @@ impl Index {
 
     /// The header of a record in place of its value; of a short one that is all of it.
     pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
-        let Indexed { place, header } = self.buckets[list_index(&self.buckets, bucket)?].get(key)?;
+        let Indexed { place, header } = self.indexed(bucket, key)?;
         (!header.is_empty()).then(|| Held {
             value: Some(Bytes::copy_from_slice(header)),
             is_checked: true,
             is_header: header.len() < place.bytes(),
         })
+    }
+
+    /// How long a record's header is; 0 where it has none.
+    pub(super) fn header_bytes(&self, bucket: Bucket, key: &[u8]) -> usize {
+        self.indexed(bucket, key).map_or(0, |indexed| indexed.header.len())
+    }
+
+    fn indexed(&self, bucket: Bucket, key: &[u8]) -> Option<&Indexed> {
+        self.buckets[list_index(&self.buckets, bucket)?].get(key)
     }
 
     /// What is known of a record.
@@ -281,7 +290,7 @@ impl Index {
 
     /// Where a record lies.
     pub(super) fn place(&self, bucket: Bucket, key: &[u8]) -> Option<Place> {
-        self.buckets[list_index(&self.buckets, bucket)?].get(key).map(|indexed| indexed.place)
+        self.indexed(bucket, key).map(|indexed| indexed.place)
     }
 
     /// The records of a page, and whether there are more behind it.

@@ -110,3 +110,32 @@ fn behind(head: &FrameHead, listed: &[u8]) -> usize {
     let headers: usize = std::iter::from_fn(|| entries.next(listed)).map(|entry| entry.header_bytes()).sum();
     if headers == 0 { 0 } else { CHECKSUM_BYTES + headers }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::embedded::disk::Folder;
+    use crate::store::embedded::format::{Content, Entry, HeaderLength};
+    use crate::store::epoch::{BatchTrailer, StoragePosition};
+    use crate::store::position_file::PositionFile;
+    use crate::types::{Bucket, Epoch};
+
+    /// Later versions believe the headers that they find in these files.
+    #[test]
+    fn the_bytes_are_these() {
+        let position = StoragePosition { epoch: Epoch(1), opens: 2, commits: 4 };
+        let (content, header) = (Content::Value(b"0123456789abcdef and more"), HeaderLength::of(16));
+        let entries = [Entry { bucket: Bucket(7), key: b"key", content, header }];
+        let frame = format::frame(&BatchTrailer { position, clean: false, synced: true }, 3, 3, entries.into_iter());
+
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Folder::open(dir.path().join("log"), PositionFile::at(dir.path().join("memo"))).unwrap();
+        let file = disk.create("1.log").unwrap();
+        file.write(DATA, &frame).unwrap();
+        write(&disk, "1.log", &*file, Chain { follows: 3, last: Some(4) }).unwrap();
+
+        let (place, listed) = (b"\0\x10\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
+        let expected = [place, listed, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
+        assert_eq!(std::fs::read(dir.path().join("log/1.keys")).unwrap(), expected.concat());
+    }
+}

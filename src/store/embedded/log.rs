@@ -27,9 +27,11 @@ use crate::store::embedded::format::FrameHead;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::index::Beside;
 use crate::store::embedded::index::Index;
+use crate::store::embedded::index::Key;
 use crate::store::embedded::index::Stored;
 use crate::store::embedded::index::Unsynced;
 use crate::store::epoch::BatchTrailer;
+use crate::types::Bucket;
 
 /// The index, which readers share.
 pub(crate) struct Shared(RwLock<Index>);
@@ -91,6 +93,8 @@ pub(super) struct Cleaner {
     pub(super) entries: Option<Entries>,
     /// How often the next value could not be read.
     pub(super) failures: u32,
+    /// Records that were still in the file when its frames had been gone through, and were not taken since.
+    pub(super) left: Vec<(Bucket, Key)>,
 }
 
 /// The newest file.

@@ -2,7 +2,7 @@
 //!
 //! Each batch is one frame: written at the end of the newest file, synced if [`Durability`] says so, and only then told
 //! to the index. What still counts of the oldest file is written again, a little with each batch, until that file can
-//! be the next one. `docs/design/stored-form.md` has the reasons, and `format` the bytes.
+//! be the next one. `docs/design/stored-form.md` has the reasons and the bytes.
 //!
 //! | module | what it is |
 //! |---|---|

@@ -206,6 +206,18 @@ async fn a_node_that_died_keeps_its_epoch_if_the_server_lost_nothing_meanwhile()
 }
 
 #[tokio::test]
+async fn the_next_start_knows_whether_it_counts_as_closed_in_order() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let mut engine = server.open().await;
+    let epoch = engine.epoch();
+    for in_order in [false, true] {
+        engine.close_as(in_order).await.unwrap();
+        engine = server.open().await;
+        assert_eq!((engine.was_left_open(), engine.epoch()), (!in_order, epoch));
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_forgot_its_storage_gets_a_new_epoch() {
     let Some(server) = TestServer::start(&ALWAYS).await else { return };
     let engine = server.open().await;

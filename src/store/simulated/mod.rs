@@ -98,6 +98,8 @@ struct Platter {
     runs: u64,
     /// Whether it promised more room than it has.
     thin: bool,
+    /// Memory that its engines have for values.
+    cache_bytes: usize,
     faults: DiskFaults,
     rng: StdRng,
 }
@@ -114,14 +116,14 @@ impl Disk {
             life: 0,
             runs: 0,
             thin: rng.random_bool(0.5),
+            cache_bytes: 0,
             faults: DiskFaults::default(),
             rng,
         };
         Self(Arc::new(Mutex::new(platter)))
     }
 
-    /// Opens the embedded engine on this disk, with no memory for values, so that all that is read is read here.
-    /// Whatever had the disk open before is a dead process from now on.
+    /// Opens the embedded engine on this disk. Whatever had the disk open before is a dead process from now on.
     ///
     /// # Errors
     /// As [`crate::store::Engine::open`].
@@ -143,7 +145,7 @@ impl Disk {
             folder: "simulated".into(),
             lock: None,
             durability,
-            cache_bytes: 0,
+            cache_bytes: self.lock().cache_bytes,
             identity: identity.clone(),
             file_min: FILE_MIN,
             run,
@@ -153,6 +155,11 @@ impl Disk {
         let scope = opening.env.clone();
         let (core, warnings) = opening.run()?;
         Ok((Embedded::start(core, scope), warnings))
+    }
+
+    /// Gives the engines that are opened from now on memory for values. Without, all that is read is read here.
+    pub fn set_cache(&self, bytes: usize) {
+        self.lock().cache_bytes = bytes;
     }
 
     /// Lets it have these faults from now on, and no others.

@@ -268,6 +268,28 @@ async fn damage_is_told_until_it_is_overwritten_also_when_its_file_is_used_again
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_records_of_a_damaged_frame_move_a_few_with_each_batch_and_keep_their_headers() {
+    let disk = Disk::new([12; 32]);
+    let engine = open(&disk, Durability::EveryBatch);
+    let keys: Vec<StorageKey> = (0..100u8).map(|n| storage_key(1, [n])).collect();
+    let batch = (0..100u8).map(|n| put(1, [n], vec![n; 4_000])).collect();
+    engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len()], true).await.unwrap();
+    disk.damage_key(&keys[0]);
+
+    let mut moved = 0;
+    for _ in 0..1_000 {
+        let before = engine.size().await.unwrap().bytes;
+        engine.write(engine.epoch(), vec![put(2, "other", vec![1; 2_000])]).await.unwrap();
+        let grown = engine.size().await.unwrap().bytes.saturating_sub(before);
+        assert!(grown < 100_000, "one batch took {grown} bytes along");
+        moved += u64::from(grown > 10_000);
+    }
+    assert!(moved >= 10, "{moved} batches took records along");
+    let (held, _) = engine.get_to_write(&keys, |_| true).await.unwrap();
+    assert!((0..).zip(held).all(|(n, held)| held.is_header && held.value.unwrap() == vec![n; HEADER]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn somebody_elses_disk_is_not_opened() {
     let disk = Disk::new([10; 32]);
     open(&disk, Durability::EveryBatch);
@@ -309,6 +331,9 @@ async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
     assert!(noticed > 10, "{noticed}");
 }
 
+/// Bytes at the beginning of each value that count as its header.
+const HEADER: usize = 48;
+
 type Contents = BTreeMap<(u32, Bytes), Bytes>;
 
 /// A storage, and what it may hold.
@@ -332,6 +357,7 @@ impl Model {
         let mut rng = StdRng::seed_from_u64(seed);
         let disk = Disk::new(rng.random());
         let durability = DURABILITIES[rng.random_range(0..3)];
+        disk.set_cache([0, 20_000, 1 << 20][rng.random_range(0..3)]);
         let engine = open(&disk, durability);
         let now = Contents::new();
         let later = vec![Contents::new()];
@@ -370,13 +396,26 @@ impl Model {
             }
         }
         // Nobody may see a refused batch now, but it may turn up after a sudden end.
-        if self.engine.write(self.engine.epoch(), batch).await.is_ok() {
+        let headers = vec![HEADER; batch.len()];
+        if self.engine.write_checked(self.engine.epoch(), batch, headers, true).await.is_ok() {
             self.now = next.clone();
             if self.durability == Durability::EveryBatch {
                 self.later.clear();
             }
         }
         self.later.push(next);
+    }
+
+    /// Readers and writers are told what it holds, whether from memory or from the disk.
+    async fn check_reads(&self, here: &str) {
+        for (bucket, number) in (0..4).flat_map(|bucket| (0..24).map(move |number| (bucket, number))) {
+            let key = format!("k{number}");
+            let value = self.now.get(&(bucket, key.clone().into()));
+            let held = self.engine.get_to_write(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
+            let told = value.map(|value| if held.is_header { value.slice(..HEADER) } else { value.clone() });
+            assert!(held.value == told, "{here}: a writer is told something else of {bucket} {key}");
+            assert!(get(&self.engine, bucket, &key).await.as_ref() == value, "{here}: a reader is, of {bucket} {key}");
+        }
     }
 
     /// Does something, with faults or without.
@@ -391,7 +430,9 @@ impl Model {
             8..12 => tokio::time::sleep(Duration::from_millis(self.rng.random_range(1..3_000))).await,
             12..16 => {
                 if self.engine.flush().await.is_ok() {
-                    self.later = vec![self.now.clone()];
+                    // What was refused since may still turn up: a flush with nothing to do writes nothing over it.
+                    let now = self.later.iter().position(|state| *state == self.now).unwrap();
+                    self.later.drain(..now);
                 }
             }
             _ => self.write().await,
@@ -428,7 +469,9 @@ async fn whatever_fails_what_was_acknowledged_is_there_and_batches_are_whole() {
                 model.step().await;
             }
             assert!(contents(&model.engine).await == model.now, "{here}: it does not hold what it acknowledged");
+            model.check_reads(&here).await;
             model.crash(&here).await;
+            model.check_reads(&here).await;
         }
     }
 }

@@ -139,3 +139,36 @@ async fn somebody_elses_earlier_storage_is_refused_and_stays() {
     assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
     holds_all(&open(dir.path(), Durability::Off).await).await;
 }
+
+#[tokio::test]
+async fn of_a_damaged_earlier_storage_the_rest_is_taken_over_under_a_new_epoch_and_its_files_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let epoch = earlier(dir.path(), true);
+    let paths = fs::read_dir(dir.path().join("db")).unwrap().map(|entry| entry.unwrap().path());
+    let journal = paths.filter(|path| path.extension().is_some_and(|ending| ending == "jnl")).max().unwrap();
+    let mut bytes = fs::read(&journal).unwrap();
+    let at = bytes.windows(6_000).position(|window| window == [7; 6_000]).unwrap();
+    bytes[at + 100] = 8;
+    fs::write(journal, bytes).unwrap();
+
+    let (engine, warnings) = try_open(dir.path(), Durability::EveryBatch).await.unwrap();
+    assert!(warnings.iter().any(|warning| warning.finding.contains("had damaged places")), "{warnings:?}");
+    assert_ne!(engine.epoch(), epoch);
+    assert_eq!(contract::get(&engine, 1500 % 64, 1500u32.to_be_bytes()).await.unwrap(), vec![7; 4_500]);
+    assert!(engine.size().await.unwrap().keys < 3001);
+    assert!(dir.path().join("db.taken").join(DAMAGED).exists());
+}
+
+#[tokio::test]
+async fn a_copy_that_cannot_be_written_leaves_the_earlier_storage_as_it_was() {
+    let dir = tempfile::tempdir().unwrap();
+    let epoch = earlier(dir.path(), true);
+    fs::write(dir.path().join("log.new"), "no folder").unwrap();
+    let refused = Takeover { directory: dir.path(), identity: &identity("n1") }.copy_all().unwrap_err();
+    assert!(refused.to_string().contains("could not be copied"), "{refused}");
+    assert!(!dir.path().join("log.new").exists());
+
+    let engine = open(dir.path(), Durability::EveryBatch).await;
+    assert_eq!(engine.epoch(), epoch);
+    holds_all(&engine).await;
+}
