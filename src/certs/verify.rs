@@ -247,7 +247,10 @@ fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKe
 
     CertifiedKey::new(chain.to_vec(), signer).keys_match().map_err(|_| {
         let what = format!("{key_file} does not belong to the certificate in {cert}");
-        Fault::new("tls.key", what, "name the key that was made with this certificate, or issue both again")
+        let fault =
+            Fault::new("tls.key", what, "name the key that was made with this certificate, or issue both again");
+        // Whoever renews them writes one after the other.
+        Fault { transient: true, ..fault }
     })
 }
 

@@ -6,6 +6,8 @@ use std::io::Write;
 use anyhow::Context as _;
 use serde::Serialize;
 
+use crate::cli::stderr::{Lines, Reader};
+
 /// Where results go, and in which form.
 #[derive(Debug, Clone, Copy)]
 pub struct Output {
@@ -29,6 +31,16 @@ impl Output {
     /// When standard output cannot be written. A reader that has gone away is not an error.
     pub fn print<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
         if self.json { self.line(&serde_json::to_string(value)?) } else { self.line(&text(value)) }
+    }
+
+    /// Prints as [`Output::print`], for a process that must go on when nobody reads: then it is dropped.
+    pub(crate) fn print_or_drop<T: Serialize + ToString>(&self, value: &T) -> anyhow::Result<()> {
+        static READER: Reader = Reader::new();
+        let text = if self.json { serde_json::to_string(value)? } else { value.to_string() };
+        match Lines(&READER, std::io::stdout().lock()).write_all(format!("{text}\n").as_bytes()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            other => other.context("standard output cannot be written"),
+        }
     }
 
     /// Prints raw bytes as they are, such as the value of a key.

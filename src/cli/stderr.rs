@@ -1,5 +1,5 @@
-//! Standard error for a process that must not stop when nobody reads it: a pager, a terminal held by ^S, a stuck log
-//! shipper.
+//! Standard error, and the output of `dev`, for a process that must not stop when nobody reads it: a pager, a terminal
+//! held by ^S, a stuck log shipper.
 
 use std::io;
 use std::io::Write;

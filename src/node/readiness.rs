@@ -4,7 +4,7 @@ use crate::base::Base;
 use crate::net::ChainLink;
 use crate::ring::Ring;
 use crate::store::Health;
-use crate::types::{Consistency, NamespacePolicy};
+use crate::types::{Consistency, NamespacePolicy, NodeId};
 
 /// Most reasons that are told; the others are alike.
 const REASONS_MAX: usize = 8;
@@ -57,20 +57,19 @@ fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
 /// The namespaces in which partitions of this node have too few nodes for their quorums.
 fn quorums(base: &Base) -> Vec<String> {
     let view = base.view();
-    let lost: Vec<String> = view
-        .members()
-        .iter()
-        .filter(|(id, _)| !base.peer(**id).is_connected())
-        .map(|(_, member)| member.name.to_string())
-        .collect();
+    let lost: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
     if lost.is_empty() {
         return Vec::new();
     }
 
+    // Mostly one reason holds for all of them, such as another authority.
+    let why = lost.iter().find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.unreached(*id)?.why)));
+    let names: Vec<String> = lost.iter().map(|id| view.name_of(*id).to_string()).collect();
+    let lost = names.join(", ") + &why.unwrap_or_default();
+
     let short = view.namespaces().filter_map(|(name, policy)| {
         let needed = needed(policy);
         let (own, short) = count(base, view.ring(view.copies(name)?)?, policy, needed);
-        let lost = lost.join(", ");
         (short > 0).then(|| {
             format!("namespace {name}: {short} of this node's {own} partitions lack a quorum of {needed}: not connected to {lost}")
         })

@@ -15,6 +15,7 @@ use crate::processes::output;
 use crate::processes::program;
 use crate::processes::run;
 use crate::processes::send;
+use crate::processes::unshared;
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -65,7 +66,9 @@ async fn one_command_gives_a_cluster_that_the_verbs_find() {
 async fn what_people_read_begins_its_last_part_with_ready_and_says_what_to_type() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
-    let mut command = program(&["dev", "--nodes", "1", "--storage", "memory", "--dir"]);
+    // The folder's name is part of the URL of a Redis.
+    let storage = if has_redis() { "redis" } else { "memory" };
+    let mut command = program(&["dev", "--nodes", "1", "--storage", storage, "--dir"]);
     let mut dev = command.arg(dir.path().join("c%41#?")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
     let said = || std::fs::read_to_string(&out).unwrap();
     eventually("dev is ready", async || said().lines().any(|line| line.starts_with("ready"))).await;
@@ -262,6 +265,16 @@ async fn a_missing_temporary_folder_is_named_whatever_the_ports() {
         assert!(text.contains(missing.to_str().unwrap()) && text.contains("set TMPDIR"), "{text}");
         assert!(!text.contains("--base-port"), "{text}");
     }
+}
+
+#[tokio::test]
+async fn a_full_temporary_folder_is_named() {
+    let [dir, full] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mount = "mount -t tmpfs -o nr_inodes=1 none \"$0\"";
+    let Some(mut inside) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
+    inside.args([PROGRAM, "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
+    let text = complaint(&output(inside).await);
+    assert!(text.contains("No space left") && text.contains("room in it, or set TMPDIR"), "{text}");
 }
 
 #[tokio::test]

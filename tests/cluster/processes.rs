@@ -87,6 +87,22 @@ pub(crate) fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
+/// A shell script behind its setup, in a namespace of the kind that `unshare` has this letter for. The folder is `$0`,
+/// and more arguments may follow. `None`, loudly, where that is not allowed.
+pub(crate) fn unshared(kind: char, setup: &str, script: &str, folder: &Path) -> Option<Command> {
+    let inside = |flags: &str, script: &str| {
+        let mut inside = command("unshare", &[flags, "sh", "-c", &format!("{setup} && {script}")]);
+        inside.arg(folder);
+        inside
+    };
+    let is_allowed = |flags: &String| inside(flags, "true").output().is_ok_and(|tried| tried.status.success());
+    let flags = [format!("-{kind}"), format!("-r{kind}")].into_iter().find(is_allowed);
+    if flags.is_none() {
+        eprintln!("########## SKIPPED: unshare is not allowed here for: {setup} ##########");
+    }
+    Some(inside(&flags?, script))
+}
+
 /// Runs the program to its end, which must come in time.
 pub(crate) async fn run(arguments: &[&str]) -> Output {
     output(program(arguments)).await

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use crate::processes::PROGRAM;
 use crate::processes::complaint;
 use crate::processes::output;
 use crate::processes::run;
+use crate::processes::unshared;
 
 /// The real world as it was some time ago.
 struct Past(Duration);
@@ -126,22 +126,21 @@ async fn nobody_is_told_to_change_a_key_that_is_mounted_to_be_read_only() {
     std::fs::set_permissions(home.path("n1.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
     says(&home.refusal(2, "").await, &["n1.key", "run: chmod 600"]);
 
-    let mount = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\" && exec \"$@\"";
-    let inside = |flags: &str| {
-        let mut command = Command::new("unshare");
-        command.args([flags, "--propagation", "private", "sh", "-c", mount]).arg(home.dir.path());
-        command
-    };
-    let allowed = |flags| inside(flags).arg("true").output().is_ok_and(|tried| tried.status.success());
-    let Some(flags) = ["-m", "-rm"].into_iter().find(|&flags| allowed(flags)) else {
-        eprintln!("########## SKIPPED: unshare is not allowed here: a read-only secret was not tried ##########");
-        return;
-    };
-    let mut check = inside(flags);
+    let mount = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\"";
+    let Some(mut check) = unshared('m', mount, "exec \"$@\"", home.dir.path()) else { return };
     check.args([PROGRAM, "config", "check", "--config"]).arg(home.path("node.toml"));
     let text = complaint(&output(check).await);
     says(&text, &["n1.key", "defaultMode of a Kubernetes secret"]);
     assert!(!text.contains("chmod"), "{text}");
+
+    // As they are given with `fsGroup`, and by systemd: root's, and readable by a group. Inside, this user is root.
+    std::fs::set_permissions(home.path("n1.key"), std::fs::Permissions::from_mode(0o440)).unwrap();
+    let mut check = unshared('m', mount, "exec \"$@\"", home.dir.path()).unwrap();
+    check.args([PROGRAM, "config", "check", "--set", "storage.engine=memory", "--config"]).arg(home.path("node.toml"));
+    let data = tempfile::tempdir().unwrap();
+    check.arg("--node-data-dir").arg(data.path());
+    let checked = output(check).await;
+    assert!(checked.status.success(), "{}", complaint(&checked));
 }
 
 #[tokio::test]

@@ -17,10 +17,13 @@ use rustix::process::Signal;
 
 use crate::admin;
 use crate::processes::Cluster;
+use crate::processes::PROGRAM;
+use crate::processes::command;
 use crate::processes::eventually;
 use crate::processes::has_redis;
 use crate::processes::program;
 use crate::processes::send;
+use crate::processes::unshared;
 use crate::restart::say;
 
 /// Waits until a node says that it is not ready for a reason with these words.
@@ -124,6 +127,19 @@ impl Alone {
         std::fs::write(self.dir.path().join("n9.crt"), issued.cert_pem).unwrap();
     }
 
+    /// Starts it as the arguments of another program, which must become its process.
+    fn start_behind(&mut self, mut wrapper: Command) {
+        let log = std::fs::File::create(self.dir.path().join("log")).unwrap();
+        wrapper.args([PROGRAM, "node", "--config"]).arg(self.dir.path().join("node.toml")).stderr(log);
+        self.process = Some(wrapper.spawn().unwrap());
+    }
+
+    /// Waits until one that was started so has logged this.
+    async fn logs(&self, what: &str) {
+        let has = async || std::fs::read_to_string(self.dir.path().join("log")).unwrap().contains(what);
+        eventually(&format!("it logs {what:?}"), has).await;
+    }
+
     fn start(&mut self) {
         let mut command: Command = program(&["node", "--config"]);
         self.process = Some(command.arg(self.dir.path().join("node.toml")).spawn().unwrap());
@@ -137,6 +153,31 @@ impl Drop for Alone {
             drop(process.kill());
             drop(process.wait());
         }
+    }
+}
+
+/// The socket on which systemd hears from a service.
+struct Systemd {
+    socket: UnixDatagram,
+    heard: String,
+}
+
+impl Systemd {
+    fn at(path: &Path) -> Self {
+        let socket = UnixDatagram::bind(path).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        Self { socket, heard: String::new() }
+    }
+
+    async fn hears(&mut self, what: &str) {
+        eventually(&format!("systemd hears {what}"), async || {
+            let mut message = [0; 1024];
+            while let Ok(length) = self.socket.recv(&mut message) {
+                self.heard.push_str(std::str::from_utf8(&message[..length]).unwrap());
+            }
+            self.heard.contains(what)
+        })
+        .await;
     }
 }
 
@@ -173,6 +214,60 @@ async fn a_node_waits_for_a_certificate_that_is_renewed() {
 
     node.issue(&Env::real(), 30);
     serves(&node.admin).await;
+}
+
+#[tokio::test]
+async fn a_node_waits_for_the_certificate_that_belongs_to_its_key() {
+    let mut node = Alone::new("");
+    node.issue(&Env::real(), 30);
+    let cert = node.dir.path().join("n9.crt");
+    let old = std::fs::read(&cert).unwrap();
+    node.issue(&Env::real(), 30);
+    let new = std::fs::read(&cert).unwrap();
+    std::fs::write(&cert, old).unwrap();
+    node.start();
+    waits_for(&node.admin, &["n9.key does not belong to the certificate"]).await;
+    std::fs::write(&cert, new).unwrap();
+    serves(&node.admin).await;
+}
+
+#[tokio::test]
+async fn a_node_waits_for_an_address_that_its_host_does_not_have_yet() {
+    let mut node = Alone::new("");
+    node.issue(&Env::real(), 30);
+    let script =
+        "mkfifo \"$0/go\" && { (timeout 100 cat \"$0/go\" && ip address add 192.0.2.9/32 dev lo) & exec \"$@\"; }";
+    let Some(mut inside) = unshared('n', "ip link set lo up", script, node.dir.path()) else { return };
+    inside.env("DYNAMOMINI_LISTEN_QUIC", "192.0.2.9:7400");
+    node.start_behind(inside);
+    node.logs("the node does not serve yet, and will by itself").await;
+    node.logs("192.0.2.9").await;
+    std::fs::write(node.dir.path().join("go"), "").unwrap();
+    node.logs("node serves").await;
+}
+
+#[tokio::test]
+async fn a_node_that_may_open_few_files_warns_and_serves() {
+    let mut node = Alone::new("");
+    node.issue(&Env::real(), 30);
+    node.start_behind(command("sh", &["-c", "ulimit -n 256 && exec \"$0\" \"$@\""]));
+    node.logs("this process may open 256 files at once").await;
+    serves(&node.admin).await;
+}
+
+#[tokio::test]
+async fn a_node_says_why_the_other_members_refuse_it_also_to_systemd() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
+    let member = |name: &str, quic: &str| format!("[[members]]\nname = \"{name}\"\nquic = \"{quic}\"\n");
+    let mut node = Alone::new(&(member("n1", cluster.text(0, "quic")) + &member("n9", "127.0.0.1:7400")));
+    node.issue(&Env::real(), 30);
+    let socket = node.dir.path().join("notify");
+    let mut systemd = Systemd::at(&socket);
+    let mut wrapper = command("env", &["DYNAMOMINI_NAMESPACES_DEFAULT_N=2"]);
+    wrapper.env("NOTIFY_SOCKET", &socket);
+    node.start_behind(wrapper);
+    waits_for(&node.admin, &["not connected to n1 (n1: ", "authority"]).await;
+    systemd.hears("STATUS=waits: namespace default: ").await;
 }
 
 #[tokio::test]
@@ -231,19 +326,7 @@ async fn a_node_says_that_the_authorities_of_its_host_cannot_be_read() {
 async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads() {
     let mut node = Alone::new("[timeouts]\nshutdown_ms = 60000\n");
     let [socket, journal] = ["notify", "journal"].map(|name| node.dir.path().join(name));
-    let systemd = UnixDatagram::bind(&socket).unwrap();
-    systemd.set_nonblocking(true).unwrap();
-    let mut heard = String::new();
-    let mut hears = async |what: &str| {
-        eventually(&format!("systemd hears {what}"), async || {
-            let mut message = [0; 1024];
-            while let Ok(length) = systemd.recv(&mut message) {
-                heard.push_str(std::str::from_utf8(&message[..length]).unwrap());
-            }
-            heard.contains(what)
-        })
-        .await;
-    };
+    let mut systemd = Systemd::at(&socket);
 
     let start = |node: &mut Alone| {
         let log = std::fs::File::create(&journal).unwrap();
@@ -259,11 +342,11 @@ async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads()
         std::fs::read_to_string(&journal).unwrap()
     };
     start(&mut node);
-    hears("READY=1\nSTATUS=waits: ").await;
+    systemd.hears("READY=1\nSTATUS=waits: ").await;
     node.issue(&Env::real(), 30);
-    hears("READY=1\nSTATUS=serves\n").await;
+    systemd.hears("READY=1\nSTATUS=serves\n").await;
     send(node.process.as_ref().unwrap().id(), Signal::TERM);
-    hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
+    systemd.hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
     let log = ended(&mut node).await;
     // It has neither members nor seeds, which it warns of first.
     assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini::cli::node: node serves "), "{log}");
@@ -288,5 +371,20 @@ async fn a_node_whose_log_nobody_reads_serves_and_ends_when_it_is_told_to() {
     let process = node.process.as_mut().unwrap();
     send(process.id(), Signal::TERM);
     eventually("it ends", async || process.try_wait().unwrap().is_some()).await;
+    drop(reader);
+}
+
+#[tokio::test]
+async fn a_dev_whose_output_nobody_reads_runs_its_nodes_and_ends_when_it_is_told_to() {
+    let (reader, output) = std::io::pipe().unwrap();
+    let mut filler = output.try_clone().unwrap();
+    RealWorld.blocking(Box::new(move || drop(filler.write_all(&[b'x'; 1 << 20]))));
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = program(&["dev", "--nodes", "1", "--storage", "memory", "--dir"]);
+    command.arg(dir.path().join("c")).stdout(output);
+    let mut dev = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
+    eventually("its node serves", async || dir.path().join("c/cluster.json").exists()).await;
+    send(dev.id().unwrap(), Signal::TERM);
+    eventually("it ends", async || dev.try_wait().unwrap().is_some()).await;
     drop(reader);
 }

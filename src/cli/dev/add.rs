@@ -196,11 +196,11 @@ impl Args {
 /// Fails when no `dev` runs in the folder.
 fn check_running(layout: &Layout) -> anyhow::Result<()> {
     if !layout.cluster_json().exists() {
-        bail!("no cluster runs in {}: start it with `dynamomini dev`", layout.root.display());
+        bail!("no cluster runs in {}: start it with `{} dev`", layout.root.display(), program::called());
     }
     match Lock::take(&layout.dev_lock()) {
         Err(Locked::By(_)) => Ok(()),
         Err(Locked::Unusable(error)) => bail!("{}: {error}", layout.dev_lock().display()),
-        Ok(_) => bail!("`dynamomini dev` does not run in {}: start it there", layout.root.display()),
+        Ok(_) => bail!("`{} dev` does not run in {}: start it there", program::called(), layout.root.display()),
     }
 }

@@ -45,9 +45,9 @@ pub(super) enum Event {
 pub(super) struct Voice(pub(super) Output);
 
 impl Voice {
-    /// Says it. A cluster does not end because nobody can listen.
+    /// Says it. A cluster neither ends nor hangs because nobody listens.
     pub(super) fn say(&self, event: &Event) {
-        if let Err(error) = self.0.print(event, ToString::to_string) {
+        if let Err(error) = self.0.print_or_drop(event) {
             tracing::warn!(%error, "standard output cannot be written");
         }
     }

@@ -74,7 +74,8 @@ const HELP: &str = "Examples:
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
 Once every node serves, a line that begins with \"ready\" is printed, and FOLDER/cluster.json says where everything is.
-A node that was ended is started again by hand: dynamomini node --config FOLDER/n1/node.toml";
+A node that was ended is started again by hand:
+  dynamomini node --config FOLDER/n1/node.toml";
 
 /// Where the nodes keep their records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]

@@ -33,8 +33,8 @@ pub(super) enum Unclaimed {
     Taken(String),
     /// No ports can be claimed at all, whichever they are.
     #[error(
-        "ports are claimed with files in the temporary folder {}, and none can be made there: {error}; make the folder, or \
-         set TMPDIR to one that you may write to",
+        "ports are claimed with files in the temporary folder {}, and none can be made there: {error}; make the folder or \
+         room in it, or set TMPDIR to one that you may write to",
         .folder.display()
     )]
     NoFolder {

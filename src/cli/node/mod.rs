@@ -20,7 +20,7 @@ use crate::cli::Context;
 use crate::cli::ThisProcess;
 use crate::cli::lock::Lock;
 use crate::cli::node::signals::Signals;
-use crate::cli::node::startup::{Ended, NotYet, Startup, tell_systemd};
+use crate::cli::node::startup::{Ended, NotYet, SERVES, Startup, keep_systemd_told, tell_systemd};
 use crate::cli::renewal::Renewal;
 use crate::cli::{raise_open_files, start_logging};
 use crate::config::settle::Inputs;
@@ -101,14 +101,16 @@ async fn serve(
         }
         started => started?,
     };
-    tell_systemd(&[NotifyState::Ready, NotifyState::Status("serves")]);
+    tell_systemd(&[NotifyState::Ready, NotifyState::Status(SERVES)]);
 
+    let observer = node.observer();
     let mut conflict = false;
     tokio::select! {
         biased;
         why = startup.signals.told_to_end() => tracing::info!("{why}"),
         () = node.yielded() => conflict = true,
         () = renewal.keep_up(&node, &mut hangup, &context.env) => {}
+        () = keep_systemd_told(&observer, &context.env) => {}
     }
     let patience = u32::try_from((config.timeouts.shutdown * 2 + CLOSING).as_micros()).unwrap_or(u32::MAX);
     tell_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(patience)]);
@@ -185,7 +187,7 @@ async fn start(
 
 /// The configuration, if the host is by now as that needs it. The ports are this node's own meanwhile.
 fn fitting(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
-    // A key and its certificate come one after the other, and do not belong together in between.
+    // Files of certificates that are just being written may be wrong in any way.
     let may_pass = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
 
     match judge_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_result() {

@@ -171,6 +171,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_password_of_redis_is_the_one_that_its_file_has_now() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let redis = config::redis::RedisConfig {
+            endpoint: config::redis::RedisEndpoint::Unix("redis.sock".into()),
+            username: None,
+            password: Some(Secret::new("at the start")),
+            password_file: Some(file.path().to_owned()),
+            database: 0,
+            ca: None,
+            identity: None,
+            connect_timeout: std::time::Duration::ZERO,
+            response_timeout: std::time::Duration::ZERO,
+            prefix: String::new(),
+        };
+        for password in ["first", "second"] {
+            fs::write(file.path(), format!("{password}\n")).unwrap();
+            assert_eq!(redis_secrets(&redis).unwrap().0.as_deref(), Some(password));
+        }
+    }
+
+    #[test]
     fn others_are_told_of_the_admin_listener_where_they_can_reach_it() {
         let told = |admin: &str, quic: &str| reachable(admin.parse().unwrap(), &quic.parse().unwrap());
         assert_eq!(told("127.0.0.1:7402", "10.0.0.1:7400"), None);

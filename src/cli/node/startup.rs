@@ -14,10 +14,15 @@ use crate::admin::Desk;
 use crate::cli::node::signals::Signals;
 use crate::env::{Backoff, Env};
 use crate::members::keys::KeysError;
+use crate::node::Observer;
 use crate::store::OpenError;
 
 /// Longest pause after the first attempt, and after any.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// How often systemd's status is brought up to date.
+const STATUS_EVERY: Duration = Duration::from_secs(5);
+/// The status of a node that is ready.
+pub(super) const SERVES: &str = "serves";
 
 /// Something of the host is not as it must be, and may be later.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +86,7 @@ impl Startup {
         }
         // It counts as started: whoever starts or upgrades the service is not to hang until others have done their
         // part.
-        tell_systemd(&[NotifyState::Ready, NotifyState::Status(&format!("waits: {}", why.replace('\n', " ")))]);
+        tell_systemd(&[NotifyState::Ready, NotifyState::Status(&waits(why))]);
         self.waits_for = Some(why.to_owned());
     }
 
@@ -113,6 +118,28 @@ fn may_pass(error: &anyhow::Error) -> bool {
     }
     let keys = error.downcast_ref::<KeysError>().is_some_and(|error| of_host(error.cause()));
     keys || error.is::<NotYet>() || error.chain().filter_map(|cause| cause.downcast_ref()).any(of_host)
+}
+
+/// Keeps systemd told of what `/health/ready` says, once the node has started. It never ends.
+pub(super) async fn keep_systemd_told(node: &Observer, env: &Env) {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return std::future::pending().await;
+    }
+
+    let mut told = SERVES.to_owned();
+    loop {
+        env.tick(STATUS_EVERY).await;
+        let status = node.obstacles().first().map_or_else(|| SERVES.to_owned(), |why| waits(why));
+        if status != told {
+            tell_systemd(&[NotifyState::Status(&status)]);
+            told = status;
+        }
+    }
+}
+
+/// The status of a node that is not ready, in the one line that systemd takes.
+fn waits(why: &str) -> String {
+    format!("waits: {}", why.replace('\n', " "))
 }
 
 /// Tells systemd how the service is; nothing where it was not started by systemd.
