@@ -90,6 +90,11 @@ fn kill(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
     outcome.times("kill", "first suspects", &suspected, None);
     outcome.times("kill", "first says failed", &first, None);
     outcome.times("kill", "all say failed", &all, Some(DETECTED));
+    // Fewer rounds say too little.
+    if all.len() >= 30 {
+        all.sort_unstable();
+        outcome.times("kill", "the median of that", &[all[all.len() / 2]], Some(Duration::from_secs(1)));
+    }
     outcome.times("kill", "restarted: all see it", &seen, Some(TAIL));
     outcome.times("kill", "restarted: it sees all", &sees, Some(TAIL));
     outcome.figures("kill", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
@@ -167,10 +172,12 @@ fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome, name: &'static str, dead: &[us
     };
     outcome.figures(name, "processor time, ms a second", &rate(0), dead.is_empty().then_some(0.5));
     outcome.figures(name, "wake-ups of threads a second", &rate(1), None);
-    outcome.figures(name, "gossip sent, bytes a second (IP)", &rate(2), dead.is_empty().then_some(300.0));
+    outcome.figures(name, "gossip sent, bytes a second (IP)", &rate(2), None);
     outcome.figures(name, "gossip sent, packets a second", &rate(3), None);
     outcome.figures(name, "QUIC or TCP sent, bytes a second (IP)", &rate(4), None);
     outcome.figures(name, "QUIC or TCP sent, packets a second", &rate(5), None);
+    let both: Vec<f64> = rate(2).iter().zip(rate(4)).map(|(gossip, streams)| gossip + streams).collect();
+    outcome.figures(name, "both, bytes a second (IP)", &both, dead.is_empty().then_some(300.0));
     let memory: Vec<f64> = living.iter().filter_map(|member| lab.pid(*member)).map(meter::resident_mib).collect();
     outcome.figures(name, "resident memory, MiB", &memory, None);
     outcome.figures(name, "suspicions", &[trouble::count(&lab.said(began, State::Suspect, |_| true))], Some(0.0));
