@@ -17,7 +17,7 @@ use crate::checks::judge;
 use crate::cluster::{Cluster, Setup, address};
 use crate::history::{Final, History, Worker, keys, values};
 use crate::network::Conditions;
-use crate::replicas::converged;
+use crate::replicas::{converged, difference};
 use crate::world::{EPOCH_MS, Simulation, asked_for, each, seeds, simulate};
 
 /// Times of faults, each followed by a time in which all comes together.
@@ -316,7 +316,9 @@ async fn scenario(simulation: Simulation) -> u64 {
         };
         tokio::join!(work, pass);
         if weather.damaged {
-            // Somebody has to meet the damage; by itself a node looks for it once a day.
+            // Somebody has to meet the damage; by itself a node looks for it once a day. No read does while the value
+            // is in the cache, which a scan takes it out of.
+            difference(&cluster).await;
             read_all(&judge_client).await;
         }
         network.event("healed");
