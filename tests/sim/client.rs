@@ -190,7 +190,7 @@ fn a_node_that_is_slow_now_and_then_is_hedged() {
 
 /// What is measured is virtual time, so the figures are the same on every machine.
 #[test]
-#[ignore = "measures; docs/performance.md has the figures"]
+#[ignore = "measures; benches/README.md has the figures"]
 fn figures_of_slow_nodes() {
     a_node_that_is_always_slow_is_avoided();
     is_hedged(1..=8, 1);
