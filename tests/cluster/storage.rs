@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use dynamomini::client::Client;
@@ -21,6 +20,7 @@ use crate::membership::held;
 use crate::processes::Cluster;
 use crate::processes::eventually;
 use crate::processes::has_redis;
+use crate::processes::unshared;
 use crate::restart::say;
 use crate::startup::serves;
 use crate::startup::waits_for;
@@ -109,20 +109,9 @@ async fn is_well_again(cluster: &Cluster, watcher: &Client) {
 
 /// How to run a program with a small file system of its own at a folder; `None`, loudly, where that is not allowed.
 fn small_disk(folder: &Path) -> Option<Vec<String>> {
-    let mount = "mount -t tmpfs -o size=160m,mode=700 none \"$0\" && exec \"$@\"";
-    for flags in ["-m", "-rm"] {
-        let wrapper = ["unshare", flags, "--propagation", "private", "sh", "-c", mount];
-        let folder = folder.display().to_string();
-        let wrapper: Vec<String> = wrapper.map(str::to_owned).into_iter().chain([folder]).collect();
-        let tried = Command::new(&wrapper[0]).args(&wrapper[1..]).arg("true").output();
-        if tried.is_ok_and(|tried| tried.status.success()) {
-            return Some(wrapper);
-        }
-    }
-    eprintln!(
-        "########## SKIPPED: unshare with a tmpfs of its own is not allowed here: a full disk was not tried ##########"
-    );
-    None
+    let inside = unshared('m', "mount -t tmpfs -o size=160m,mode=700 none \"$0\"", "exec \"$@\"", folder)?;
+    let words = std::iter::once(inside.get_program()).chain(inside.get_args());
+    Some(words.map(|word| word.display().to_string()).collect())
 }
 
 /// Fills a file system to its last page.

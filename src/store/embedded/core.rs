@@ -344,7 +344,7 @@ impl EngineCore {
         self.disk.write_note(&position_file::encode(&saved, &self.hash)?)
     }
 
-    /// Closes the storage in order.
+    /// Closes the storage; the next start finds it closed in order if it is `clean`.
     pub(super) fn close(&self, clean: bool) -> Result<(), StoreError> {
         let mut log = self.writer();
         if self.closed.swap(true, Ordering::AcqRel) {
