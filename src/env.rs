@@ -7,12 +7,14 @@
 mod backoff;
 mod idle;
 mod jobs;
+mod join;
 #[cfg(test)]
 pub(crate) mod still;
 
 pub(crate) use backoff::Backoff;
 pub use idle::Turns;
 pub use jobs::{JobStatus, at_once, pause, resting};
+pub(crate) use join::join_all;
 
 use std::future::Future;
 use std::pin::Pin;

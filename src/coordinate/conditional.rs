@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use rand::Rng;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -17,6 +17,7 @@ use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{are_enough, learn, quorum_error, silent};
+use crate::env::join_all;
 use crate::env::{Backoff, millis};
 use crate::members::peers::CallOptions;
 use crate::members::peers::PeerError;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
 use tracing::Span;
@@ -17,6 +17,7 @@ use crate::base::Base;
 use crate::coordinate::Coordinator;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{needed, policy, quorum_error, ring, silent};
+use crate::env::join_all;
 use crate::limits;
 use crate::members::peers::{CallOptions, PeerError, empty};
 use crate::quorum::{GetQuorum, GetStep, Miss, Role};

@@ -11,10 +11,10 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
-use futures_util::future::join_all;
 use tracing::Id;
 
 use crate::env::Env;
+use crate::env::join_all;
 use crate::limits;
 use crate::members::peers::{CallOptions, PeerError, Peers, empty};
 use crate::types::{NodeId, TraceId};

@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use crate::base::Base;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{are_enough, needed_to_write, of_both, policy, quorum_error};
+use crate::env::join_all;
 use crate::limits;
 use crate::members::peers::{CallOptions, PeerError};
 use crate::quorum::Miss;

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::coordinate::Coordinator;
 use crate::coordinate::entry::{Entry, Step, slow_storage};
 use crate::coordinate::spread::Spread;
+use crate::env::join_all;
 use crate::replica::{Mint, Minting, Replica, Room};
 use crate::wire::rpc::ServeError;
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::BoxFuture;
 use rand::Rng;
 use tokio::time::Instant;
 
@@ -120,7 +121,14 @@ impl Local {
         }
     }
 
-    async fn serve(&self, party: &Party, request: Request, bytes: usize, deadline: Instant) -> Reply {
+    // Boxed, or the compiler looks through all that a node does for each command of the listener: a fifth of its checks.
+    fn serve<'a>(
+        &'a self,
+        party: &'a Party,
+        request: Request,
+        bytes: usize,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Reply> {
         let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
         let asker = Asker {
             identity: &party.identity,
@@ -131,7 +139,7 @@ impl Local {
             deadline,
             bytes,
         };
-        self.0.serve.answer(asker, Ok(Traced { trace, layout: None, request })).await
+        Box::pin(self.0.serve.answer(asker, Ok(Traced { trace, layout: None, request })))
     }
 
     /// The cluster as the node knows it now.

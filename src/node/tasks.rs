@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::base::Base;
+use crate::env::join_all;
 use crate::limits;
 use crate::members::peers::CallOptions;
 use crate::members::peers::unexpected;

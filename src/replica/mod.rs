@@ -41,13 +41,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use rand::Rng;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use crate::env::join_all;
 use crate::env::{Env, millis};
 use crate::limits;
 use crate::record::{self, RecordError};

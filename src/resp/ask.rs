@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 use tokio::time::sleep;
 use tokio::time::timeout_at;
@@ -18,6 +17,7 @@ use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
 use crate::env::Backoff;
+use crate::env::join_all;
 use crate::limits;
 use crate::node::Party;
 use crate::resp::reply::Refusal;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 
 use crate::base::Base;
+use crate::env::join_all;
 use crate::env::{self, at_once};
 use crate::limits;
 use crate::record;

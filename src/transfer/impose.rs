@@ -10,9 +10,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
-
 use crate::base::Base;
+use crate::env::join_all;
 use crate::layout::{Change, ChangeError, Layout};
 use crate::transfer::Mover;
 use crate::transfer::ask_by_name;

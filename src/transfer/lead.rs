@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::env::join_all;
 use crate::env::pause;
 use crate::hash::ClusterHash;
 use crate::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::base::Base;
 use crate::env::Backoff;
+use crate::env::join_all;
 use crate::hash::ClusterHash;
 use crate::layout::{Ballot, Change, ChangeError, Layout, Refusal};
 use crate::plan::{Facts, Plan, PlanError};

@@ -157,7 +157,7 @@ mod tests {
             keys.make(&env).unwrap();
             keys.save(&env)
         });
-        futures_util::future::join_all(saves).await;
+        crate::env::join_all(saves).await;
         assert_eq!(Keys::open(Some(dir.path())).unwrap().digest(), keys.digest());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a copy lies beside the keys");
     }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::doctor::{self, Answer};
+use crate::env::join_all;
 use crate::env::millis;
 use crate::members::peers::Peers;
 use crate::members::peers::unexpected;

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
-
 use crate::base::Base;
+use crate::env::join_all;
 use crate::env::millis;
 use crate::limits;
 use crate::record;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::base::Base;
+use crate::env::join_all;
 use crate::env::{at_once, pause, resting};
 use crate::limits;
 use crate::members::peers::CallOptions;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
 use crate::base::Base;
+use crate::env::join_all;
 use crate::env::{pause, resting};
 use crate::hash::ClusterHash;
 use crate::limits;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use rand::RngExt;
 
 use crate::collection::Value;
+use crate::env::join_all;
 use crate::limits;
 use crate::resp::ask::CommandScope;
 use crate::resp::ask::Held;
