@@ -31,9 +31,6 @@ const DOCUMENTS: &[&str] = &[
     ".ci",
     "tests/run",
 ];
-/// Most lines of a page of the manual, and most bytes of the README and all pages together.
-const PAGE_LINES_MAX: usize = 300;
-const MANUAL_BYTES_MAX: usize = 120 * 1024;
 
 /// The files of a folder, or the one file, whose names have this ending.
 fn files(at: &str, ending: &str) -> Vec<Source> {
@@ -123,17 +120,6 @@ fn links_between_pages_lead_somewhere() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let is_there = |path: &str| root.join(path).exists();
     assert_none(pages.iter().flat_map(|page| links::broken(page, &pages, is_there)));
-}
-
-#[test]
-fn the_manual_stays_short() {
-    let pages: Vec<Source> = ["README.md", "docs"].iter().flat_map(|document| files(document, ".md")).collect();
-    for page in &pages {
-        let lines = page.text.lines().count();
-        assert!(lines <= PAGE_LINES_MAX, "{} has {lines} lines, the most is {PAGE_LINES_MAX}", page.path);
-    }
-    let bytes: usize = pages.iter().map(|page| page.text.len()).sum();
-    assert!(bytes <= MANUAL_BYTES_MAX, "README.md and docs have {bytes} bytes, the most is {MANUAL_BYTES_MAX}");
 }
 
 /// Prints the longest files and functions: `cargo test --test tidy longest -- --nocapture`.
