@@ -2,6 +2,7 @@
 //!
 //! A file has a line for each user: the name, the SHA-256 of the password in hexadecimal or `nopass`, and the grants as
 //! `dynamomini certs client` takes them: `NAMESPACE:VERBS[:PREFIX]`. The user `default` is whoever gives no name.
+//! A `#` starts a comment only at the start of a field.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -74,8 +75,8 @@ impl FromStr for Users {
     fn from_str(text: &str) -> Result<Self, UsersError> {
         let mut users = BTreeMap::new();
         for (at, line) in text.lines().enumerate() {
-            let line = line.split('#').next().unwrap_or_default();
-            let mut words = line.split_whitespace();
+            // A key prefix may contain `#`. Cutting the prefix there would grant access to more keys.
+            let mut words = line.split_whitespace().take_while(|word| !word.starts_with('#'));
             let Some(name) = words.next() else { continue };
             let wrong = |problem: String| UsersError::Line { line: at + 1, problem };
 
@@ -121,6 +122,14 @@ mod tests {
         assert!(!grants.allows(Permission::Delete, &Namespace::default(), b"app:1"));
         assert!(users.nobody().is_none());
         assert!("default nopass *:*".parse::<Users>().unwrap().nobody().is_some());
+    }
+
+    #[test]
+    fn hash_sign_in_prefix_is_not_a_comment() {
+        let users: Users = "  #first\nseven nopass default:get:user#7/ #default:get *:*".parse().unwrap();
+        let Some(Identity::Client { grants, .. }) = users.identify("seven", b"") else { panic!("no client") };
+        assert!(grants.allows(Permission::Get, &Namespace::default(), b"user#7/mail"));
+        assert!(!grants.allows(Permission::Get, &Namespace::default(), b"user#8/mail"));
     }
 
     #[test]
