@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 use crate::resp::ask::CommandScope;
+use crate::resp::parse::ParseError;
 use crate::resp::parse::Parser;
 use crate::resp::parse::Words;
 use crate::resp::refusals;
@@ -38,6 +39,7 @@ use crate::resp::table;
 use crate::resp::table::Command;
 use crate::resp::table::Does;
 use crate::resp::table::Run;
+use crate::resp::transaction::TransactionGuard;
 
 /// Bytes that are read at a time, but for large words.
 const PIECE: usize = 16 * 1024;
@@ -97,6 +99,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         room: Room::new(&session.server),
         session,
         parser: Parser::default(),
+        transaction: TransactionGuard::default(),
         input: BytesMut::new(),
         output: Vec::new(),
         under_way: FuturesOrdered::new(),
@@ -119,6 +122,7 @@ struct Connection<S> {
     stream: S,
     session: Session,
     parser: Parser,
+    transaction: TransactionGuard,
     input: BytesMut,
     output: Vec<u8>,
     under_way: FuturesOrdered<BoxFuture<'static, Answered>>,
@@ -187,8 +191,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     return;
                 }
                 Ok(Some(words)) => self.look_up(words),
-                Err(malformed) => {
-                    self.answer(Reply::Refusal(Refusal::err(malformed)));
+                Err(error) => {
+                    if error == ParseError::Http {
+                        self.session.server.warn_of_http_request(self.session.standing.address);
+                    }
+                    self.answer(Reply::Refusal(Refusal::err(error)));
                     self.session.closes = true;
                 }
             }
@@ -196,6 +203,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn look_up(&mut self, words: Words) {
+        if let Some(reply) = self.transaction.intercept(&words) {
+            return self.answer(reply);
+        }
+
         let name = &words[0];
         let Some(command) = table::find(name) else { return self.answer(Reply::Refusal(unknown(&words))) };
         if !command.takes(words.len()) {

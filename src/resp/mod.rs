@@ -21,6 +21,7 @@ mod session;
 mod standing;
 mod table;
 mod tls;
+mod transaction;
 mod users;
 mod words;
 

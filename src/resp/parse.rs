@@ -13,13 +13,19 @@ use crate::limits;
 /// The words of a command, its name first. Never empty.
 pub(super) type Words = Vec<Bytes>;
 
-/// What is wrong with the bytes; the connection is of no use after it.
+/// Input that is not a Redis command. The connection must be closed without parsing the rest of its input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Protocol error: {0}")]
-pub(super) struct Malformed(String);
+pub(super) enum ParseError {
+    #[error("Protocol error: {0}")]
+    Malformed(String),
+    /// A web page can make a browser send an HTTP request to a loopback port, and the lines of the request would
+    /// otherwise run as inline commands.
+    #[error("Protocol error: this port serves Redis clients, not HTTP")]
+    Http,
+}
 
-fn malformed<T>(what: impl Into<String>) -> Result<T, Malformed> {
-    Err(Malformed(what.into()))
+fn malformed<T>(what: impl Into<String>) -> Result<T, ParseError> {
+    Err(ParseError::Malformed(what.into()))
 }
 
 /// Longest line that has a length in it.
@@ -40,7 +46,7 @@ pub(super) struct Parser {
 impl Parser {
     /// The next command, if it is there as a whole; its words are slices of `from`. `known` is whether the client has
     /// said who it is: others may not send much.
-    pub(super) fn next(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, Malformed> {
+    pub(super) fn next(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, ParseError> {
         while self.missing == 0 {
             match from.first() {
                 None => return Ok(None),
@@ -65,6 +71,7 @@ impl Parser {
                 }
                 Some(_) => match take_line(from, limits::REDIS_INLINE_MAX, "too big inline request")? {
                     None => return Ok(None),
+                    Some(line) if is_http(&line) => return Err(ParseError::Http),
                     Some(line) => match split(&line) {
                         None => return malformed("unbalanced quotes in request"),
                         Some(words) if words.is_empty() => {}
@@ -78,7 +85,7 @@ impl Parser {
     }
 
     /// The words that are missing of a command, if they are there.
-    fn rest(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, Malformed> {
+    fn rest(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, ParseError> {
         while self.missing > 0 {
             let length = match self.length {
                 Some(length) => length,
@@ -110,7 +117,7 @@ impl Parser {
         Ok(Some(std::mem::take(&mut self.words)))
     }
 
-    fn length_of(&mut self, digits: &[u8], known: bool) -> Result<usize, Malformed> {
+    fn length_of(&mut self, digits: &[u8], known: bool) -> Result<usize, ParseError> {
         let length = number(digits).and_then(|length| usize::try_from(length).ok());
         let Some(length) = length.filter(|length| *length <= limits::VALUE_MAX) else {
             return malformed("invalid bulk length");
@@ -137,8 +144,26 @@ impl Parser {
     }
 }
 
+/// Returns whether an inline command is the request line or the `Host` header of an HTTP request.
+///
+/// Redis looks for `POST` and `Host:` only. Matching the whole request line also stops requests without a `Host` header,
+/// headers that precede it, and methods that are commands too, such as `COPY`.
+fn is_http(line: &[u8]) -> bool {
+    let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    let Some(first) = fields.next() else { return false };
+    let is_host_header = first.get(..5).is_some_and(|name| name.eq_ignore_ascii_case(b"host:"));
+    if is_host_header || first.eq_ignore_ascii_case(b"post") {
+        return true;
+    }
+
+    let (Some(target), Some(version), None) = (fields.next(), fields.next(), fields.next()) else { return false };
+    let is_target = target == b"*" || target.starts_with(b"/") || target.windows(3).any(|bytes| bytes == b"://");
+    (is_target || first == b"CONNECT")
+        && matches!(version.strip_prefix(b"HTTP/"), Some([b'0'..=b'9', b'.', b'0'..=b'9']))
+}
+
 /// Takes a line without its end; `None` while it has none.
-fn take_line(from: &mut BytesMut, most: usize, too_long: &str) -> Result<Option<Bytes>, Malformed> {
+fn take_line(from: &mut BytesMut, most: usize, too_long: &str) -> Result<Option<Bytes>, ParseError> {
     let Some(end) = from.iter().take(most + 2).position(|byte| *byte == b'\n') else {
         return if from.len() > most { malformed(too_long) } else { Ok(None) };
     };
@@ -234,7 +259,7 @@ mod tests {
 
     use super::*;
 
-    fn all(bytes: &[u8], known: bool) -> Result<Vec<Vec<String>>, Malformed> {
+    fn all(bytes: &[u8], known: bool) -> Result<Vec<Vec<String>>, ParseError> {
         let mut parser = Parser::default();
         let mut from = BytesMut::from(bytes);
         let mut commands = Vec::new();

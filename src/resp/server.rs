@@ -1,8 +1,10 @@
 //! What all connections of the listener share.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +20,9 @@ use crate::types::Namespace;
 /// Turns that commands take which read, change and write a key: one for each part of its hash, so that those of one
 /// node do not get in each other's way.
 const TURNS: usize = 1024;
+
+/// Minimum interval between two warnings about HTTP requests, in seconds.
+const HTTP_WARNING_INTERVAL_S: u64 = 60;
 
 /// How the listener serves.
 #[derive(Debug, Clone)]
@@ -51,6 +56,8 @@ pub(super) struct Server {
     pub(super) commands: AtomicU64,
     /// Bytes that all connections hold of commands and answers.
     pub(super) held: AtomicUsize,
+    /// Earliest time for the next warning about an HTTP request, in seconds since `started`.
+    next_http_warning_s: AtomicU64,
 }
 
 impl Server {
@@ -66,7 +73,20 @@ impl Server {
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             held: AtomicUsize::new(0),
+            next_http_warning_s: AtomicU64::new(0),
         })
+    }
+
+    /// Logs that a client sent an HTTP request. The warning is rate-limited, because anyone can trigger it.
+    pub(super) fn warn_of_http_request(&self, address: SocketAddr) {
+        let now = self.started.elapsed().as_secs();
+        let postpone = |next| (now >= next).then_some(now + HTTP_WARNING_INTERVAL_S);
+        if self.next_http_warning_s.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
+            tracing::warn!(
+                %address,
+                "received an HTTP request on the Redis port, possibly a cross-protocol attack; closing the connection"
+            );
+        }
     }
 
     /// The namespace of a key, in the database that was selected.

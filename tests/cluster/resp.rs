@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use crate::processes::{Cluster, has_redis, send};
+use crate::processes::{Cluster, eventually, has_redis, send};
 use crate::redis::Server;
 
 /// Commands with the same answers here and there.
@@ -301,6 +301,62 @@ async fn a_counter_is_exact_while_nodes_are_killed_and_paused() {
     let total: i64 = connect(&cluster, 2).unwrap().ask("get hits").unwrap().value().parse().unwrap();
     let total = usize::try_from(total).unwrap();
     assert!((answered..=answered + unknown).contains(&total), "{total} of {answered} and {unknown} that are not known");
+}
+
+#[tokio::test]
+async fn http_requests_run_no_commands() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
+    let mut observer = connect(&cluster, 0).unwrap();
+    for head in [
+        "POST / HTTP/1.1\r\nHost: node",
+        "PUT /a?b='c HTTP/1.0",
+        "OPTIONS * HTTP/1.0",
+        "PATCH http://node/ HTTP/1.0",
+        "CONNECT node:80 HTTP/1.0",
+        "SET /method HTTP/1.1\r\nHost: node",
+        "post",
+        "hOsT:node",
+    ] {
+        let mut connection = connect(&cluster, 0).unwrap();
+        let response = connection.ask(&format!("{head}\r\n\r\nSET body yes")).unwrap().text();
+        assert!(response.starts_with("-ERR Protocol error") && response.contains("HTTP"), "{head}: {response}");
+        assert!(connection.answer().is_err(), "{head}: the connection is still open");
+        assert_eq!(observer.ask("exists body /method").unwrap().text(), ":0", "{head}");
+    }
+
+    // Arguments that only resemble a request line are data.
+    for command in ["SET protocol HTTP/1.1", "SET /a \"HTTP/1.1\"", "*3\r\n$3\r\nSET\r\n$1\r\n/\r\n$8\r\nHTTP/1.1"] {
+        assert_eq!(observer.ask(command).unwrap().text(), "+OK", "{command}");
+    }
+
+    let log = std::path::Path::new(cluster.text(0, "dir")).join("node.log");
+    let warnings = || std::fs::read_to_string(&log).unwrap().matches("HTTP request on the Redis port").count();
+    eventually("the node logs a warning", async || warnings() > 0).await;
+}
+
+#[tokio::test]
+async fn rejected_transaction_runs_no_commands() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
+    let mut connection = connect(&cluster, 0).unwrap();
+    assert_eq!(connection.ask("set balance 100").unwrap().text(), "+OK");
+
+    // Neither a nested MULTI nor a malformed DISCARD or RESET ends the transaction.
+    let body = ["decrby balance 30", "multi", "discard now", "reset now", "hello 3", "flushall"];
+    for (end, expected) in [("EXEC", "-EXECABORT "), ("discard", "+OK"), ("reset", "+RESET")] {
+        let pipeline = format!("MULTI\r\n{}\r\n{end}\r\nget balance", body.join("\r\n"));
+        assert!(connection.ask(&pipeline).unwrap().text().starts_with("-ERR MULTI "));
+        for command in body {
+            let response = connection.answer().unwrap().text();
+            assert!(response.starts_with("-ERR command not executed"), "{command}: {response}");
+        }
+        let response = connection.answer().unwrap().text();
+        assert!(response.starts_with(expected), "{end}: {response}");
+        assert_eq!(connection.answer().unwrap().value(), "100", "{end}");
+    }
+
+    assert!(connection.ask("exec").unwrap().text().starts_with("-ERR EXEC "));
+    assert!(connection.ask("multi").unwrap().text().starts_with("-ERR MULTI "));
+    assert_eq!(connection.ask("quit").unwrap().text(), "+OK");
 }
 
 /// So many connections, or as many as this process may have.

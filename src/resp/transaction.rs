@@ -1,0 +1,48 @@
+//! Keeps the commands of a rejected transaction from running.
+//!
+//! Client libraries send `MULTI`, the commands and `EXEC` before they read a response, and take an error from `EXEC` to
+//! mean that nothing was applied. Rejecting `MULTI` alone would therefore run the commands and report that they failed.
+
+use bytes::Bytes;
+
+use crate::resp::refusals;
+use crate::resp::reply::Refusal;
+use crate::resp::reply::Reply;
+use crate::resp::words::is;
+
+/// Tracks whether a connection is between a rejected `MULTI` and the command that ends the transaction.
+#[derive(Debug, Default)]
+pub(super) struct TransactionGuard {
+    open: bool,
+}
+
+impl TransactionGuard {
+    /// Returns the response to a command that must not run, or `None` if the command may run.
+    pub(super) fn intercept(&mut self, command: &[Bytes]) -> Option<Reply> {
+        let (name, arguments) = command.split_first()?;
+        if !self.open {
+            self.open = is(name, "multi");
+            return self.open.then(|| Reply::Refusal(refusals::refuse(name)));
+        }
+
+        // As in Redis, `EXEC` ends a transaction whatever its arguments are, `DISCARD` and `RESET` do so only when they
+        // are well-formed, and `QUIT` is never part of a transaction.
+        if is(name, "exec") {
+            self.open = false;
+            let reason = refusals::find(name).unwrap_or_default();
+            Some(Reply::Refusal(Refusal(format!("EXECABORT Transaction discarded because of: {reason}").into())))
+        } else if is(name, "discard") && arguments.is_empty() {
+            self.open = false;
+            Some(Reply::OK)
+        } else if is(name, "reset") && arguments.is_empty() {
+            self.open = false;
+            None
+        } else if is(name, "quit") {
+            None
+        } else {
+            Some(Reply::Refusal(Refusal::of(
+                "ERR command not executed because it follows a rejected MULTI: send DISCARD to end the transaction",
+            )))
+        }
+    }
+}
