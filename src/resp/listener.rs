@@ -11,6 +11,8 @@ use rustix::process::Resource;
 use rustix::process::Rlimit;
 use rustix::process::getrlimit;
 use rustix::process::setrlimit;
+use tokio::io::AsyncRead;
+use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::net::TcpStream;
@@ -99,6 +101,29 @@ impl Redis {
     pub fn serve(self, node: Local, settings: Settings, env: &Env) {
         let server = Server::new(node, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));
+    }
+}
+
+/// A listener without a socket: the caller provides the connections. The simulation uses it.
+#[derive(Debug, Clone)]
+pub struct StreamListener(Arc<Server>);
+
+impl StreamListener {
+    /// Creates a listener whose connections run in the scope of `env`.
+    pub fn new(node: Local, settings: Settings, port: u16, env: &Env) -> Self {
+        Self(Server::new(node, settings, port, env))
+    }
+
+    /// Serves `stream` in the background as an unencrypted connection from `address`.
+    pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, address: SocketAddr) {
+        let server = &self.0;
+        let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
+        let session = session(server, address, id, anybody(server));
+        server.env.spawn("redis/connection", async move {
+            if let Err(error) = connection::serve(stream, session).await {
+                tracing::debug!(%address, %error, "a connection of a Redis client ended");
+            }
+        });
     }
 }
 

@@ -27,6 +27,7 @@ mod words;
 
 pub use listener::Redis;
 pub use listener::RedisError;
+pub use listener::StreamListener;
 pub use server::Settings;
 pub use users::Users;
 pub use users::UsersError;

@@ -29,6 +29,7 @@ use dynamomini::wire::status::NodeStatus;
 use tempfile::TempDir;
 
 use crate::certs::Authority;
+use crate::listeners::Listeners;
 use crate::network::{Conditions, Network};
 use crate::provider::provider;
 use crate::world::{SimWorld, Simulation};
@@ -97,6 +98,7 @@ pub(crate) struct Host {
 pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) network: Network,
+    pub(crate) listeners: Listeners,
     authority: Authority,
     pub(crate) info: ClusterInfo,
     running: BTreeMap<usize, Running>,
@@ -164,7 +166,9 @@ impl Cluster {
         let authority = Authority::new("simulated");
         let running = BTreeMap::new();
         let (hosts, kept, asked) = (BTreeMap::new(), BTreeMap::new(), Cell::new(0));
-        let mut cluster = Self { simulation, network, authority, info, running, lives: 0, setup, hosts, kept, asked };
+        let listeners = Listeners::default();
+        let mut cluster =
+            Self { simulation, network, listeners, authority, info, running, lives: 0, setup, hosts, kept, asked };
         for number in 1..=nodes {
             cluster.start_node(number).await;
         }
@@ -255,7 +259,8 @@ impl Cluster {
             (None, Some(kept)) => kept,
             (None, None) => self.open(number, &identity, &world).await,
         };
-        if let Some(kept) = self.kept.get_mut(&number) {
+        // An engine on a simulated disk is reopened after a crash.
+        if let Some(kept) = self.kept.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
             kept.engine = Some(engine.clone());
         }
         let parts = Parts {
@@ -277,6 +282,7 @@ impl Cluster {
             trees: None,
         };
         let node = Node::start(parts, &world.env()).await.unwrap();
+        self.listeners.open(number, &node, &world.env());
         self.running.insert(number, Running { world, address: address(number), engine, node });
     }
 
@@ -422,6 +428,7 @@ impl Cluster {
 
     fn end(&mut self, number: usize, how: impl FnOnce(&Disk)) {
         let running = self.running.remove(&number).unwrap();
+        self.listeners.close(number);
         self.network.close(running.address);
         self.network.close(gossip_address(number));
         if let Some(host) = self.hosts.get(&number) {
@@ -430,9 +437,31 @@ impl Cluster {
         running.world.crash();
     }
 
+    /// Suspends all tasks of a node, as SIGSTOP does. Packets for the node queue up in its sockets.
+    pub(crate) fn pause(&self, number: usize) {
+        self.running[&number].world.pause();
+    }
+
+    /// Resumes a paused node.
+    pub(crate) fn resume(&self, number: usize) {
+        self.running[&number].world.resume();
+    }
+
+    /// Checks whether a node is running and reports that it is ready, which implies that it has caught up.
+    pub(crate) fn is_ready(&self, number: usize) -> bool {
+        self.running.get(&number).is_some_and(|running| running.node.observer().obstacles().is_empty())
+    }
+
+    /// Returns one of the counters in a node's status.
+    pub(crate) async fn counter(&self, number: usize, name: &str) -> u64 {
+        let status = self.running[&number].node.observer().status().await;
+        status.counters.iter().find(|(counter, _)| counter == name).unwrap_or_else(|| panic!("no {name}")).1
+    }
+
     /// Ends a node in order.
     pub(crate) async fn stop(&mut self, number: usize) {
         let running = self.running.remove(&number).unwrap();
+        self.listeners.close(number);
         running.node.shutdown().await.unwrap();
         self.network.close(running.address);
         self.network.close(gossip_address(number));

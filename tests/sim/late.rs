@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::converged;
-use crate::world::{Simulation, asked_for, each, seeds, simulate};
+use crate::world::{Simulation, each, seeds, simulate};
 
 const TTL: Duration = Duration::from_secs(2);
 /// How much later a value may end: nobody knows how long the fastest request on a connection took. Less than a client
@@ -435,7 +435,7 @@ fn writes_that_come_together_on_a_connection_with_a_slow_handshake_have_it_timed
 /// Short, so that there can be many of them: `SIM_SEEDS` sets how many, `SIM_FIRST` the first.
 #[test]
 fn whatever_holds_a_put_however_long_and_however_bad_the_network_it_changes_nothing() {
-    let told = each(seeds(asked_for("SIM_FIRST", 10_000), 12), |seed| simulate(seed, 0.1, storm));
+    let told = each(seeds(10_000, 12), |seed| simulate(seed, 0.1, storm));
     let told: usize = told.into_iter().sum();
     eprintln!("{told} keys had a copy that may have come late");
     assert!(told > 0, "nothing was acknowledged");

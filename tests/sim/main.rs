@@ -6,9 +6,14 @@
 mod certs;
 mod checks;
 mod history;
+#[path = "../support/linearizability/mod.rs"]
+mod linearizability;
+mod listeners;
 mod network;
 mod provider;
 mod replicas;
+#[path = "../support/resp.rs"]
+mod resp_client;
 #[path = "../support/steady.rs"]
 mod steady;
 mod world;
@@ -21,6 +26,7 @@ mod gossip;
 mod hints;
 mod kv;
 mod late;
+mod linearizable;
 mod membership;
 mod namesakes;
 mod overload;

@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, Setup, address};
 use crate::history::{Final, History, Worker, keys, values};
 use crate::network::Conditions;
 use crate::replicas::{converged, difference};
-use crate::world::{EPOCH_MS, Simulation, asked_for, each, seeds, simulate};
+use crate::world::{EPOCH_MS, Simulation, each, seeds, simulate};
 
 /// Times of faults, each followed by a time in which all comes together.
 const ERAS: usize = 2;
@@ -346,7 +346,7 @@ pub(crate) fn run(seed: u64) -> u64 {
 /// `SIM_SEEDS` sets how many.
 #[test]
 fn whatever_fails_nothing_is_lost_or_returns_and_all_replicas_become_equal() {
-    each(seeds(asked_for("SIM_FIRST", 2_000), 6), run);
+    each(seeds(2_000, 6), run);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::converged;
-use crate::world::{Simulation, asked_for, each, seeds, simulate};
+use crate::world::{Simulation, each, seeds, simulate};
 
 /// Times of faults, each followed by a time in which all comes together.
 const ERAS: usize = 3;
@@ -204,6 +204,6 @@ async fn scenario(simulation: Simulation) -> usize {
 /// `SIM_SEEDS` sets how many.
 #[test]
 fn the_last_that_was_told_of_a_key_is_what_is_there_whatever_failed() {
-    let changes = each(seeds(asked_for("SIM_FIRST", 1), 6), |seed| simulate(seed, 0.1, scenario));
+    let changes = each(seeds(1, 6), |seed| simulate(seed, 0.1, scenario));
     println!("changes told: {changes:?}");
 }

@@ -16,6 +16,7 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
+use std::task::Waker;
 use std::time::Duration;
 
 use dynamomini::env::BoxTask;
@@ -82,8 +83,9 @@ pub(crate) fn asked_for(name: &str, usual: u64) -> u64 {
     std::env::var(name).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text:?}")))
 }
 
-/// The seeds of one scenario: as many as usual, or as `SIM_SEEDS` says.
+/// Returns the seeds of one scenario. `SIM_FIRST` overrides the first seed, and `SIM_SEEDS` their number.
 pub(crate) fn seeds(first: u64, usual: u64) -> Range<u64> {
+    let first = asked_for("SIM_FIRST", first);
     first..first + asked_for("SIM_SEEDS", usual)
 }
 
@@ -131,6 +133,7 @@ impl Simulation {
             tasks: Mutex::new(Some(Vec::new())),
             skew_ms: AtomicI64::new(0),
             scheduling: Arc::new(Mutex::new(scheduling)),
+            suspended: Arc::default(),
         })
     }
 
@@ -150,7 +153,11 @@ pub(crate) struct SimWorld {
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     skew_ms: AtomicI64,
     scheduling: Arc<Mutex<StdRng>>,
+    suspended: Suspended,
 }
+
+/// The tasks that became runnable while their process is paused; `None` while the process runs.
+type Suspended = Arc<Mutex<Option<Vec<Waker>>>>;
 
 impl SimWorld {
     /// A scope in this world.
@@ -163,6 +170,17 @@ impl SimWorld {
         for task in self.tasks.lock().unwrap().take().into_iter().flatten() {
             task.abort();
         }
+    }
+
+    /// Suspends every task, as SIGSTOP does. Time goes on, so timers that expire meanwhile fire on resumption.
+    pub(crate) fn pause(&self) {
+        self.suspended.lock().unwrap().get_or_insert_default();
+    }
+
+    /// Resumes the tasks after [`Self::pause`].
+    pub(crate) fn resume(&self) {
+        let suspended = self.suspended.lock().unwrap().take();
+        suspended.into_iter().flatten().for_each(Waker::wake);
     }
 
     /// Sets the wall clock wrong by this much.
@@ -184,6 +202,7 @@ impl World for SimWorld {
             task,
             reordering: self.simulation.reordering,
             scheduling: self.scheduling.clone(),
+            suspended: self.suspended.clone(),
             panics: self.simulation.panics.clone(),
         };
         tasks.push(tokio::spawn(watched).abort_handle());
@@ -212,6 +231,7 @@ struct Watched {
     task: BoxTask,
     reordering: f64,
     scheduling: Arc<Mutex<StdRng>>,
+    suspended: Suspended,
     panics: Arc<Mutex<Vec<String>>>,
 }
 
@@ -219,6 +239,10 @@ impl Future for Watched {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(suspended) = self.suspended.lock().unwrap().as_mut() {
+            suspended.push(cx.waker().clone());
+            return Poll::Pending;
+        }
         if self.reordering > 0.0 && self.scheduling.lock().unwrap().random_bool(self.reordering) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -41,7 +41,7 @@ fn node(number: usize) -> NodeName {
     NodeName::new(format!("n{number}")).unwrap()
 }
 
-fn join(number: usize) -> Change {
+pub(crate) fn join(number: usize) -> Change {
     let zone = "default".parse().unwrap();
     Change::Join { name: node(number), quic: address(number).to_string(), zone, weight: 100 }
 }

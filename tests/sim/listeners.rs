@@ -1,0 +1,53 @@
+//! The Redis listeners of simulated nodes. A connection is an in-memory pipe into the production connection code.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use dynamomini::env::Env;
+use dynamomini::node::Node;
+use dynamomini::resp::{Settings, StreamListener};
+use dynamomini::types::Namespace;
+
+use crate::linearizability::workload::Servers;
+use crate::resp_client::Connection;
+
+/// The deadline of a command. As in the default configuration, it leaves time for a few replica timeouts.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The capacity of a connection in each direction.
+const PIPE_BYTES: usize = 64 * 1024;
+
+/// The listeners of the running nodes. Clones share them, so clients can connect while a test mutates the cluster.
+#[derive(Clone, Default)]
+pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
+
+impl Listeners {
+    pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
+        let databases = vec![Namespace::default()];
+        let settings = Settings { databases, prefixes: Vec::new(), users: None, patience: COMMAND_TIMEOUT };
+        self.0.borrow_mut().insert(number, StreamListener::new(node.local(), settings, 6379, &env.child()));
+    }
+
+    pub(crate) fn close(&self, number: usize) {
+        self.0.borrow_mut().remove(&number);
+    }
+
+    /// Connects to a running node.
+    pub(crate) fn connection(&self, number: usize) -> Connection {
+        let (client, server) = tokio::io::duplex(PIPE_BYTES);
+        self.0.borrow()[&number].accept(server, "127.0.0.1:50000".parse().unwrap());
+        Connection::new(client)
+    }
+}
+
+impl Servers for Listeners {
+    fn nodes(&self) -> Vec<usize> {
+        self.0.borrow().keys().copied().collect()
+    }
+
+    async fn connect(&self, node: usize) -> io::Result<Connection> {
+        Ok(self.connection(node))
+    }
+}

@@ -1,0 +1,484 @@
+//! The sequential specification of one key, for Redis commands and for the native client.
+//!
+//! The model only records whether a key has a TTL. Workloads use TTLs that never run out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::resp_client::Reply;
+
+pub(crate) const WRONG_TYPE: &str = "WRONGTYPE";
+const NOT_AN_INTEGER: &str = "ERR value is not an integer";
+const FIELD_NOT_AN_INTEGER: &str = "ERR hash value is not an integer";
+const OVERFLOW: &str = "ERR increment or decrement would overflow";
+const NO_SUCH_KEY: &str = "ERR no such key";
+const OUT_OF_RANGE: &str = "ERR index out of range";
+/// The reply that stands for a native write whose condition does not hold.
+pub(crate) const CONDITION_FAILED: &str = "CONDITION";
+
+/// Prefixes of the errors that depend on the key's state. The checker treats them like any other reply.
+const STATE_ERRORS: [&str; 7] =
+    [WRONG_TYPE, NOT_AN_INTEGER, FIELD_NOT_AN_INTEGER, OVERFLOW, NO_SUCH_KEY, OUT_OF_RANGE, CONDITION_FAILED];
+
+/// The Redis commands of the model that never write.
+const READS: [&str; 21] = [
+    "GET",
+    "MGET",
+    "STRLEN",
+    "GETBIT",
+    "EXISTS",
+    "TYPE",
+    "TTL",
+    "HGET",
+    "HGETALL",
+    "HLEN",
+    "HEXISTS",
+    "SMEMBERS",
+    "SISMEMBER",
+    "SCARD",
+    "LRANGE",
+    "LLEN",
+    "LINDEX",
+    "ZRANGE",
+    "ZSCORE",
+    "ZCARD",
+    "ZRANK",
+];
+
+/// Checks whether a Redis command never writes.
+pub(crate) fn is_read(name: &str) -> bool {
+    READS.contains(&name)
+}
+
+/// An operation on one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Command {
+    /// The name and arguments of a Redis command, without the key.
+    Redis(Vec<String>),
+    /// A native `set`.
+    Set(String),
+    /// A native `delete` without a context.
+    Delete,
+    /// A native strict `get`. If a later write uses the returned context, `context` identifies it.
+    Get { context: Option<u64> },
+    /// A native `put` with the if-absent condition.
+    PutIfAbsent(String),
+    /// A native `put`, or `delete` if there is no value, with the if-current condition.
+    PutIfCurrent {
+        context: u64,
+        value: Option<String>,
+        /// The read found no value and tombstones may be removed. While the key has no value, the store then cannot
+        /// tell whether it was written since the read, and may decide either way.
+        tombstone_removable: bool,
+    },
+}
+
+impl Command {
+    /// Parses a Redis command that is written without its key.
+    pub(crate) fn redis(text: &str) -> Self {
+        Self::Redis(text.split(' ').map(str::to_owned).collect())
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Redis(arguments) => is_read(&arguments[0]),
+            Self::Get { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Converts a server's reply to the form that the model produces. Returns `None` for an error that says nothing
+    /// about the key's state.
+    pub(crate) fn normalize(&self, reply: &Reply) -> Option<Reply> {
+        let name = if let Self::Redis(arguments) = self { arguments[0].as_str() } else { "" };
+        Some(match (name, reply) {
+            (_, Reply::Error(_)) => error(STATE_ERRORS.into_iter().find(|prefix| reply.is_error_with(prefix))?),
+            ("TTL", Reply::Integer(1..)) => Reply::Integer(1),
+            ("SMEMBERS", Reply::Array(members)) => sorted(members, 1),
+            ("HGETALL", Reply::Array(fields)) => sorted(fields, 2),
+            _ => reply.clone(),
+        })
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Redis(arguments) => f.write_str(&arguments.join(" ")),
+            Self::Set(value) => write!(f, "set {value}"),
+            Self::Delete => f.write_str("delete"),
+            Self::Get { context: None } => f.write_str("get"),
+            Self::Get { context: Some(context) } => write!(f, "get as #{context}"),
+            Self::PutIfAbsent(value) => write!(f, "put {value} if absent"),
+            Self::PutIfCurrent { context, value: Some(value), .. } => write!(f, "put {value} if current #{context}"),
+            Self::PutIfCurrent { context, value: None, .. } => write!(f, "delete if current #{context}"),
+        }
+    }
+}
+
+/// The value of a key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Value {
+    #[default]
+    Absent,
+    String(Vec<u8>),
+    Hash(BTreeMap<String, String>),
+    Set(BTreeSet<String>),
+    List(Vec<String>),
+    /// Scores by member. Workloads only use integer scores.
+    SortedSet(BTreeMap<String, i64>),
+}
+
+/// The part of a key's state that clients can read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    pub(crate) value: Value,
+    pub(crate) has_ttl: bool,
+}
+
+/// The validity of a context whose read saw the current entry. All other contexts are stale.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Validity {
+    /// Nothing was written since the read, so an if-current write must succeed.
+    Current,
+    /// A write left the entry unchanged. The store may or may not have created a version for it.
+    Rewritten,
+}
+
+/// The state of one key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct State {
+    pub(crate) entry: Entry,
+    contexts: BTreeMap<u64, Validity>,
+}
+
+impl State {
+    /// Returns every reply that the command may produce in this state, each with the resulting state.
+    pub(crate) fn step(&self, command: &Command) -> Vec<(Reply, Self)> {
+        let is_absent = self.entry.value == Value::Absent;
+        let write = |value: Option<&String>| {
+            let value = value.map_or(Value::Absent, |value| Value::String(value.clone().into_bytes()));
+            (Reply::ok(), self.written(Entry { value, has_ttl: false }))
+        };
+
+        match command {
+            Command::Redis(arguments) => self.step_redis(&arguments.iter().map(String::as_str).collect::<Vec<_>>()),
+            Command::Set(value) => vec![write(Some(value))],
+            Command::Delete => vec![write(None)],
+            Command::Get { context } => {
+                let mut next = self.clone();
+                next.contexts.extend(context.map(|context| (context, Validity::Current)));
+                vec![(self.entry.snapshot(), next)]
+            }
+            Command::PutIfAbsent(value) if is_absent => vec![write(Some(value))],
+            Command::PutIfAbsent(_) => vec![(error(CONDITION_FAILED), self.clone())],
+            Command::PutIfCurrent { context, value, tombstone_removable } => {
+                let validity = self.contexts.get(context).copied();
+                let validity = if *tombstone_removable && is_absent { Some(Validity::Rewritten) } else { validity };
+                let success = validity.is_some().then(|| write(value.as_ref()));
+                let failure = (validity != Some(Validity::Current)).then(|| (error(CONDITION_FAILED), self.clone()));
+                success.into_iter().chain(failure).collect()
+            }
+        }
+    }
+
+    fn step_redis(&self, arguments: &[&str]) -> Vec<(Reply, Self)> {
+        if let (["SPOP"], Value::Set(members)) = (arguments, &self.entry.value) {
+            let pop = |member: &String| (Reply::bulk(member), self.step_redis(&["SREM", member]).remove(0).1);
+            return members.iter().map(pop).collect();
+        }
+
+        let mut entry = self.entry.clone();
+        let reply = match entry.execute(arguments) {
+            Ok(reply) => reply,
+            Err(prefix) => return vec![(error(prefix), self.clone())],
+        };
+        let has_nx = arguments.iter().any(|argument| argument.ends_with("NX"));
+        let is_conditional = has_nx || (arguments.contains(&"XX") && entry.value == Value::Absent);
+        let wrote_nothing = is_read(arguments[0]) || (is_conditional && entry == self.entry);
+        vec![(reply, if wrote_nothing { self.clone() } else { self.written(entry) })]
+    }
+
+    /// Returns the state after a write that results in `entry`.
+    fn written(&self, entry: Entry) -> Self {
+        let surviving = self.contexts.keys().filter(|_| entry == self.entry);
+        let contexts = surviving.map(|context| (*context, Validity::Rewritten)).collect();
+        Self { entry, contexts }
+    }
+}
+
+/// A reply, or the prefix of an error.
+type Executed = Result<Reply, &'static str>;
+
+/// Runs `$execute` on the collection that an entry holds. An absent key counts as an empty collection and vice versa.
+macro_rules! on_collection {
+    ($entry:expr, $variant:ident, $execute:ident, $arguments:expr) => {{
+        let mut collection = match &$entry.value {
+            Value::Absent => Default::default(),
+            Value::$variant(collection) => collection.clone(),
+            _ => return Err(WRONG_TYPE),
+        };
+        let reply = $execute(&mut collection, $arguments)?;
+        if collection.is_empty() {
+            *$entry = Entry::default();
+        } else {
+            $entry.value = Value::$variant(collection);
+        }
+        Ok(reply)
+    }};
+}
+
+impl Entry {
+    /// Returns the whole entry as the reply of a native read.
+    pub(crate) fn snapshot(&self) -> Reply {
+        let contents = match &self.value {
+            Value::Absent => return Reply::Nil,
+            Value::String(bytes) => Reply::bulk(bytes),
+            Value::Hash(fields) => array(fields.iter().flat_map(|(field, value)| [field, value])),
+            Value::Set(members) => array(members),
+            Value::List(elements) => array(elements),
+            Value::SortedSet(scores) => with_scores(ranked(scores)),
+        };
+        let ttl = self.has_ttl.then(|| Reply::Status("ttl".to_owned()));
+        Reply::Array([self.type_name(), contents].into_iter().chain(ttl).collect())
+    }
+
+    fn type_name(&self) -> Reply {
+        let name = match self.value {
+            Value::Absent => "none",
+            Value::String(_) => "string",
+            Value::Hash(_) => "hash",
+            Value::Set(_) => "set",
+            Value::List(_) => "list",
+            Value::SortedSet(_) => "zset",
+        };
+        Reply::Status(name.to_owned())
+    }
+
+    fn execute(&mut self, arguments: &[&str]) -> Executed {
+        let exists = self.value != Value::Absent;
+        match arguments {
+            ["EXISTS"] => Ok(flag(exists)),
+            ["TYPE"] => Ok(self.type_name()),
+            ["TTL"] if !exists => Ok(Reply::Integer(-2)),
+            ["TTL"] => Ok(Reply::Integer(if self.has_ttl { 1 } else { -1 })),
+            ["DEL" | "UNLINK"] => {
+                *self = Self::default();
+                Ok(flag(exists))
+            }
+            ["EXPIRE", _] => {
+                self.has_ttl = exists;
+                Ok(flag(exists))
+            }
+            ["PERSIST"] => Ok(flag(std::mem::take(&mut self.has_ttl))),
+            ["MGET"] => Ok(self.string().ok().flatten().map_or(Reply::Nil, Reply::Bulk)),
+            ["SET" | "MSET", value, options @ ..] => self.set(value, options),
+            ["SETEX", seconds, value] => self.set(value, &["EX", seconds]),
+            ["GETSET", value] => self.set(value, &["GET"]),
+            ["SETNX", value] => self.set(value, &["NX"]).map(|_| flag(!exists)),
+            ["SADD" | "SREM" | "SPOP" | "SMEMBERS" | "SISMEMBER" | "SCARD", ..] => {
+                on_collection!(self, Set, execute_on_set, arguments)
+            }
+            [name, ..] if name.starts_with('H') => on_collection!(self, Hash, execute_on_hash, arguments),
+            [name, ..] if name.starts_with(['L', 'R']) => on_collection!(self, List, execute_on_list, arguments),
+            [name, ..] if name.starts_with('Z') => on_collection!(self, SortedSet, execute_on_sorted_set, arguments),
+            _ => self.execute_on_string(arguments),
+        }
+    }
+
+    fn string(&self) -> Result<Option<Vec<u8>>, &'static str> {
+        match &self.value {
+            Value::Absent => Ok(None),
+            Value::String(bytes) => Ok(Some(bytes.clone())),
+            _ => Err(WRONG_TYPE),
+        }
+    }
+
+    fn set(&mut self, value: &str, options: &[&str]) -> Executed {
+        let has = |option| options.contains(&option);
+        let old = if has("GET") { Some(self.string()?.map_or(Reply::Nil, Reply::Bulk)) } else { None };
+        if has(if self.value == Value::Absent { "XX" } else { "NX" }) {
+            return Ok(old.unwrap_or(Reply::Nil));
+        }
+        self.value = Value::String(value.into());
+        self.has_ttl = has("EX") || (has("KEEPTTL") && self.has_ttl);
+        Ok(old.unwrap_or_else(Reply::ok))
+    }
+
+    fn execute_on_string(&mut self, arguments: &[&str]) -> Executed {
+        let old = self.string()?;
+        let mut bytes = old.clone().unwrap_or_default();
+        let bit = |offset: &str| (parse::<usize>(offset) / 8, 0x80_u8 >> (parse::<usize>(offset) % 8));
+        let reply = match arguments {
+            ["GET" | "GETDEL" | "GETEX", options @ ..] => {
+                match (arguments[0], options) {
+                    ("GETDEL", _) => *self = Self::default(),
+                    (_, [option, ..]) => self.has_ttl = old.is_some() && *option == "EX",
+                    _ => {}
+                }
+                return Ok(old.map_or(Reply::Nil, Reply::Bulk));
+            }
+            ["STRLEN"] => return Ok(count(bytes.len())),
+            ["GETBIT", offset] => {
+                let (index, mask) = bit(offset);
+                return Ok(flag(bytes.get(index).is_some_and(|byte| byte & mask != 0)));
+            }
+            ["INCR"] => return self.execute_on_string(&["INCRBY", "1"]),
+            ["DECR"] => return self.execute_on_string(&["INCRBY", "-1"]),
+            ["INCRBY", amount] => {
+                let number = old.map_or(Some(0), |old| integer(&old)).ok_or(NOT_AN_INTEGER)?;
+                let sum = number.checked_add(parse(amount)).ok_or(OVERFLOW)?;
+                bytes = sum.to_string().into_bytes();
+                Reply::Integer(sum)
+            }
+            ["APPEND", suffix] => {
+                bytes.extend(suffix.bytes());
+                count(bytes.len())
+            }
+            ["SETRANGE", offset, part] => {
+                let range = parse(offset)..parse::<usize>(offset) + part.len();
+                bytes.resize(bytes.len().max(range.end), 0);
+                bytes[range].copy_from_slice(part.as_bytes());
+                count(bytes.len())
+            }
+            ["SETBIT", offset, value] => {
+                let (index, mask) = bit(offset);
+                bytes.resize(bytes.len().max(index + 1), 0);
+                let was_set = bytes[index] & mask != 0;
+                bytes[index] = if *value == "1" { bytes[index] | mask } else { bytes[index] & !mask };
+                flag(was_set)
+            }
+            _ => unknown(arguments),
+        };
+        self.value = Value::String(bytes);
+        Ok(reply)
+    }
+}
+
+fn execute_on_hash(fields: &mut BTreeMap<String, String>, arguments: &[&str]) -> Executed {
+    Ok(match *arguments {
+        ["HGET", field] => fields.get(field).map_or(Reply::Nil, Reply::bulk),
+        ["HGETALL"] => array(fields.iter().flat_map(|(field, value)| [field, value])),
+        ["HLEN"] => count(fields.len()),
+        ["HEXISTS", field] => flag(fields.contains_key(field)),
+        ["HSETNX", field, _] if fields.contains_key(field) => flag(false),
+        ["HSET" | "HSETNX", field, value] => flag(fields.insert(field.to_owned(), value.to_owned()).is_none()),
+        ["HDEL", field] => flag(fields.remove(field).is_some()),
+        ["HINCRBY", field, amount] => {
+            let number = fields.get(field).map_or(Some(0), |old| integer(old.as_bytes()));
+            let sum = number.ok_or(FIELD_NOT_AN_INTEGER)?.checked_add(parse(amount)).ok_or(OVERFLOW)?;
+            fields.insert(field.to_owned(), sum.to_string());
+            Reply::Integer(sum)
+        }
+        _ => unknown(arguments),
+    })
+}
+
+fn execute_on_set(members: &mut BTreeSet<String>, arguments: &[&str]) -> Executed {
+    Ok(match *arguments {
+        ["SMEMBERS"] => array(&*members),
+        ["SISMEMBER", member] => flag(members.contains(member)),
+        ["SCARD"] => count(members.len()),
+        ["SADD", member] => flag(members.insert(member.to_owned())),
+        ["SREM", member] => flag(members.remove(member)),
+        // `State::step_redis` handles a set that has members, because any of them may be chosen.
+        ["SPOP"] => Reply::Nil,
+        _ => unknown(arguments),
+    })
+}
+
+fn execute_on_list(elements: &mut Vec<String>, arguments: &[&str]) -> Executed {
+    Ok(match *arguments {
+        ["LRANGE", "0", "-1"] => array(&*elements),
+        ["LLEN"] => count(elements.len()),
+        ["LINDEX", index] => elements.get(parse::<usize>(index)).map_or(Reply::Nil, Reply::bulk),
+        ["LPUSHX" | "RPUSHX", _] if elements.is_empty() => count(0),
+        [name @ ("LPUSH" | "LPUSHX" | "RPUSH" | "RPUSHX"), element] => {
+            elements.insert(if name.starts_with('L') { 0 } else { elements.len() }, element.to_owned());
+            count(elements.len())
+        }
+        ["LPOP"] if elements.is_empty() => Reply::Nil,
+        ["LPOP"] => Reply::bulk(elements.remove(0)),
+        ["RPOP"] => elements.pop().map_or(Reply::Nil, Reply::bulk),
+        ["LSET", ..] if elements.is_empty() => return Err(NO_SUCH_KEY),
+        ["LSET", index, element] => {
+            element.clone_into(elements.get_mut(parse::<usize>(index)).ok_or(OUT_OF_RANGE)?);
+            Reply::ok()
+        }
+        ["LTRIM", "0", last] => {
+            elements.truncate(parse::<usize>(last) + 1);
+            Reply::ok()
+        }
+        _ => unknown(arguments),
+    })
+}
+
+fn execute_on_sorted_set(scores: &mut BTreeMap<String, i64>, arguments: &[&str]) -> Executed {
+    Ok(match *arguments {
+        ["ZRANGE", "0", "-1", "WITHSCORES"] => with_scores(ranked(scores)),
+        ["ZSCORE", member] => scores.get(member).map_or(Reply::Nil, |score| Reply::bulk(score.to_string())),
+        ["ZCARD"] => count(scores.len()),
+        ["ZRANK", member] => ranked(scores).iter().position(|(_, other)| other == member).map_or(Reply::Nil, count),
+        ["ZADD", "NX", _, member] if scores.contains_key(member) => flag(false),
+        ["ZADD", .., score, member] => flag(scores.insert(member.to_owned(), parse(score)).is_none()),
+        ["ZINCRBY", amount, member] => {
+            let score = scores.entry(member.to_owned()).or_default();
+            *score += parse::<i64>(amount);
+            Reply::bulk(score.to_string())
+        }
+        ["ZREM", member] => flag(scores.remove(member).is_some()),
+        [name @ ("ZPOPMIN" | "ZPOPMAX")] => {
+            let mut ranked = ranked(scores).into_iter();
+            let popped = if name == "ZPOPMIN" { ranked.next() } else { ranked.next_back() };
+            if let Some((_, member)) = &popped {
+                scores.remove(member);
+            }
+            with_scores(popped)
+        }
+        _ => unknown(arguments),
+    })
+}
+
+fn ranked(scores: &BTreeMap<String, i64>) -> BTreeSet<(i64, String)> {
+    scores.iter().map(|(member, score)| (*score, member.clone())).collect()
+}
+
+fn with_scores(members: impl IntoIterator<Item = (i64, String)>) -> Reply {
+    array(members.into_iter().flat_map(|(score, member)| [member, score.to_string()]))
+}
+
+/// Parses a stored integer as Redis does, which only accepts the canonical form.
+fn integer(bytes: &[u8]) -> Option<i64> {
+    std::str::from_utf8(bytes).ok()?.parse().ok().filter(|number: &i64| number.to_string().as_bytes() == bytes)
+}
+
+fn parse<T: std::str::FromStr>(argument: &str) -> T {
+    argument.parse().unwrap_or_else(|_| panic!("{argument:?} is not a number"))
+}
+
+/// Sorts an array in groups of `width` items.
+fn sorted(items: &[Reply], width: usize) -> Reply {
+    let mut groups: Vec<&[Reply]> = items.chunks(width).collect();
+    groups.sort();
+    Reply::Array(groups.concat())
+}
+
+fn array(items: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Reply {
+    Reply::Array(items.into_iter().map(Reply::bulk).collect())
+}
+
+fn count(count: usize) -> Reply {
+    Reply::Integer(count.try_into().unwrap())
+}
+
+fn flag(flag: bool) -> Reply {
+    Reply::Integer(flag.into())
+}
+
+fn error(prefix: &str) -> Reply {
+    Reply::Error(prefix.to_owned())
+}
+
+fn unknown(arguments: &[&str]) -> ! {
+    panic!("the model does not implement {arguments:?}")
+}

@@ -1,0 +1,612 @@
+//! Redis clients and native clients that contend for a few keys and record what they see.
+//!
+//! The workload keeps the checker's search small: written values are unique, the number of unresolved writes per key is
+//! bounded, and a key is replaced by a fresh one when its history grows long.
+
+use std::cell::{Ref, RefCell};
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamomini::client::{CausalContext, Client, ClientError, ErrorKind, Found, GetOptions, PutOptions, SetOptions};
+use dynamomini::collection;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::linearizability::checker::Outcome;
+use crate::linearizability::history::{History, OperationId, key_name};
+use crate::linearizability::model::{self, CONDITION_FAILED, Command, Entry, Value, WRONG_TYPE};
+use crate::resp_client::{Connection, Reply};
+
+/// A key is replaced once it has this many operations.
+const KEY_OPERATIONS_MAX: usize = 80;
+/// A key is replaced once this many of its writes have ended as indeterminate.
+const KEY_INDETERMINATE_MAX: usize = 4;
+/// No write is sent to a key that has this many writes that are indeterminate or in flight.
+const KEY_UNRESOLVED_MAX: usize = 7;
+/// A TTL in seconds that outlasts every test and every clock jump.
+const LONG_TTL: &str = "10000000";
+/// The time within which every request must succeed once the faults are healed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Templates of Redis commands. A template that is listed twice is chosen twice as often.
+///
+/// `$k` is a key, `$v` a unique integer, `$m` one of three members, `$n` a small number and `$t` a long TTL.
+type Templates = &'static [&'static str];
+
+const ANY_TYPE: Templates = &[
+    "DEL $k",
+    "DEL $k",
+    "UNLINK $k",
+    "EXISTS $k",
+    "TYPE $k",
+    "TTL $k",
+    "EXPIRE $k $t",
+    "EXPIRE $k $t",
+    "PERSIST $k",
+    "DEL $k $k",
+    "MSET $k $v $k $v",
+    "MGET $k $k",
+];
+const REGISTER: Templates = &[
+    "GET $k",
+    "GET $k",
+    "GET $k",
+    "SET $k $v",
+    "SET $k $v",
+    "SET $k $v EX $t",
+    "SETEX $k $t $v",
+    "SET $k $v NX",
+    "SET $k $v NX EX $t",
+    "SET $k $v NX GET",
+    "SET $k $v XX",
+    "SET $k $v XX GET",
+    "SET $k $v GET",
+    "SET $k $v KEEPTTL",
+    "SETNX $k $v",
+    "GETSET $k $v",
+    "GETDEL $k",
+    "GETEX $k EX $t",
+    "GETEX $k PERSIST",
+];
+const COUNTER: Templates =
+    &["GET $k", "GET $k", "SET $k $v", "INCR $k", "INCR $k", "INCR $k", "DECR $k", "INCRBY $k $n"];
+const BYTES: Templates = &[
+    "GET $k",
+    "GET $k",
+    "SET $k $v",
+    "APPEND $k .$v",
+    "APPEND $k .$v",
+    "SETRANGE $k $n $v",
+    "STRLEN $k",
+    "SETBIT $k $n 1",
+    "SETBIT $k $n 0",
+    "GETBIT $k $n",
+];
+const HASH: Templates = &[
+    "HGETALL $k",
+    "HGET $k $m",
+    "HLEN $k",
+    "HEXISTS $k $m",
+    "HSET $k $m $v",
+    "HSET $k $m $v",
+    "HSETNX $k $m $v",
+    "HDEL $k $m",
+    "HINCRBY $k $m $n",
+];
+const SET: Templates =
+    &["SMEMBERS $k", "SISMEMBER $k $m", "SCARD $k", "SADD $k $m", "SADD $k $v", "SADD $k $v", "SREM $k $m", "SPOP $k"];
+const LIST: Templates = &[
+    "LRANGE $k 0 -1",
+    "LLEN $k",
+    "LINDEX $k 1",
+    "LPUSH $k $v",
+    "RPUSH $k $v",
+    "RPUSH $k $v",
+    "LPUSHX $k $v",
+    "RPUSHX $k $v",
+    "LPOP $k",
+    "RPOP $k",
+    "LSET $k 1 $v",
+    "LTRIM $k 0 $n",
+];
+const SORTED_SET: Templates = &[
+    "ZRANGE $k 0 -1 WITHSCORES",
+    "ZSCORE $k $m",
+    "ZCARD $k",
+    "ZRANK $k $m",
+    "ZADD $k $v $m",
+    "ZADD $k $n $v",
+    "ZADD $k NX $v $m",
+    "ZINCRBY $k $n $m",
+    "ZREM $k $m",
+    "ZPOPMIN $k",
+    "ZPOPMAX $k",
+];
+/// Each key gets most of its commands from one of these families.
+const STRING_FAMILIES: [Templates; 3] = [REGISTER, COUNTER, BYTES];
+const COLLECTION_FAMILIES: [Templates; 4] = [HASH, SET, LIST, SORTED_SET];
+
+/// Checks whether a command is a plain read or write, which a sloppy quorum may serve.
+fn is_plain(template: &str) -> bool {
+    let name = template.split(' ').next().unwrap();
+    model::is_read(name) || matches!(name, "SETEX" | "MSET") || matches!(template, "SET $k $v" | "SET $k $v EX $t")
+}
+
+/// The parameters of a workload.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Options {
+    /// The number of keys that receive writes at any time. At least two.
+    pub(crate) hot_keys: usize,
+    /// Whether to send plain reads and writes. They are only linearizable with `sloppy = false`.
+    pub(crate) plain: bool,
+    /// Whether the cluster may remove tombstones during the test.
+    pub(crate) tombstones_removable: bool,
+    /// The time after which a client gives up on a request.
+    pub(crate) timeout: Duration,
+}
+
+/// The state that all clients of a test share. The clients must run on one thread.
+pub(crate) struct Workload {
+    options: Options,
+    history: RefCell<History>,
+    keys: RefCell<Keys>,
+}
+
+#[derive(Default)]
+struct Keys {
+    /// The family of each key, by the key's index.
+    families: Vec<Templates>,
+    /// The keys that receive writes.
+    hot: Vec<usize>,
+    /// The last number that was used for a unique value or a context.
+    serial: u64,
+}
+
+/// A Redis command with its operations, one for each key.
+struct Request {
+    text: String,
+    operations: Vec<OperationId>,
+}
+
+impl Workload {
+    pub(crate) fn new(options: Options, rng: &mut StdRng) -> Self {
+        let workload = Self { options, history: RefCell::new(History::new()), keys: RefCell::default() };
+        let hot = (0..options.hot_keys).map(|_| workload.add_key(random_family(rng))).collect();
+        workload.keys.borrow_mut().hot = hot;
+        workload
+    }
+
+    pub(crate) fn history(&self) -> Ref<'_, History> {
+        self.history.borrow()
+    }
+
+    fn add_key(&self, family: Templates) -> usize {
+        self.keys.borrow_mut().families.push(family);
+        self.history.borrow_mut().add_key()
+    }
+
+    fn serial(&self) -> u64 {
+        let mut keys = self.keys.borrow_mut();
+        keys.serial += 1;
+        keys.serial
+    }
+
+    /// Returns a unique integer. Values are so far apart that increments do not turn one into another.
+    fn unique_value(&self) -> String {
+        format!("{}000", self.serial())
+    }
+
+    /// Returns the hot key in a slot, after replacing the key if its history is full.
+    fn hot_key(&self, slot: usize, rng: &mut StdRng) -> usize {
+        let key = self.keys.borrow().hot[slot];
+        let is_full = {
+            let history = self.history();
+            let operations = history.operations(key);
+            let ended = operations.iter().filter(|one| one.is_indeterminate_write() && one.completed > one.invoked);
+            operations.len() >= KEY_OPERATIONS_MAX || ended.count() >= KEY_INDETERMINATE_MAX
+        };
+        if !is_full {
+            return key;
+        }
+        let fresh = self.add_key(random_family(rng));
+        self.keys.borrow_mut().hot[slot] = fresh;
+        fresh
+    }
+
+    /// Returns two different hot keys.
+    fn hot_pair(&self, rng: &mut StdRng) -> [usize; 2] {
+        let slots = self.options.hot_keys;
+        let first = rng.random_range(0..slots);
+        [first, (first + rng.random_range(1..slots)) % slots].map(|slot| self.hot_key(slot, rng))
+    }
+
+    /// Returns one of the latest keys, which may have been replaced. Reading it reveals writes that take effect late.
+    fn recent_key(&self, rng: &mut StdRng) -> usize {
+        let keys = self.keys.borrow().families.len();
+        rng.random_range(keys.saturating_sub(3 * self.options.hot_keys)..keys)
+    }
+
+    fn accepts_write(&self, key: usize) -> bool {
+        self.history().operations(key).iter().filter(|one| one.is_indeterminate_write()).count() < KEY_UNRESOLVED_MAX
+    }
+
+    fn allows(&self, template: &str) -> bool {
+        self.options.plain || !is_plain(template)
+    }
+
+    fn random_template(&self, key: usize, rng: &mut StdRng) -> &'static str {
+        // Without this, a key that holds another type than its family's would mostly produce errors.
+        let wrong_type = Outcome::Reply(Reply::Error(WRONG_TYPE.to_owned()));
+        let errors =
+            self.history().operations(key).iter().rev().take(6).filter(|one| one.outcome == wrong_type).count();
+        if errors >= 2 && rng.random_bool(0.5) {
+            return "DEL $k";
+        }
+        loop {
+            let templates = match rng.random_range(0..100) {
+                0..72 => self.keys.borrow().families[key],
+                72..96 => ANY_TYPE,
+                _ => random_family(rng),
+            };
+            let template = templates.choose(rng).unwrap();
+            if self.allows(template) {
+                return template;
+            }
+        }
+    }
+
+    /// Fills in a template, records its invocation, and appends the request to `pipeline`.
+    fn invoke(&self, client: &str, template: &str, keys: [usize; 2], rng: &mut StdRng, pipeline: &mut Vec<Request>) {
+        let mut parts = template.split(" $k");
+        let name = parts.next().unwrap();
+        let earlier: Vec<OperationId> = pipeline.iter().flat_map(|request| request.operations.clone()).collect();
+        let mut request = Request { text: name.to_owned(), operations: Vec::new() };
+        for (part, key) in parts.zip(keys) {
+            let arguments = part
+                .replace("$v", &self.unique_value())
+                .replace("$m", ["a", "b", "c"].choose(rng).unwrap())
+                .replace("$n", &rng.random_range(2..10).to_string())
+                .replace("$t", LONG_TTL);
+            request.text += &format!(" {}{arguments}", key_name(key));
+            let command = Command::redis(&format!("{name}{arguments}"));
+            request.operations.push(self.history.borrow_mut().invoke(client, key, command, &earlier));
+        }
+        pipeline.push(request);
+    }
+
+    /// Records the reply to a request, and returns whether the outcome is definite.
+    fn complete(&self, request: &Request, reply: &io::Result<Reply>) -> bool {
+        let mut history = self.history.borrow_mut();
+        let keys = request.operations.len();
+        let mut is_definite = true;
+        for (position, id) in request.operations.iter().enumerate() {
+            let command = &history.operations(id.key)[id.index].command;
+            let outcome = match reply {
+                Ok(reply) => redis_outcome(command, reply, position, keys),
+                Err(error) => Outcome::Indeterminate(error.to_string()),
+            };
+            is_definite &= outcome.is_definite();
+            history.complete(*id, outcome);
+        }
+        is_definite
+    }
+}
+
+fn random_family(rng: &mut StdRng) -> Templates {
+    let families: &[Templates] = if rng.random_bool(0.65) { &STRING_FAMILIES } else { &COLLECTION_FAMILIES };
+    families.choose(rng).unwrap()
+}
+
+/// Returns the outcome for the key at `position` of a command on `keys` keys.
+fn redis_outcome(command: &Command, reply: &Reply, position: usize, keys: usize) -> Outcome {
+    match (command.normalize(reply), reply) {
+        (None, Reply::Error(text)) if text.starts_with("UNCERTAIN") => Outcome::Indeterminate(text.clone()),
+        // Only `UNCERTAIN` warns a client that a failed write may take effect.
+        (None, _) => Outcome::NotApplied(reply.to_string()),
+        (Some(Reply::Array(values)), _) if keys > 1 && values.len() == keys => Outcome::Reply(values[position].clone()),
+        (Some(Reply::Integer(deleted)), _) if keys > 1 => match usize::try_from(deleted) {
+            Ok(0) => Outcome::Reply(Reply::Integer(0)),
+            Ok(deleted) if deleted < keys => Outcome::Applied,
+            Ok(deleted) if deleted == keys => Outcome::Reply(Reply::Integer(1)),
+            _ => Outcome::Reply(Reply::Integer(deleted)),
+        },
+        (Some(reply), _) => Outcome::Reply(reply),
+    }
+}
+
+/// The Redis listeners of a cluster.
+pub(crate) trait Servers {
+    /// Returns the numbers of the nodes that clients may connect to.
+    fn nodes(&self) -> Vec<usize>;
+
+    async fn connect(&self, node: usize) -> io::Result<Connection>;
+}
+
+/// A Redis client. It never resends a command.
+pub(crate) struct RedisClient<'a, S> {
+    workload: &'a Workload,
+    servers: &'a S,
+    number: usize,
+    rng: StdRng,
+    /// The node and the connection to it.
+    connection: Option<(usize, Connection)>,
+}
+
+impl<'a, S: Servers> RedisClient<'a, S> {
+    pub(crate) fn new(workload: &'a Workload, servers: &'a S, number: usize, rng: StdRng) -> Self {
+        Self { workload, servers, number, rng, connection: None }
+    }
+
+    /// Sends one random command or a short pipeline, and waits for the replies.
+    pub(crate) async fn step(&mut self) {
+        if self.rng.random_bool(0.05) {
+            self.connection = None;
+        }
+        let Some(name) = self.connect().await else { return };
+        let (workload, rng) = (self.workload, &mut self.rng);
+        let mut pipeline = Vec::new();
+        for _ in 0..if rng.random_bool(0.2) { rng.random_range(2..=3) } else { 1 } {
+            let keys = workload.hot_pair(rng);
+            let template = workload.random_template(keys[0], rng);
+            let is_read = model::is_read(template.split(' ').next().unwrap());
+            if is_read || keys[..template.matches("$k").count()].iter().all(|key| workload.accepts_write(*key)) {
+                workload.invoke(&name, template, keys, rng, &mut pipeline);
+            }
+        }
+        self.exchange(&pipeline).await;
+    }
+
+    /// Sends every kind of command until it has a definite outcome. Fails if that takes too long.
+    pub(crate) async fn run_every_command(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let workload = self.workload;
+        for family in STRING_FAMILIES.into_iter().chain(COLLECTION_FAMILIES).chain([ANY_TYPE]) {
+            let mut templates: Vec<&str> = family.iter().copied().filter(|one| workload.allows(one)).collect();
+            templates.dedup();
+            let mut keys = [workload.add_key(family), workload.add_key(family)];
+            for template in templates {
+                while !self.run_template(template, keys).await {
+                    if Instant::now() > deadline {
+                        let last = workload.history().operations(keys[0]).last().map(ToString::to_string);
+                        return Err(format!("{template} still fails after the faults were healed: {last:?}"));
+                    }
+                    keys = keys.map(|key| if workload.accepts_write(key) { key } else { workload.add_key(family) });
+                    self.connection = None;
+                    sleep(Duration::from_millis(500)).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Tries once to delete each hot key.
+    pub(crate) async fn delete_hot_keys(&mut self) {
+        for slot in 0..self.workload.options.hot_keys {
+            let key = self.workload.hot_key(slot, &mut self.rng);
+            for template in ["GETSET $k $v", "DEL $k"] {
+                self.run_template(template, [key, key]).await;
+            }
+        }
+    }
+
+    async fn run_template(&mut self, template: &str, keys: [usize; 2]) -> bool {
+        let Some(name) = self.connect().await else { return false };
+        let mut pipeline = Vec::new();
+        self.workload.invoke(&name, template, keys, &mut self.rng, &mut pipeline);
+        self.exchange(&pipeline).await
+    }
+
+    /// Connects to a random node if necessary. Returns the client's name for the history, or `None` on failure.
+    async fn connect(&mut self) -> Option<String> {
+        if self.connection.is_none() {
+            let node = *self.servers.nodes().choose(&mut self.rng)?;
+            // A node that is down refuses the connection. No command was sent, so there is nothing to record.
+            self.connection = Some((node, self.servers.connect(node).await.ok()?));
+        }
+        self.connection.as_ref().map(|(node, _)| format!("redis{}@n{node}", self.number))
+    }
+
+    /// Sends a pipeline and records the replies. Returns whether all outcomes are definite.
+    async fn exchange(&mut self, pipeline: &[Request]) -> bool {
+        let (node, mut connection) = self.connection.take().unwrap();
+        let deadline = Instant::now() + self.workload.options.timeout;
+        let texts: Vec<&str> = pipeline.iter().map(|request| request.text.as_str()).collect();
+        let mut failure = connection.send(&texts).await.err().map(|error| error.kind());
+        let mut all_definite = true;
+        for request in pipeline {
+            let reply = match failure {
+                Some(kind) => Err(kind.into()),
+                None => timeout_at(deadline, connection.receive()).await.unwrap_or_else(|late| Err(late.into())),
+            };
+            failure = reply.as_ref().err().map(io::Error::kind);
+            all_definite &= self.workload.complete(request, &reply);
+        }
+        if failure.is_none() {
+            self.connection = Some((node, connection));
+        }
+        all_definite
+    }
+}
+
+/// A strict read whose context an if-current write will use.
+struct SavedRead {
+    key: usize,
+    id: u64,
+    found: Found,
+}
+
+/// A client of the native protocol.
+pub(crate) struct NativeClient<'a> {
+    workload: &'a Workload,
+    client: Client,
+    name: String,
+    rng: StdRng,
+    saved: Option<SavedRead>,
+}
+
+impl<'a> NativeClient<'a> {
+    pub(crate) fn new(workload: &'a Workload, client: Client, name: &str, rng: StdRng) -> Self {
+        Self { workload, client, name: name.to_owned(), rng, saved: None }
+    }
+
+    /// Runs one random operation, or a read and the if-current write that depends on it.
+    pub(crate) async fn step(&mut self) {
+        if let Some(read) = self.saved.take() {
+            self.write_if_current(read).await;
+            return;
+        }
+
+        let workload = self.workload;
+        let [key, _] = workload.hot_pair(&mut self.rng);
+        // A native write turns a collection into a string, after which most commands on the key fail.
+        let is_collection = COLLECTION_FAMILIES.contains(&workload.keys.borrow().families[key]);
+        let choice = if is_collection && self.rng.random_bool(0.7) { 0 } else { self.rng.random_range(0..100) };
+        let command = match choice {
+            0..25 => {
+                let key = if choice < 15 { key } else { workload.recent_key(&mut self.rng) };
+                self.read(key, None).await;
+                return;
+            }
+            25..45 if workload.options.plain => Command::Set(workload.unique_value()),
+            45..53 if workload.options.plain => Command::Delete,
+            53..65 => Command::PutIfAbsent(workload.unique_value()),
+            _ => {
+                self.saved = self.read_for_write(key).await;
+                if let Some(read) = self.saved.take_if(|_| self.rng.random_bool(0.75)) {
+                    self.write_if_current(read).await;
+                }
+                return;
+            }
+        };
+        self.write(key, command, None).await;
+    }
+
+    /// Runs every kind of write until it succeeds, and then reads every key. Fails if that takes too long.
+    pub(crate) async fn run_every_command(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let workload = self.workload;
+        let retry = async |key: usize| {
+            if Instant::now() > deadline {
+                let last = workload.history().operations(key).last().map(ToString::to_string);
+                return Err(format!("{} still fails after the faults were healed: {last:?}", key_name(key)));
+            }
+            sleep(Duration::from_millis(500)).await;
+            Ok(())
+        };
+
+        loop {
+            let key = workload.add_key(REGISTER);
+            if self.write_every_way(key).await.is_some() {
+                break;
+            }
+            retry(key).await?;
+        }
+        let keys = workload.keys.borrow().families.len();
+        for key in 0..keys {
+            while !workload.history().operations(key).is_empty() && self.read(key, None).await.is_none() {
+                retry(key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_every_way(&mut self, key: usize) -> Option<()> {
+        let workload = self.workload;
+        self.write(key, Command::PutIfAbsent(workload.unique_value()), None).await.then_some(())?;
+        let read = self.read_for_write(key).await?;
+        self.write_if_current(read).await.then_some(())?;
+        if workload.options.plain {
+            self.write(key, Command::Set(workload.unique_value()), None).await.then_some(())?;
+            self.write(key, Command::Delete, None).await.then_some(())?;
+        }
+        Some(())
+    }
+
+    async fn read_for_write(&self, key: usize) -> Option<SavedRead> {
+        let id = self.workload.serial();
+        Some(SavedRead { key, id, found: self.read(key, Some(id)).await? })
+    }
+
+    async fn read(&self, key: usize, context: Option<u64>) -> Option<Found> {
+        let id = self.workload.history.borrow_mut().invoke(&self.name, key, Command::Get { context }, &[]);
+        let options = GetOptions { strict: true, timeout: Some(self.workload.options.timeout), r: None };
+        let result = self.client.get_with(key_name(key), options).await;
+        let outcome = match &result {
+            Ok(found) => Outcome::Reply(snapshot(found)),
+            Err(error) => Outcome::NotApplied(error.to_string()),
+        };
+        self.workload.history.borrow_mut().complete(id, outcome);
+        result.ok()
+    }
+
+    async fn write_if_current(&mut self, read: SavedRead) -> bool {
+        let value = self.rng.random_bool(0.85).then(|| self.workload.unique_value());
+        let tombstone_removable = self.workload.options.tombstones_removable && !read.found.exists();
+        let command = Command::PutIfCurrent { context: read.id, value, tombstone_removable };
+        self.write(read.key, command, Some(&read.found.context)).await
+    }
+
+    /// Runs a write unless the key has too many unresolved writes. Returns whether the outcome is definite.
+    async fn write(&self, key: usize, command: Command, context: Option<&CausalContext>) -> bool {
+        if !self.workload.accepts_write(key) {
+            return false;
+        }
+        let id = self.workload.history.borrow_mut().invoke(&self.name, key, command.clone(), &[]);
+        let (client, name, timeout) = (&self.client, key_name(key), Some(self.workload.options.timeout));
+        let options = PutOptions { timeout, ..context.map_or_else(PutOptions::default, PutOptions::if_current) };
+        let result = match command {
+            Command::Set(value) => client.set_with(name, value, SetOptions::default().timeout(timeout)).await,
+            Command::Delete | Command::PutIfCurrent { value: None, .. } => client.delete(name, options).await,
+            Command::PutIfCurrent { value: Some(value), .. } => client.put(name, value, options).await,
+            Command::PutIfAbsent(value) => {
+                client.put(name, value, PutOptions { timeout, ..PutOptions::if_absent() }).await
+            }
+            Command::Redis(_) | Command::Get { .. } => panic!("{command} is not a native write"),
+        };
+        let outcome = result.map_or_else(|error| failed_write_outcome(&error), |_| Outcome::Reply(Reply::ok()));
+        let is_definite = outcome.is_definite();
+        self.workload.history.borrow_mut().complete(id, outcome);
+        is_definite
+    }
+}
+
+fn failed_write_outcome(error: &ClientError) -> Outcome {
+    if error.may_have_applied() {
+        Outcome::Indeterminate(error.to_string())
+    } else if error.kind() == ErrorKind::Condition {
+        Outcome::Reply(Reply::Error(CONDITION_FAILED.to_owned()))
+    } else {
+        Outcome::NotApplied(error.to_string())
+    }
+}
+
+/// Converts the result of a native read to a reply. Siblings yield a reply that the model never produces.
+fn snapshot(found: &Found) -> Reply {
+    let mut values = found
+        .siblings
+        .iter()
+        .map(|sibling| Entry { value: decode(&sibling.value), has_ttl: sibling.expires_at.is_some() }.snapshot());
+    match found.siblings.len() {
+        0 | 1 => values.next().unwrap_or(Reply::Nil),
+        _ => Reply::Array([Reply::Status("siblings".to_owned())].into_iter().chain(values).collect()),
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the workload only uses integer scores")]
+fn decode(stored: &Bytes) -> Value {
+    let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+    match collection::Value::decode(stored).unwrap() {
+        collection::Value::String(bytes) => Value::String(bytes.to_vec()),
+        collection::Value::Hash(fields) => {
+            Value::Hash(fields.iter().map(|(field, value)| (text(field), text(value))).collect())
+        }
+        collection::Value::Set(members) => Value::Set(members.iter().map(text).collect()),
+        collection::Value::List(elements) => Value::List(elements.iter().map(text).collect()),
+        collection::Value::SortedSet(members) => {
+            Value::SortedSet(members.iter().map(|(score, member)| (text(member), *score as i64)).collect())
+        }
+    }
+}
