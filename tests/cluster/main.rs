@@ -7,7 +7,11 @@ mod certs;
 #[path = "../support/gossip.rs"]
 mod gossip;
 mod inprocess;
+#[path = "../support/linearizability/mod.rs"]
+mod linearizability;
 mod redis;
+#[path = "../support/resp.rs"]
+mod resp_client;
 #[path = "../support/steady.rs"]
 mod steady;
 
@@ -29,6 +33,7 @@ mod dev;
 mod doctor;
 mod exposition;
 mod failure;
+mod linearizable;
 mod manual;
 mod membership;
 mod ownership;
