@@ -3,22 +3,28 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rand::Rng;
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::serve::Serve;
 use crate::node::served::Asker;
-use crate::types::{Bucket, Namespace, NodeId, TraceId};
+use crate::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
 use crate::version::RequestId;
 use crate::view::ClusterView;
+use crate::wire::blob::Blob;
+use crate::wire::command::{Change, CommandRequest, Effect, Entry, Expiry, Inputs, Interpreter};
 use crate::wire::rpc::{
-    GetDone, GetRequest, PutDone, PutRequest, Reply, Request, ScanDone, ScanRequest, ServeError, Traced, WriteMode,
+    GetDone, GetRequest, PutDone, PutItem, PutRequest, Reply, Request, ScanDone, ScanRequest, ServeError, Traced,
+    WriteMode,
 };
 
 /// A client of such a listener.
@@ -46,6 +52,9 @@ struct Inner {
     serve: Serve,
     session: u64,
     sequence: AtomicU64,
+    interpreter: OnceLock<Interpreter>,
+    /// Serializes the commands on the keys of a bucket, so that they do not conflict with each other.
+    locks: Vec<Mutex<()>>,
 }
 
 impl std::fmt::Debug for Local {
@@ -57,7 +66,14 @@ impl std::fmt::Debug for Local {
 impl Local {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let session = core.env.rng("local").next_u64();
-        Self(Arc::new(Inner { serve: Serve(core), session, sequence: AtomicU64::new(0) }))
+        let locks = (0..1024).map(|_| Mutex::new(())).collect();
+        Self(Arc::new(Inner {
+            serve: Serve(core),
+            session,
+            sequence: AtomicU64::new(0),
+            interpreter: OnceLock::new(),
+            locks,
+        }))
     }
 
     fn core(&self) -> &Arc<Core> {
@@ -107,6 +123,67 @@ impl Local {
         match self.serve(party, mode.request(put), bytes, deadline).await {
             Reply::Put(outcomes) => Ok(outcomes),
             other => Err(refused(other)),
+        }
+    }
+
+    /// Registers the function that runs commands. Only the first call has an effect.
+    pub fn set_interpreter(&self, interpreter: Interpreter) {
+        self.0.interpreter.get_or_init(|| interpreter);
+    }
+
+    /// Runs a read-modify-write command atomically and returns its reply.
+    ///
+    /// # Errors
+    /// When the command failed or its outcome is unknown. The caller may resend the command only if the error rules out
+    /// that it was applied.
+    pub async fn execute(
+        &self,
+        party: &Party,
+        request: CommandRequest,
+        deadline: Instant,
+    ) -> Result<Bytes, ServeError> {
+        let CommandRequest { namespace, key, command, w } = request;
+        let missing = || ServeError::Internal("the response has no outcome".to_owned());
+        let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
+        let interpret = self.0.interpreter.get();
+        let interpret = interpret.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))?;
+
+        let lock = &self.0.locks[self.bucket(&namespace, &key).0 as usize % self.0.locks.len()];
+        let _guard = timeout_at(deadline, lock.lock()).await.map_err(|_| contended())?;
+
+        let r = Some(Consistency::Quorum);
+        let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
+        let found = self.get(party, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
+        let GetDone { siblings, context } = found.map_err(|error| match error {
+            // Nothing has been written yet.
+            ServeError::Deadline(reason) => ServeError::Unavailable(reason),
+            error => error,
+        })?;
+
+        let newest = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
+        let current = newest.map(|sibling| Entry { value: sibling.value.0, expires_at: sibling.expires_at });
+        let env = &self.core().env;
+        let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
+        let Effect { change, reply } =
+            interpret(Inputs { command: &command.0, current: current.as_ref(), now_ms, seed });
+
+        let (value, until) = match change {
+            Change::Keep => return Ok(reply),
+            Change::Delete => (None, None),
+            Change::Put { value, expiry: Expiry::NamespaceDefault } => (Some(Blob(value)), None),
+            Change::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
+            Change::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
+        };
+        let ttl = until.flatten().map(|at| std::time::Duration::from_millis(at.saturating_sub(now_ms)));
+        let condition = Some(Condition::IfCurrent);
+        let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
+        let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
+
+        let outcomes = self.put(party, put, WriteMode { replaces: false, until }, deadline).await;
+        match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
+            Ok(_) => Ok(reply),
+            Err(ServeError::Condition(_)) => Err(contended()),
+            Err(error) => Err(error),
         }
     }
 

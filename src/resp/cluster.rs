@@ -8,11 +8,11 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use ring::digest;
 
-use crate::resp::ask::CommandScope;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::words::is;
 use crate::types::NodeName;
@@ -29,10 +29,10 @@ struct Seen {
     slots: RangeInclusive<u16>,
 }
 
-pub(super) async fn cluster(ask: CommandScope, words: Words) -> Answer {
+pub(super) async fn cluster(scope: CommandScope, words: Words) -> Answer {
     let what = &words[1];
     let rest = &words[2..];
-    let server = &ask.server;
+    let server = &scope.server;
     match rest {
         [] if is(what, "slots") => Ok(Reply::Array(nodes(server).iter().map(slots_row).collect())),
         [] if is(what, "shards") => Ok(Reply::Array(nodes(server).iter().map(shard).collect())),

@@ -22,17 +22,19 @@ use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use tokio::io::ReadBuf;
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::resp::ask::CommandScope;
 use crate::resp::parse::ParseError;
 use crate::resp::parse::Parser;
 use crate::resp::parse::Words;
 use crate::resp::refusals;
+use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
 use crate::resp::room::Room;
+use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::standing::Answers;
 use crate::resp::table;
@@ -107,6 +109,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         held_up: None,
         answered: 0,
         unread: 0,
+        pipeline_len: 0,
     };
 
     let ended = connection.run().await;
@@ -134,6 +137,8 @@ struct Connection<S> {
     answered: u64,
     /// Bytes of commands that have not come to their end.
     unread: usize,
+    /// The number of commands received since the connection was last idle.
+    pipeline_len: usize,
     room: Arc<Room>,
 }
 
@@ -149,6 +154,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.flush().await?;
                 if self.session.closes {
                     return self.finish().await;
+                }
+                if self.is_drained() {
+                    self.pipeline_len = 0;
                 }
             }
 
@@ -203,6 +211,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn look_up(&mut self, words: Words) {
+        self.pipeline_len = self.pipeline_len.saturating_add(1);
         if let Some(reply) = self.transaction.intercept(&words) {
             return self.answer(reply);
         }
@@ -229,27 +238,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 let answer = run(&mut self.session, &words);
                 self.answer(answer.into());
             }
-            Run::Later(run) => {
-                let server = self.session.server.clone();
-                let standing = self.session.standing.clone();
-                let deadline = Instant::now() + server.settings.patience;
-                let resp3 = standing.resp3;
-                let is_wanted = self.is_wanted();
-                let room = self.room.clone();
-                let number = self.answered + self.claims.len() as u64;
-
-                room.add(claim.bytes);
-                let answer = run(CommandScope { server, standing, deadline, room: room.clone(), number }, words);
-                let answered = answer.map(move |answer| {
-                    let (reply, bytes) = Reply::from(answer).within_bounds();
-                    room.add(bytes);
-                    Answered { reply, bytes, resp3, is_wanted }
-                });
-
-                self.under_way.push_back(answered.boxed());
-                self.claims.push_back(claim);
-            }
+            Run::Later(run) | Run::Composite(run, _) => self.submit(claim, |scope| run(scope, words)),
+            // Argument errors are reported without contacting an owner.
+            Run::Update(parse) => match parse(&words).map(drop) {
+                Ok(()) => self.submit(claim, |scope| async move { scope.update(&words[1], &words).await }),
+                Err(refusal) => self.answer(Reply::Refusal(refusal)),
+            },
         }
+    }
+
+    /// Adds a command that uses the store to the commands in progress.
+    fn submit<F: Future<Output = Answer> + Send + 'static>(
+        &mut self,
+        claim: Claim,
+        run: impl FnOnce(CommandScope) -> F,
+    ) {
+        let server = self.session.server.clone();
+        let standing = self.session.standing.clone();
+        let deadline = Instant::now() + server.settings.patience;
+        let resp3 = standing.resp3;
+        let is_wanted = self.is_wanted();
+        let room = self.room.clone();
+        let number = self.answered + self.claims.len() as u64;
+
+        room.add(claim.bytes);
+        let answer = run(CommandScope { server, standing, deadline, room: room.clone(), number });
+        let answered = answer.map(move |answer| {
+            let (reply, bytes) = Reply::from(answer).within_bounds();
+            room.add(bytes);
+            Answered { reply, bytes, resp3, is_wanted }
+        });
+
+        self.under_way.push_back(answered.boxed());
+        self.claims.push_back(claim);
     }
 
     /// Answers at once, after what came before.
@@ -294,7 +315,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Takes an answer and those that are ready behind it, and sends them.
-    async fn take(&mut self, answered: Answered) -> io::Result<()> {
+    async fn take(&mut self, mut answered: Answered) -> io::Result<()> {
+        // Client libraries resend a whole pipeline after `TRYAGAIN`, which would repeat its other writes.
+        if let Reply::Refusal(refusal) = &mut answered.reply
+            && let Some(try_again) = refusal.as_try_again()
+            && self.is_only_command().await?
+        {
+            *refusal = try_again;
+        }
+
         self.write_first(answered);
         if !self.under_way.is_empty() {
             // Those that were begun together mostly end together: they go out in one piece.
@@ -306,7 +335,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         {
             self.write_first(answered);
         }
+
+        if self.pipeline_len > 1 {
+            // Input that arrives before these replies are sent belongs to the same pipeline.
+            self.read_available()?;
+        }
         self.flush().await
+    }
+
+    /// Returns whether the command that just completed is the only one that the client has sent and not had answered.
+    async fn is_only_command(&mut self) -> io::Result<bool> {
+        if self.pipeline_len != 1 {
+            return Ok(false);
+        }
+        // Yielding lets the runtime notice that the socket has become readable.
+        tokio::task::yield_now().await;
+        self.read_available()?;
+        Ok(self.is_drained())
+    }
+
+    /// Returns whether nothing remains of the received input: every command is complete and none is partly read.
+    fn is_drained(&self) -> bool {
+        self.under_way.is_empty() && self.held_up.is_none() && self.input.is_empty() && !self.parser.is_within()
+    }
+
+    /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input, and
+    /// also sees the end of the stream again.
+    fn read_available(&mut self) -> io::Result<()> {
+        if self.is_drained() {
+            // Without `unconstrained`, an exhausted task budget would make a readable socket look empty.
+            unconstrained(read(&mut self.stream, &mut self.input)).now_or_never().transpose()?;
+        }
+        Ok(())
     }
 
     async fn flush(&mut self) -> io::Result<()> {

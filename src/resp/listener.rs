@@ -30,6 +30,7 @@ use crate::net::grants::Verbs;
 use crate::node::Local;
 use crate::node::Party;
 use crate::resp::connection;
+use crate::resp::interpreter::interpret;
 use crate::resp::server::Server;
 use crate::resp::server::Settings;
 use crate::resp::session::Session;
@@ -99,7 +100,7 @@ impl Redis {
 
     /// Serves clients of this node in the scope of `env` until it is stopped.
     pub fn serve(self, node: Local, settings: Settings, env: &Env) {
-        let server = Server::new(node, settings, self.address.port(), env);
+        let server = Server::new(node, interpret, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));
     }
 }
@@ -111,7 +112,7 @@ pub struct StreamListener(Arc<Server>);
 impl StreamListener {
     /// Creates a listener whose connections run in the scope of `env`.
     pub fn new(node: Local, settings: Settings, port: u16, env: &Env) -> Self {
-        Self(Server::new(node, settings, port, env))
+        Self(Server::new(node, interpret, settings, port, env))
     }
 
     /// Serves `stream` in the background as an unencrypted connection from `address`.

@@ -1,30 +1,35 @@
 //! The node as a Redis server: a listener for clients of Redis's protocol, whose commands go to this node's
 //! coordinator.
 //!
-//! `parse` reads commands and `reply` writes answers; `connection` keeps them in order; `table` says who carries a
-//! command out: `session` what concerns the connection, `commands` what needs the store, which they reach through
-//! `ask`. Nothing here knows replicas or other nodes: to the node these are clients as any other
-//! ([`crate::node::Local`]).
+//! `parse` decodes commands, `reply` encodes responses, and `connection` keeps both in order. `table` maps each command
+//! to its handler: `session` has those that concern the connection, and `commands` those that need the store, which
+//! they reach through `scope`. A read-modify-write command is a pure function (`update`) that is sent to an owner of
+//! its key (`envelope`) and runs there (`interpreter`). This module knows nothing about replicas: it is a client of
+//! [`crate::node::Local`].
 
-mod ask;
 mod cluster;
 mod commands;
 mod connection;
 mod decimal;
+mod envelope;
+mod interpreter;
 mod listener;
 mod parse;
 mod refusals;
 mod reply;
 mod room;
+mod scope;
 mod server;
 mod session;
 mod standing;
 mod table;
 mod tls;
 mod transaction;
+mod update;
 mod users;
 mod words;
 
+pub use interpreter::interpret;
 pub use listener::Redis;
 pub use listener::RedisError;
 pub use listener::StreamListener;

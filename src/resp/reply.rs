@@ -33,8 +33,10 @@ pub(super) enum Reply {
     Pairs(Vec<(Reply, Reply)>),
     /// Different things in no order.
     Set(Vec<Reply>),
-    /// Why not.
+    /// An error.
     Refusal(Refusal),
+    /// A reply that an owner of the key has already encoded in the client's protocol version. It is never an error.
+    Encoded(Bytes),
 }
 
 /// Why a command was not carried out: a word by which programs tell it, and text for people.
@@ -60,20 +62,44 @@ impl Refusal {
         Self(Cow::Owned(format!("ERR {text}")))
     }
 
-    /// What the store says, under the word that tells a program what it can do: `TRYAGAIN` when nothing was done and
-    /// trying again may help, `UNCERTAIN` when a write may have happened.
-    pub(super) fn from_store(error: &ServeError, writes: bool) -> Self {
-        let word = match error {
-            error if writes && may_have_happened(error) => "UNCERTAIN",
+    /// Converts the error of a request that changed nothing. A transient error gets the prefix `UNAVAILABLE`.
+    pub(super) fn from_read(error: &ServeError) -> Self {
+        let prefix = match error {
             ServeError::Forbidden(_) => "NOPERM",
-            error if error.is_retryable() => "TRYAGAIN",
+            error if error.is_retryable() => "UNAVAILABLE",
             _ => "ERR",
         };
-        Self(Cow::Owned(format!("{word} {error}")))
+        Self(Cow::Owned(format!("{prefix} {error}")))
+    }
+
+    /// Converts the error of a write. The prefix is `UNCERTAIN` if the write may have been applied.
+    pub(super) fn from_write(error: &ServeError) -> Self {
+        if may_have_happened(error) { Self(Cow::Owned(format!("UNCERTAIN {error}"))) } else { Self::from_read(error) }
+    }
+
+    /// Returns whether the command may have been applied despite this error.
+    pub(super) fn is_uncertain(&self) -> bool {
+        self.0.starts_with("UNCERTAIN ")
+    }
+
+    /// Turns the error for one key into the error for a multi-key command, which is `UNCERTAIN` if the command has
+    /// changed another key or may have done so.
+    pub(super) fn uncertain_if(self, changed_other_keys: bool) -> Self {
+        if !changed_other_keys || self.is_uncertain() {
+            return self;
+        }
+        let reason = self.0.split_once(' ').map_or(&*self.0, |(_, reason)| reason);
+        Self(Cow::Owned(format!("UNCERTAIN the command may have been applied to some of its keys: {reason}")))
+    }
+
+    /// Returns the `TRYAGAIN` form of an `UNAVAILABLE` error. Both mean that the command was not applied, but client
+    /// libraries react to `TRYAGAIN` by resending the whole pipeline.
+    pub(super) fn as_try_again(&self) -> Option<Self> {
+        self.0.strip_prefix("UNAVAILABLE ").map(|reason| Self(Cow::Owned(format!("TRYAGAIN {reason}"))))
     }
 }
 
-/// Whether a write that failed so may have been applied all the same.
+/// Returns whether a write may have been applied despite this error.
 pub(super) fn may_have_happened(error: &ServeError) -> bool {
     match error {
         ServeError::Quorum(quorum) => quorum.may_appear,
@@ -96,6 +122,25 @@ impl From<Answer> for Reply {
 
 impl Reply {
     pub(super) const OK: Self = Self::Simple("OK");
+
+    /// Wraps the reply of the interpreter, and extracts the error if the reply is one.
+    pub(super) fn from_encoded(encoded: Bytes) -> Answer {
+        match encoded.strip_suffix(b"\r\n") {
+            Some([b'-', text @ ..]) => Err(Refusal(String::from_utf8_lossy(text).into_owned().into())),
+            Some([_, ..]) => Ok(Self::Encoded(encoded)),
+            _ => Err(Refusal::of("UNCERTAIN the node that ran the command sent a malformed reply")),
+        }
+    }
+
+    /// Returns whether this reply is `expected` in the encoding of either protocol version.
+    pub(super) fn encodes(&self, expected: &Self) -> bool {
+        let Self::Encoded(encoded) = self else { return false };
+        [false, true].into_iter().any(|resp3| {
+            let mut bytes = Vec::new();
+            expected.write(&mut bytes, resp3);
+            *encoded == bytes
+        })
+    }
 
     /// Text that the protocol carries as bytes.
     pub(super) fn word(text: &str) -> Self {
@@ -127,7 +172,7 @@ impl Reply {
         const HEAD: usize = 16;
         let all = |items: &[Self]| items.iter().map(Self::size).sum::<usize>();
         let within = match self {
-            Self::Bulk(bytes) => bytes.len(),
+            Self::Bulk(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Text(text) => text.len(),
             Self::Array(items) | Self::Set(items) => all(items),
             Self::Map(pairs) | Self::Pairs(pairs) => pairs.iter().map(|(one, other)| one.size() + other.size()).sum(),
@@ -187,7 +232,8 @@ impl Reply {
                     value.write(to, resp3);
                 }
             }
-            // A line has one end.
+            Self::Encoded(bytes) => to.extend_from_slice(bytes),
+            // A line break inside the message would end the reply early.
             Self::Refusal(Refusal(text)) => line(to, b'-', text.replace(['\r', '\n'], " ").as_bytes()),
         }
     }

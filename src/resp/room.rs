@@ -88,7 +88,9 @@ impl Room {
             return Ok(());
         }
         let most = limits::REDIS_HELD_MAX;
-        Err(Refusal(format!("TRYAGAIN this node holds {most} bytes of commands and answers of Redis clients").into()))
+        Err(Refusal(
+            format!("UNAVAILABLE this node holds {most} bytes of commands and answers of Redis clients").into(),
+        ))
     }
 }
 

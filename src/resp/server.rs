@@ -7,8 +7,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::env::Env;
@@ -16,10 +14,7 @@ use crate::meter::Gauge;
 use crate::node::Local;
 use crate::resp::users::Users;
 use crate::types::Namespace;
-
-/// Turns that commands take which read, change and write a key: one for each part of its hash, so that those of one
-/// node do not get in each other's way.
-const TURNS: usize = 1024;
+use crate::wire::command::Interpreter;
 
 /// Minimum interval between two warnings about HTTP requests, in seconds.
 const HTTP_WARNING_INTERVAL_S: u64 = 60;
@@ -44,7 +39,6 @@ pub(super) struct Server {
     /// The scope of the connections.
     pub(super) env: Env,
     pub(super) settings: Settings,
-    pub(super) turns: Vec<Mutex<()>>,
     /// The port that it listens on.
     pub(super) port: u16,
     pub(super) started: Instant,
@@ -61,12 +55,13 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn new(local: Local, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
+    /// Creates the shared state and registers `interpreter` with the node.
+    pub(super) fn new(local: Local, interpreter: Interpreter, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
+        local.set_interpreter(interpreter);
         Arc::new(Self {
             local,
             env: env.clone(),
             settings,
-            turns: (0..TURNS).map(|_| Mutex::new(())).collect(),
             port,
             started: Instant::now(),
             connections: Gauge::default(),
@@ -99,11 +94,5 @@ impl Server {
     pub(super) fn database(&self, number: usize) -> &Namespace {
         // What was selected is there; there is at least one.
         self.settings.databases.get(number).unwrap_or(&self.settings.databases[0])
-    }
-
-    /// The turn of a key.
-    pub(super) fn turn(&self, namespace: &Namespace, key: &Bytes) -> &Mutex<()> {
-        let bucket = usize::try_from(self.local.bucket(namespace, key).0).unwrap_or(0);
-        &self.turns[bucket % TURNS]
     }
 }

@@ -5,7 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::resp::ask::CommandScope;
 use crate::resp::cluster;
 use crate::resp::commands::bits;
 use crate::resp::commands::dump;
@@ -23,8 +22,10 @@ use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
 use crate::resp::session;
 use crate::resp::session::Session;
+use crate::resp::update::ParseUpdate;
 use crate::resp::words::integer;
 use crate::resp::words::is;
 
@@ -54,13 +55,30 @@ pub(super) enum Does {
     Write,
 }
 
-/// Who carries a command out.
+/// The asynchronous handler of a command that uses the store.
+pub(super) type Handler = fn(CommandScope, Words) -> BoxFuture<'static, Answer>;
+
+/// The way in which a command runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Run {
-    /// At once; it may change what later commands of the connection go by.
+    /// Runs immediately, and may change the state of the connection for later commands.
     Now(fn(&mut Session, &Words) -> Answer),
-    /// With the store.
-    Later(fn(CommandScope, Words) -> BoxFuture<'static, Answer>),
+    /// Runs at the listener, with reads and plain writes.
+    Later(Handler),
+    /// Runs atomically at an owner of the key, which is the first argument.
+    Update(ParseUpdate),
+    /// Starts at the listener. The handler may send the command, with one key at a time, to an owner as an update.
+    Composite(Handler, ParseUpdate),
+}
+
+impl Run {
+    /// Returns the function that runs at an owner of the key, if the command has one.
+    pub(super) fn update(self) -> Option<ParseUpdate> {
+        match self {
+            Self::Update(parse) | Self::Composite(_, parse) => Some(parse),
+            Self::Now(_) | Self::Later(_) => None,
+        }
+    }
 }
 
 impl Command {
@@ -170,7 +188,12 @@ const fn now(name: &'static str, arity: i32, run: fn(&mut Session, &Words) -> An
     Command { name, arity, does: Does::Nothing, keys: (0, 0, 0), run: Run::Now(run) }
 }
 
-/// A row of a command that needs the store.
+/// Builds the row of a read-modify-write command on one key.
+const fn update(name: &'static str, arity: i32, parse: ParseUpdate) -> Command {
+    Command { name, arity, does: Does::Write, keys: (1, 1, 1), run: Run::Update(parse) }
+}
+
+/// Builds the row of a command with a [`Handler`], and optionally an update function.
 macro_rules! row {
     ($name:literal, $arity:literal, $does:ident, $keys:tt, $run:path) => {
         Command {
@@ -178,14 +201,23 @@ macro_rules! row {
             arity: $arity,
             does: Does::$does,
             keys: $keys,
-            run: Run::Later(|ask, words| Box::pin($run(ask, words))),
+            run: Run::Later(|scope, words| Box::pin($run(scope, words))),
+        }
+    };
+    ($name:literal, $arity:literal, $does:ident, $keys:tt, $run:path, $update:path) => {
+        Command {
+            name: $name,
+            arity: $arity,
+            does: Does::$does,
+            keys: $keys,
+            run: Run::Composite(|scope, words| Box::pin($run(scope, words)), $update),
         }
     };
 }
 
 #[rustfmt::skip]
 static COMMANDS: &[Command] = &[
-    row!("append", 3, Write, (1, 1, 1), strings::append),
+    update("append", 3, strings::append),
     now("asking", 1, session::ok),
     now("auth", -2, session::auth),
     row!("bitcount", -2, Read, (1, 1, 1), bits::bitcount),
@@ -196,68 +228,68 @@ static COMMANDS: &[Command] = &[
     now("consistency", -1, session::consistency),
     row!("copy", -3, Write, (1, 2, 1), keys::copy),
     row!("dbsize", 1, Read, (0, 0, 0), keys::dbsize),
-    row!("decr", 2, Write, (1, 1, 1), strings::decr),
-    row!("decrby", 3, Write, (1, 1, 1), strings::decrby),
-    row!("del", -2, Write, (1, -1, 1), keys::del),
+    update("decr", 2, strings::decr),
+    update("decrby", 3, strings::decrby),
+    row!("del", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     row!("dump", 2, Read, (1, 1, 1), dump::dump),
     now("echo", 2, session::echo),
     row!("exists", -2, Read, (1, -1, 1), keys::exists),
-    row!("expire", -3, Write, (1, 1, 1), expiry::expire),
-    row!("expireat", -3, Write, (1, 1, 1), expiry::expireat),
+    update("expire", -3, expiry::expire),
+    update("expireat", -3, expiry::expireat),
     row!("expiretime", 2, Read, (1, 1, 1), expiry::expiretime),
     row!("flushall", -1, Write, (0, 0, 0), keys::flushall),
     row!("flushdb", -1, Write, (0, 0, 0), keys::flushdb),
     now("function", -2, session::scripts),
     row!("get", 2, Read, (1, 1, 1), strings::get),
     row!("getbit", 3, Read, (1, 1, 1), bits::getbit),
-    row!("getdel", 2, Write, (1, 1, 1), strings::getdel),
-    row!("getex", -2, Write, (1, 1, 1), strings::getex),
+    update("getdel", 2, strings::getdel),
+    row!("getex", -2, Write, (1, 1, 1), strings::getex, strings::getex_update),
     row!("getrange", 4, Read, (1, 1, 1), strings::getrange),
-    row!("getset", 3, Write, (1, 1, 1), strings::getset),
-    row!("hdel", -3, Write, (1, 1, 1), hashes::hdel),
+    update("getset", 3, strings::getset),
+    update("hdel", -3, hashes::hdel),
     now("hello", -1, session::hello),
     row!("hexists", 3, Read, (1, 1, 1), hashes::hexists),
     row!("hget", 3, Read, (1, 1, 1), hashes::hget),
     row!("hgetall", 2, Read, (1, 1, 1), hashes::hgetall),
-    row!("hincrby", 4, Write, (1, 1, 1), hashes::hincrby),
-    row!("hincrbyfloat", 4, Write, (1, 1, 1), hashes::hincrbyfloat),
+    update("hincrby", 4, hashes::hincrby),
+    update("hincrbyfloat", 4, hashes::hincrbyfloat),
     row!("hkeys", 2, Read, (1, 1, 1), hashes::hkeys),
     row!("hlen", 2, Read, (1, 1, 1), hashes::hlen),
     row!("hmget", -3, Read, (1, 1, 1), hashes::hmget),
-    row!("hmset", -4, Write, (1, 1, 1), hashes::hmset),
+    update("hmset", -4, hashes::hmset),
     row!("hrandfield", -2, Read, (1, 1, 1), hashes::hrandfield),
     row!("hscan", -3, Read, (1, 1, 1), hashes::hscan),
-    row!("hset", -4, Write, (1, 1, 1), hashes::hset),
-    row!("hsetnx", 4, Write, (1, 1, 1), hashes::hsetnx),
+    update("hset", -4, hashes::hset),
+    update("hsetnx", 4, hashes::hsetnx),
     row!("hstrlen", 3, Read, (1, 1, 1), hashes::hstrlen),
     row!("hvals", 2, Read, (1, 1, 1), hashes::hvals),
-    row!("incr", 2, Write, (1, 1, 1), strings::incr),
-    row!("incrby", 3, Write, (1, 1, 1), strings::incrby),
-    row!("incrbyfloat", 3, Write, (1, 1, 1), strings::incrbyfloat),
+    update("incr", 2, strings::incr),
+    update("incrby", 3, strings::incrby),
+    update("incrbyfloat", 3, strings::incrbyfloat),
     now("info", -1, session::info),
     row!("keys", 2, Read, (0, 0, 0), keys::keys),
     row!("lcs", -3, Read, (1, 2, 1), lcs::lcs),
     row!("lindex", 3, Read, (1, 1, 1), lists::lindex),
-    row!("linsert", 5, Write, (1, 1, 1), lists::linsert),
+    update("linsert", 5, lists::linsert),
     row!("llen", 2, Read, (1, 1, 1), lists::llen),
-    row!("lmove", 5, Write, (1, 2, 1), lists::lmove),
-    row!("lmpop", -4, Write, (0, 1, 0), joins::lmpop),
-    row!("lpop", -2, Write, (1, 1, 1), lists::lpop),
+    Command { keys: (1, 2, 1), ..update("lmove", 5, lists::lmove) },
+    row!("lmpop", -4, Write, (0, 1, 0), joins::lmpop, joins::lmpop_update),
+    update("lpop", -2, lists::lpop),
     row!("lpos", -3, Read, (1, 1, 1), lists::lpos),
-    row!("lpush", -3, Write, (1, 1, 1), lists::lpush),
-    row!("lpushx", -3, Write, (1, 1, 1), lists::lpushx),
+    update("lpush", -3, lists::lpush),
+    update("lpushx", -3, lists::lpushx),
     row!("lrange", 4, Read, (1, 1, 1), lists::lrange),
-    row!("lrem", 4, Write, (1, 1, 1), lists::lrem),
-    row!("lset", 4, Write, (1, 1, 1), lists::lset),
-    row!("ltrim", 4, Write, (1, 1, 1), lists::ltrim),
+    update("lrem", 4, lists::lrem),
+    update("lset", 4, lists::lset),
+    update("ltrim", 4, lists::ltrim),
     row!("memory", -2, Read, (2, 2, 1), keys::memory),
     row!("mget", -2, Read, (1, -1, 1), strings::mget),
     row!("mset", -3, Write, (1, -1, 2), strings::mset),
     row!("msetnx", -3, Write, (1, -1, 2), strings::msetnx),
     row!("object", -2, Read, (2, 2, 1), keys::object),
-    row!("persist", 2, Write, (1, 1, 1), expiry::persist),
-    row!("pexpire", -3, Write, (1, 1, 1), expiry::pexpire),
-    row!("pexpireat", -3, Write, (1, 1, 1), expiry::pexpireat),
+    update("persist", 2, expiry::persist),
+    update("pexpire", -3, expiry::pexpire),
+    update("pexpireat", -3, expiry::pexpireat),
     row!("pexpiretime", 2, Read, (1, 1, 1), expiry::pexpiretime),
     now("ping", -1, session::ping),
     row!("psetex", 4, Write, (1, 1, 1), strings::psetex),
@@ -268,31 +300,31 @@ static COMMANDS: &[Command] = &[
     now("readwrite", 1, session::ok),
     now("reset", 1, session::reset),
     row!("restore", -4, Write, (1, 1, 1), dump::restore),
-    row!("rpop", -2, Write, (1, 1, 1), lists::rpop),
-    row!("rpoplpush", 3, Write, (1, 2, 1), lists::rpoplpush),
-    row!("rpush", -3, Write, (1, 1, 1), lists::rpush),
-    row!("rpushx", -3, Write, (1, 1, 1), lists::rpushx),
-    row!("sadd", -3, Write, (1, 1, 1), sets::sadd),
+    update("rpop", -2, lists::rpop),
+    Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rpoplpush) },
+    update("rpush", -3, lists::rpush),
+    update("rpushx", -3, lists::rpushx),
+    update("sadd", -3, sets::sadd),
     row!("scan", -2, Read, (0, 0, 0), keys::scan),
     row!("scard", 2, Read, (1, 1, 1), sets::scard),
     now("script", -2, session::scripts),
     row!("sdiff", -2, Read, (1, -1, 1), sets::sdiff),
     row!("sdiffstore", -3, Write, (1, -1, 1), sets::sdiffstore),
     now("select", 2, session::select),
-    row!("set", -3, Write, (1, 1, 1), strings::set),
-    row!("setbit", 4, Write, (1, 1, 1), bits::setbit),
+    row!("set", -3, Write, (1, 1, 1), strings::set, strings::set_update),
+    update("setbit", 4, bits::setbit),
     row!("setex", 4, Write, (1, 1, 1), strings::setex),
     row!("setnx", 3, Write, (1, 1, 1), strings::setnx),
-    row!("setrange", 4, Write, (1, 1, 1), strings::setrange),
+    update("setrange", 4, strings::setrange),
     row!("sinter", -2, Read, (1, -1, 1), sets::sinter),
     row!("sintercard", -3, Read, (0, 1, 0), sets::sintercard),
     row!("sinterstore", -3, Write, (1, -1, 1), sets::sinterstore),
     row!("sismember", 3, Read, (1, 1, 1), sets::sismember),
     row!("smembers", 2, Read, (1, 1, 1), sets::smembers),
     row!("smismember", -3, Read, (1, 1, 1), sets::smismember),
-    row!("spop", -2, Write, (1, 1, 1), sets::spop),
+    update("spop", -2, sets::spop),
     row!("srandmember", -2, Read, (1, 1, 1), sets::srandmember),
-    row!("srem", -3, Write, (1, 1, 1), sets::srem),
+    update("srem", -3, sets::srem),
     row!("sscan", -3, Read, (1, 1, 1), sets::sscan),
     row!("strlen", 2, Read, (1, 1, 1), strings::strlen),
     row!("substr", 4, Read, (1, 1, 1), strings::getrange),
@@ -302,32 +334,32 @@ static COMMANDS: &[Command] = &[
     row!("touch", -2, Read, (1, -1, 1), keys::exists),
     row!("ttl", 2, Read, (1, 1, 1), expiry::ttl),
     row!("type", 2, Read, (1, 1, 1), keys::kind),
-    row!("unlink", -2, Write, (1, -1, 1), keys::del),
+    row!("unlink", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     row!("wait", 3, Nothing, (0, 0, 0), keys::wait),
-    row!("zadd", -4, Write, (1, 1, 1), scores::zadd),
+    update("zadd", -4, scores::zadd),
     row!("zcard", 2, Read, (1, 1, 1), scores::zcard),
     row!("zcount", 4, Read, (1, 1, 1), ranges::zcount),
     row!("zdiff", -3, Read, (0, 1, 0), joins::zdiff),
     row!("zdiffstore", -4, Write, (1, 2, 0), joins::zdiffstore),
-    row!("zincrby", 4, Write, (1, 1, 1), scores::zincrby),
+    update("zincrby", 4, scores::zincrby),
     row!("zinter", -3, Read, (0, 1, 0), joins::zinter),
     row!("zintercard", -3, Read, (0, 1, 0), joins::zintercard),
     row!("zinterstore", -4, Write, (1, 2, 0), joins::zinterstore),
     row!("zlexcount", 4, Read, (1, 1, 1), ranges::zlexcount),
-    row!("zmpop", -4, Write, (0, 1, 0), joins::zmpop),
+    row!("zmpop", -4, Write, (0, 1, 0), joins::zmpop, joins::zmpop_update),
     row!("zmscore", -3, Read, (1, 1, 1), scores::zmscore),
-    row!("zpopmax", -2, Write, (1, 1, 1), scores::zpopmax),
-    row!("zpopmin", -2, Write, (1, 1, 1), scores::zpopmin),
+    update("zpopmax", -2, scores::zpopmax),
+    update("zpopmin", -2, scores::zpopmin),
     row!("zrandmember", -2, Read, (1, 1, 1), scores::zrandmember),
     row!("zrange", -4, Read, (1, 1, 1), ranges::zrange),
     row!("zrangebylex", -4, Read, (1, 1, 1), ranges::zrangebylex),
     row!("zrangebyscore", -4, Read, (1, 1, 1), ranges::zrangebyscore),
     row!("zrangestore", -5, Write, (1, 2, 1), ranges::zrangestore),
     row!("zrank", 3, Read, (1, 1, 1), scores::zrank),
-    row!("zrem", -3, Write, (1, 1, 1), scores::zrem),
-    row!("zremrangebylex", 4, Write, (1, 1, 1), ranges::zremrangebylex),
-    row!("zremrangebyrank", 4, Write, (1, 1, 1), ranges::zremrangebyrank),
-    row!("zremrangebyscore", 4, Write, (1, 1, 1), ranges::zremrangebyscore),
+    update("zrem", -3, scores::zrem),
+    update("zremrangebylex", 4, ranges::zremrangebylex),
+    update("zremrangebyrank", 4, ranges::zremrangebyrank),
+    update("zremrangebyscore", 4, ranges::zremrangebyscore),
     row!("zrevrange", -4, Read, (1, 1, 1), ranges::zrevrange),
     row!("zrevrangebylex", -4, Read, (1, 1, 1), ranges::zrevrangebylex),
     row!("zrevrangebyscore", -4, Read, (1, 1, 1), ranges::zrevrangebyscore),

@@ -4,6 +4,7 @@ pub mod about;
 pub mod backup;
 pub mod blob;
 pub mod changes;
+pub mod command;
 pub mod examine;
 #[cfg(test)]
 mod golden;

@@ -175,8 +175,10 @@ async fn start(
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), &context.env).await?;
     desk.open(node.observer());
     let clients = context.env.child();
-    if let Some((listener, settings)) = redis {
-        listener.serve(node.local(), settings, &clients);
+    match redis {
+        Some((listener, settings)) => listener.serve(node.local(), settings, &clients),
+        // The listeners of other nodes send commands to the owners of a key.
+        None => node.local().set_interpreter(crate::resp::interpret),
     }
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,

@@ -7,14 +7,16 @@ use bytes::BytesMut;
 
 use crate::collection::Value;
 use crate::limits;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Write;
 use crate::resp::commands::strings::part;
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::integer;
 use crate::resp::words::is;
 
@@ -26,13 +28,13 @@ fn place(word: &Bytes) -> Result<(usize, u8), Refusal> {
     Ok((offset / 8, 0x80 >> (offset % 8)))
 }
 
-pub(in crate::resp) async fn getbit(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn getbit(scope: CommandScope, words: Words) -> Answer {
     let (at, bit) = place(&words[2])?;
-    let bytes = string(ask.read(&words[1]).await?.value)?.unwrap_or_default();
+    let bytes = string(scope.read(&words[1]).await?.value)?.unwrap_or_default();
     Ok(Reply::yes(bytes.get(at).is_some_and(|byte| byte & bit != 0)))
 }
 
-pub(in crate::resp) async fn setbit(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn setbit(words: &[Bytes]) -> Parsed<'_> {
     let (at, bit) = place(&words[2])?;
     let set = match &words[3][..] {
         b"0" => false,
@@ -40,19 +42,18 @@ pub(in crate::resp) async fn setbit(ask: CommandScope, words: Words) -> Answer {
         _ => return Err(Refusal::of("ERR bit is not an integer or out of range")),
     };
 
-    let answer = ask.change(&words[1], |held| {
-        let old = string(held.value)?.unwrap_or_default();
+    update(move |_, current| {
+        let old = string(current.value)?.unwrap_or_default();
         let mut new = BytesMut::zeroed(old.len().max(at + 1));
         new[..old.len()].copy_from_slice(&old);
         let was = new[at] & bit != 0;
         new[at] = if set { new[at] | bit } else { new[at] & !bit };
         Ok((Write::Value(Value::String(new.freeze())), Reply::yes(was)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn bitcount(ask: CommandScope, words: Words) -> Answer {
-    let Some(bytes) = string(ask.read(&words[1]).await?.value)? else { return Ok(Reply::Integer(0)) };
+pub(in crate::resp) async fn bitcount(scope: CommandScope, words: Words) -> Answer {
+    let Some(bytes) = string(scope.read(&words[1]).await?.value)? else { return Ok(Reply::Integer(0)) };
     let (ends, by_bit) = match &words[2..] {
         [] => ((0, -1), false),
         [first, last] => ((integer(first)?, integer(last)?), false),

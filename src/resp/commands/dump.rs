@@ -4,15 +4,15 @@
 use ring::digest;
 
 use crate::collection::Value;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Life;
 use crate::resp::commands::expiry::Span;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
 use crate::resp::words::integer;
 use crate::resp::words::is;
+use crate::wire::command::Expiry;
 
 /// Bytes of the hash that stands behind the stored form.
 const SEAL: usize = 8;
@@ -21,13 +21,13 @@ fn seal(stored: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, stored).as_ref()[..SEAL].to_vec()
 }
 
-pub(in crate::resp) async fn dump(ask: CommandScope, words: Words) -> Answer {
-    let Some(value) = ask.read(&words[1]).await?.value else { return Ok(Reply::Null) };
+pub(in crate::resp) async fn dump(scope: CommandScope, words: Words) -> Answer {
+    let Some(value) = scope.read(&words[1]).await?.value else { return Ok(Reply::Null) };
     let stored = value.read().encode()?;
     Ok(Reply::Bulk([&stored[..], &seal(&stored)].concat().into()))
 }
 
-pub(in crate::resp) async fn restore(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn restore(scope: CommandScope, words: Words) -> Answer {
     let mut replaces = false;
     let mut span = Span::Millis;
     let mut rest = &words[4..];
@@ -50,9 +50,9 @@ pub(in crate::resp) async fn restore(ask: CommandScope, words: Words) -> Answer 
         };
     }
 
-    let life = match integer(&words[2])? {
-        0 => Life::Endless,
-        1.. => span.life(&ask, &words[2], "restore")?,
+    let expiry = match integer(&words[2])? {
+        0 => Expiry::Never,
+        1.. => span.expiry(scope.now_ms(), &words[2], "restore")?,
         _ => return Err(Refusal::of("ERR Invalid TTL value, must be >= 0")),
     };
 
@@ -63,8 +63,8 @@ pub(in crate::resp) async fn restore(ask: CommandScope, words: Words) -> Answer 
     let value = Value::decode(&stored)?;
 
     if replaces {
-        ask.set(&words[1], value, life).await?;
-    } else if !ask.create(&words[1], value, life).await? {
+        scope.set(&words[1], value, expiry).await?;
+    } else if !scope.create(&words[1], value, expiry).await? {
         return Err(Refusal::of("BUSYKEY Target key name already exists."));
     }
     Ok(Reply::OK)

@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Life;
-use crate::resp::ask::Write;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::integer;
 use crate::resp::words::is;
+use crate::wire::command::Expiry;
 
 /// In which unit, and from when on, the life of a key is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,18 +35,18 @@ impl Span {
     }
 
     /// The moment in milliseconds since the Unix epoch, which may be past.
-    fn moment(self, ask: &CommandScope, amount: i64) -> Option<i64> {
-        let now = i64::try_from(ask.now_ms()).ok()?;
+    fn moment(self, now_ms: u64, amount: i64) -> Option<i64> {
+        let now = i64::try_from(now_ms).ok()?;
         let millis = if matches!(self, Self::Seconds | Self::SecondsAt) { amount.checked_mul(1_000)? } else { amount };
         if matches!(self, Self::Seconds | Self::Millis) { millis.checked_add(now) } else { Some(millis) }
     }
 
-    /// The life of a value that is written now.
-    pub(in crate::resp) fn life(self, ask: &CommandScope, amount: &Bytes, command: &str) -> Result<Life, Refusal> {
+    /// Returns the expiry of a value that is written at `now_ms`.
+    pub(in crate::resp) fn expiry(self, now_ms: u64, amount: &Bytes, command: &str) -> Result<Expiry, Refusal> {
         let invalid = || Refusal::err(format!("invalid expire time in '{command}' command"));
         let amount = integer(amount)?;
-        let moment = self.moment(ask, amount).filter(|_| amount > 0).ok_or_else(invalid)?;
-        Ok(Life::Until(u64::try_from(moment).map_err(|_| invalid())?))
+        let moment = self.moment(now_ms, amount).filter(|_| amount > 0).ok_or_else(invalid)?;
+        Ok(Expiry::At(u64::try_from(moment).map_err(|_| invalid())?))
     }
 }
 
@@ -94,71 +95,69 @@ impl Only {
     }
 }
 
-pub(in crate::resp) async fn expire(ask: CommandScope, words: Words) -> Answer {
-    change(&ask, &words, Span::Seconds, "expire").await
+pub(in crate::resp) fn expire(words: &[Bytes]) -> Parsed<'_> {
+    set_expiry(words, Span::Seconds, "expire")
 }
 
-pub(in crate::resp) async fn pexpire(ask: CommandScope, words: Words) -> Answer {
-    change(&ask, &words, Span::Millis, "pexpire").await
+pub(in crate::resp) fn pexpire(words: &[Bytes]) -> Parsed<'_> {
+    set_expiry(words, Span::Millis, "pexpire")
 }
 
-pub(in crate::resp) async fn expireat(ask: CommandScope, words: Words) -> Answer {
-    change(&ask, &words, Span::SecondsAt, "expireat").await
+pub(in crate::resp) fn expireat(words: &[Bytes]) -> Parsed<'_> {
+    set_expiry(words, Span::SecondsAt, "expireat")
 }
 
-pub(in crate::resp) async fn pexpireat(ask: CommandScope, words: Words) -> Answer {
-    change(&ask, &words, Span::MillisAt, "pexpireat").await
+pub(in crate::resp) fn pexpireat(words: &[Bytes]) -> Parsed<'_> {
+    set_expiry(words, Span::MillisAt, "pexpireat")
 }
 
-async fn change(ask: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
+fn set_expiry<'a>(words: &'a [Bytes], span: Span, name: &'static str) -> Parsed<'a> {
     let only = Only::read(&words[3..])?;
     let amount = integer(&words[2])?;
-    let invalid = || Refusal::err(format!("invalid expire time in '{name}' command"));
-    let moment = span.moment(ask, amount).ok_or_else(invalid)?;
 
-    let answer = ask.change(&words[1], |held: Held| {
-        let before = held.expires_at;
-        if held.value.is_none() || !only.allows(before, moment) {
+    update(move |context, current| {
+        let invalid = || Refusal::err(format!("invalid expire time in '{name}' command"));
+        let moment = span.moment(context.now_ms, amount).ok_or_else(invalid)?;
+        let before = current.expires_at;
+        if current.value.is_none() || !only.allows(before, moment) {
             return Ok((Write::Nothing, Reply::yes(false)));
         }
-        let until = u64::try_from(moment).ok().filter(|until| *until > ask.now_ms());
-        let write = until.map_or(Write::Delete, |until| Write::Same(Life::Until(until)));
+        let until = u64::try_from(moment).ok().filter(|until| *until > context.now_ms);
+        let write = until.map_or(Write::Delete, |until| Write::Expiry(Expiry::At(until)));
         Ok((write, Reply::yes(true)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn persist(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| match (held.value, held.expires_at) {
-        (Some(_), Some(_)) => Ok((Write::Same(Life::Endless), Reply::yes(true))),
+pub(in crate::resp) fn persist(_: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| match (current.value, current.expires_at) {
+        (Some(_), Some(_)) => Ok((Write::Expiry(Expiry::Never), Reply::yes(true))),
         _ => Ok((Write::Nothing, Reply::yes(false))),
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn ttl(ask: CommandScope, words: Words) -> Answer {
-    left(&ask, &words[1], |end, now| (end - now).saturating_add(500) / 1_000).await
+pub(in crate::resp) async fn ttl(scope: CommandScope, words: Words) -> Answer {
+    left(&scope, &words[1], |end, now| (end - now).saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pttl(ask: CommandScope, words: Words) -> Answer {
-    left(&ask, &words[1], |end, now| end - now).await
+pub(in crate::resp) async fn pttl(scope: CommandScope, words: Words) -> Answer {
+    left(&scope, &words[1], |end, now| end - now).await
 }
 
-pub(in crate::resp) async fn expiretime(ask: CommandScope, words: Words) -> Answer {
-    left(&ask, &words[1], |end, _| end.saturating_add(500) / 1_000).await
+pub(in crate::resp) async fn expiretime(scope: CommandScope, words: Words) -> Answer {
+    left(&scope, &words[1], |end, _| end.saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pexpiretime(ask: CommandScope, words: Words) -> Answer {
-    left(&ask, &words[1], |end, _| end).await
+pub(in crate::resp) async fn pexpiretime(scope: CommandScope, words: Words) -> Answer {
+    left(&scope, &words[1], |end, _| end).await
 }
 
 /// What is left of a key's life; -1 when it has no end, -2 when there is no such key.
-async fn left(ask: &CommandScope, key: &Bytes, show: fn(i64, i64) -> i64) -> Answer {
-    let held = ask.read(key).await?;
+async fn left(scope: &CommandScope, key: &Bytes, show: fn(i64, i64) -> i64) -> Answer {
+    let held = scope.read(key).await?;
     let number = |millis: u64| i64::try_from(millis).unwrap_or(i64::MAX);
     Ok(Reply::Integer(match (held.value, held.expires_at) {
         (None, _) => -2,
         (_, None) => -1,
-        (_, Some(end)) => show(number(end), number(ask.now_ms())).max(0),
+        (_, Some(end)) => show(number(end), number(scope.now_ms())).max(0),
     }))
 }

@@ -5,9 +5,6 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Write;
 use crate::resp::commands::members::Members;
 use crate::resp::commands::members::draw;
 use crate::resp::commands::members::remove;
@@ -17,6 +14,10 @@ use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::ScanOptions;
 use crate::resp::words::float;
 use crate::resp::words::integer;
@@ -35,13 +36,13 @@ fn name(field: &Field) -> &Bytes {
     &field.0
 }
 
-async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Field>, Refusal> {
-    fields(ask.read(key).await?.value)
+async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Field>, Refusal> {
+    fields(scope.read(key).await?.value)
 }
 
 /// What one field holds.
-async fn field(ask: &CommandScope, words: &Words) -> Result<Option<Bytes>, Refusal> {
-    let Some(all) = ask.find(&words[1], Kind::Hash).await? else { return Ok(None) };
+async fn field(scope: &CommandScope, words: &Words) -> Result<Option<Bytes>, Refusal> {
+    let Some(all) = scope.find(&words[1], Kind::Hash).await? else { return Ok(None) };
     Ok(all.member(&words[2]).map(|field| all.part(field.value)))
 }
 
@@ -49,23 +50,23 @@ fn value_of(fields: &[Field], name: &[u8]) -> Option<Bytes> {
     fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.clone())
 }
 
-pub(in crate::resp) async fn hset(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(set(&ask, &words, "hset").await?))
+pub(in crate::resp) fn hset(words: &[Bytes]) -> Parsed<'_> {
+    set(words, "hset", Reply::count)
 }
 
-pub(in crate::resp) async fn hmset(ask: CommandScope, words: Words) -> Answer {
-    set(&ask, &words, "hmset").await.map(|_| Reply::OK)
+pub(in crate::resp) fn hmset(words: &[Bytes]) -> Parsed<'_> {
+    set(words, "hmset", |_| Reply::OK)
 }
 
-/// Sets fields. Returns how many were not there.
-async fn set(ask: &CommandScope, words: &Words, command: &str) -> Result<usize, Refusal> {
+/// Sets fields. `reply` receives the number of fields that are new.
+fn set<'a>(words: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parsed<'a> {
     let pairs = &words[2..];
     if pairs.len() % 2 == 1 {
         return Err(Refusal::err(format!("wrong number of arguments for '{command}' command")));
     }
 
-    let added = ask.change(&words[1], |held: Held| {
-        let mut fields = Members::new(fields(held.value)?, pairs.len() / 2, name);
+    update(move |_, current| {
+        let mut fields = Members::new(fields(current.value)?, pairs.len() / 2, name);
         let mut added = 0;
         for pair in pairs.chunks(2) {
             match fields.find(&pair[0]) {
@@ -76,96 +77,91 @@ async fn set(ask: &CommandScope, words: &Words, command: &str) -> Result<usize, 
                 }
             }
         }
-        Ok((Write::Value(Value::Hash(fields.into_all())), added))
-    });
-    added.await
+        Ok((Write::Value(Value::Hash(fields.into_all())), reply(added)))
+    })
 }
 
-pub(in crate::resp) async fn hsetnx(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut fields = fields(held.value)?;
+pub(in crate::resp) fn hsetnx(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let mut fields = fields(current.value)?;
         if value_of(&fields, &words[2]).is_some() {
             return Ok((Write::Nothing, Reply::yes(false)));
         }
         fields.push((words[2].clone(), words[3].clone()));
         Ok((Write::Value(Value::Hash(fields)), Reply::yes(true)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn hget(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::maybe(field(&ask, &words).await?))
+pub(in crate::resp) async fn hget(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::maybe(field(&scope, &words).await?))
 }
 
-pub(in crate::resp) async fn hmget(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn hmget(scope: CommandScope, words: Words) -> Answer {
     let wanted = &words[2..];
-    let mut fields = Members::new(read(&ask, &words[1]).await?, wanted.len(), name);
+    let mut fields = Members::new(read(&scope, &words[1]).await?, wanted.len(), name);
     Ok(Reply::Array(
         wanted.iter().map(|field| Reply::maybe(fields.find(field).map(|(_, value)| value.clone()))).collect(),
     ))
 }
 
-pub(in crate::resp) async fn hgetall(ask: CommandScope, words: Words) -> Answer {
-    let fields = read(&ask, &words[1]).await?;
+pub(in crate::resp) async fn hgetall(scope: CommandScope, words: Words) -> Answer {
+    let fields = read(&scope, &words[1]).await?;
     Ok(Reply::Map(fields.into_iter().map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value))).collect()))
 }
 
-pub(in crate::resp) async fn hkeys(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::all(read(&ask, &words[1]).await?.into_iter().map(|(field, _)| field)))
+pub(in crate::resp) async fn hkeys(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::all(read(&scope, &words[1]).await?.into_iter().map(|(field, _)| field)))
 }
 
-pub(in crate::resp) async fn hvals(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::all(read(&ask, &words[1]).await?.into_iter().map(|(_, value)| value)))
+pub(in crate::resp) async fn hvals(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::all(read(&scope, &words[1]).await?.into_iter().map(|(_, value)| value)))
 }
 
-pub(in crate::resp) async fn hlen(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(ask.find(&words[1], Kind::Hash).await?.map_or(0, |all| all.len())))
+pub(in crate::resp) async fn hlen(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::count(scope.find(&words[1], Kind::Hash).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn hexists(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::yes(field(&ask, &words).await?.is_some()))
+pub(in crate::resp) async fn hexists(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::yes(field(&scope, &words).await?.is_some()))
 }
 
-pub(in crate::resp) async fn hstrlen(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(field(&ask, &words).await?.map_or(0, |value| value.len())))
+pub(in crate::resp) async fn hstrlen(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::count(field(&scope, &words).await?.map_or(0, |value| value.len())))
 }
 
-pub(in crate::resp) async fn hdel(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut fields = fields(held.value)?;
+pub(in crate::resp) fn hdel(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let mut fields = fields(current.value)?;
         let removed = remove(&mut fields, &words[2..], name);
         let write = if removed > 0 { Write::Value(Value::Hash(fields)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn hincrby(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn hincrby(words: &[Bytes]) -> Parsed<'_> {
     let by = integer(&words[3])?;
-    let answer = ask.change(&words[1], |held: Held| {
-        let fields = fields(held.value)?;
+    update(move |_, current| {
+        let fields = fields(current.value)?;
         let old = value_of(&fields, &words[2]);
         let sum = match old.as_deref().map(integer) {
             Some(Err(_)) => return Err(Refusal::of("ERR hash value is not an integer")),
             _ => strings::sum(old.as_deref(), by)?,
         };
         Ok((with(fields, &words[2], sum.to_string().into()), Reply::Integer(sum)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn hincrbyfloat(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn hincrbyfloat(words: &[Bytes]) -> Parsed<'_> {
     if float(&words[3]).ok_or(Refusal::NOT_A_FLOAT)?.is_infinite() {
         return Err(Refusal::of("ERR value is NaN or Infinity"));
     }
 
-    let answer = ask.change(&words[1], |held: Held| {
-        let fields = fields(held.value)?;
+    update(move |_, current| {
+        let fields = fields(current.value)?;
         let old = value_of(&fields, &words[2]);
         let sum = strings::float_sum(old.as_deref(), &words[3], Refusal::of("ERR hash value is not a float"))?;
         Ok((with(fields, &words[2], sum.clone()), Reply::Bulk(sum)))
-    });
-    answer.await
+    })
 }
 
 /// These fields, one of which has this value.
@@ -178,10 +174,10 @@ fn with(fields: Vec<Field>, field: &Bytes, value: Bytes) -> Write {
     Write::Value(Value::Hash(fields.into_all()))
 }
 
-pub(in crate::resp) async fn hrandfield(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn hrandfield(scope: CommandScope, words: Words) -> Answer {
     let (count, with_values) = wanted(&words[2..], "withvalues")?;
-    let fields = read(&ask, &words[1]).await?;
-    let drawn = draw(&ask, fields.len(), count.unwrap_or(1))?;
+    let fields = read(&scope, &words[1]).await?;
+    let drawn = draw(scope.server.env.rng("draw"), fields.len(), count.unwrap_or(1))?;
     let Some(_) = count else { return Ok(Reply::maybe(drawn.first().map(|at| fields[*at].0.clone()))) };
 
     if with_values {
@@ -192,8 +188,8 @@ pub(in crate::resp) async fn hrandfield(ask: CommandScope, words: Words) -> Answ
 }
 
 /// A collection is one value, so a page holds all of it.
-pub(in crate::resp) async fn hscan(ask: CommandScope, words: Words) -> Answer {
-    let fields = read(&ask, &words[1]).await?;
+pub(in crate::resp) async fn hscan(scope: CommandScope, words: Words) -> Answer {
+    let fields = read(&scope, &words[1]).await?;
     let options = scan_options(&words, !fields.is_empty())?;
     let fields = fields.into_iter().filter(|(field, _)| options.fits(field));
     Ok(whole(fields.flat_map(|(field, value)| [field, value])))

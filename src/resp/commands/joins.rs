@@ -8,9 +8,7 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Value;
 use crate::collection::by_score;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Write;
+use crate::net::Permission;
 use crate::resp::commands::lists;
 use crate::resp::commands::lists::End;
 use crate::resp::commands::scores;
@@ -22,6 +20,10 @@ use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::float;
 use crate::resp::words::integer;
 use crate::resp::words::is;
@@ -75,8 +77,8 @@ fn keys<'a>(words: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a [Byte
 }
 
 /// What keys hold, with scores. The members of a set count once.
-async fn read(ask: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, Refusal> {
-    let held = ask.read_all(keys).await?;
+async fn read(scope: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, Refusal> {
+    let held = scope.read_all(keys).await?;
     let members = held.into_iter().map(|held| match held.value {
         Some(set) if set.kind() == Kind::Set => Ok(set.members().map(|member| (1.0, set.part(member.name))).collect()),
         value => scored(value),
@@ -152,62 +154,74 @@ impl Wanted {
 /// Joins the keys among these words, and says whether scores are wanted. What keys hold is judged before the words
 /// behind them.
 async fn joined(
-    ask: &CommandScope,
+    scope: &CommandScope,
     words: &[Bytes],
     join: Join,
     stores: bool,
     command: &str,
 ) -> Result<(Vec<Scored>, bool), Refusal> {
     let (keys, options) = keys(words, command)?;
-    let all = read(ask, keys).await?;
+    let all = read(scope, keys).await?;
     let wanted = Wanted::read(options, keys.len(), join, stores)?;
     Ok((wanted.join(all, join), wanted.with_scores))
 }
 
-async fn show(ask: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
-    let (found, with_scores) = joined(ask, &words[1..], join, false, command).await?;
+async fn show(scope: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
+    let (found, with_scores) = joined(scope, &words[1..], join, false, command).await?;
     Ok(members(found.into_iter(), with_scores))
 }
 
-async fn write(ask: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
-    let (found, _) = joined(ask, &words[2..], join, true, command).await?;
-    store(ask, &words[1], found).await
+async fn write(scope: &CommandScope, words: &Words, join: Join, command: &str) -> Answer {
+    let (found, _) = joined(scope, &words[2..], join, true, command).await?;
+    store(scope, &words[1], found).await
 }
 
-pub(in crate::resp) async fn zunion(ask: CommandScope, words: Words) -> Answer {
-    show(&ask, &words, Join::Union, "zunion").await
+pub(in crate::resp) async fn zunion(scope: CommandScope, words: Words) -> Answer {
+    show(&scope, &words, Join::Union, "zunion").await
 }
 
-pub(in crate::resp) async fn zinter(ask: CommandScope, words: Words) -> Answer {
-    show(&ask, &words, Join::Inter, "zinter").await
+pub(in crate::resp) async fn zinter(scope: CommandScope, words: Words) -> Answer {
+    show(&scope, &words, Join::Inter, "zinter").await
 }
 
-pub(in crate::resp) async fn zdiff(ask: CommandScope, words: Words) -> Answer {
-    show(&ask, &words, Join::Diff, "zdiff").await
+pub(in crate::resp) async fn zdiff(scope: CommandScope, words: Words) -> Answer {
+    show(&scope, &words, Join::Diff, "zdiff").await
 }
 
-pub(in crate::resp) async fn zunionstore(ask: CommandScope, words: Words) -> Answer {
-    write(&ask, &words, Join::Union, "zunionstore").await
+pub(in crate::resp) async fn zunionstore(scope: CommandScope, words: Words) -> Answer {
+    write(&scope, &words, Join::Union, "zunionstore").await
 }
 
-pub(in crate::resp) async fn zinterstore(ask: CommandScope, words: Words) -> Answer {
-    write(&ask, &words, Join::Inter, "zinterstore").await
+pub(in crate::resp) async fn zinterstore(scope: CommandScope, words: Words) -> Answer {
+    write(&scope, &words, Join::Inter, "zinterstore").await
 }
 
-pub(in crate::resp) async fn zdiffstore(ask: CommandScope, words: Words) -> Answer {
-    write(&ask, &words, Join::Diff, "zdiffstore").await
+pub(in crate::resp) async fn zdiffstore(scope: CommandScope, words: Words) -> Answer {
+    write(&scope, &words, Join::Diff, "zdiffstore").await
 }
 
-pub(in crate::resp) async fn zintercard(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn zintercard(scope: CommandScope, words: Words) -> Answer {
     let (keys, rest) = keys(&words[1..], "zintercard")?;
-    let all = read(&ask, keys).await?;
+    let all = read(&scope, keys).await?;
     let limit = limit(rest)?;
     let found = Wanted::sum(keys.len()).join(all, Join::Inter).len();
     Ok(Reply::count(found.min(limit)))
 }
 
-/// The keys to take from, whether from the second of two ends, and how much.
-fn taken<'a>(words: &'a Words, ends: [&str; 2]) -> Result<(&'a [Bytes], bool, usize), Refusal> {
+/// The arguments of `LMPOP` or `ZMPOP`.
+struct MultiPop<'a> {
+    keys: &'a [Bytes],
+    /// The arguments after the keys.
+    options: &'a [Bytes],
+    /// Whether to pop from the right end of a list, or the highest scores of a sorted set.
+    from_end: bool,
+    count: usize,
+}
+
+const LIST_ENDS: [&str; 2] = ["left", "right"];
+const SCORE_ENDS: [&str; 2] = ["min", "max"];
+
+fn parse_pop<'a>(words: &'a [Bytes], ends: [&str; 2]) -> Result<MultiPop<'a>, Refusal> {
     let positive = |word: &Bytes, what: &str| {
         let number = integer(word).ok().and_then(|number| usize::try_from(number).ok()).filter(|number| *number > 0);
         number.ok_or_else(|| Refusal::err(format!("{what} should be greater than 0")))
@@ -222,46 +236,58 @@ fn taken<'a>(words: &'a Words, ends: [&str; 2]) -> Result<(&'a [Bytes], bool, us
     };
 
     let at = ends.iter().position(|name| is(end, name)).ok_or(Refusal::SYNTAX)?;
-    Ok((keys, at == 1, wanted))
+    Ok(MultiPop { keys, options: rest, from_end: at == 1, count: wanted })
 }
 
-pub(in crate::resp) async fn lmpop(ask: CommandScope, words: Words) -> Answer {
-    let (keys, right, wanted) = taken(&words, ["left", "right"])?;
-    let end = if right { End::Right } else { End::Left };
-    for key in keys {
-        let popped = ask.change(key, |held: Held| {
-            let mut all = lists::elements(held.value)?;
-            let popped = lists::take(&mut all, end, wanted);
-            let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(all)) };
-            Ok((write, popped))
-        });
-        let popped = popped.await?;
+/// Runs the command on one key after another until it pops something. At most one key is changed, so an error for a key
+/// is also accurate for the whole command.
+async fn pop_first(scope: &CommandScope, words: &[Bytes], ends: [&str; 2]) -> Answer {
+    let MultiPop { keys, options, .. } = parse_pop(words, ends)?;
+    keys.iter().try_for_each(|key| scope.validate(key, &[Permission::Get]))?;
 
-        if !popped.is_empty() {
-            return Ok(Reply::Array(vec![Reply::Bulk(key.clone()), Reply::all(popped)]));
+    for key in keys {
+        let arguments = [&[words[0].clone(), Bytes::from_static(b"1"), key.clone()], options].concat();
+        let reply = scope.update(key, &arguments).await?;
+        if !reply.encodes(&Reply::NullArray) {
+            return Ok(reply);
         }
     }
     Ok(Reply::NullArray)
 }
 
-pub(in crate::resp) async fn zmpop(ask: CommandScope, words: Words) -> Answer {
-    let (keys, greatest, wanted) = taken(&words, ["min", "max"])?;
-    for key in keys {
-        let popped = ask.change(key, |held: Held| {
-            let mut all = scored(held.value)?;
-            let popped = scores::take(&mut all, greatest, wanted);
-            let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(all)) };
-            Ok((write, popped))
-        });
-        let popped = popped.await?;
+pub(in crate::resp) async fn lmpop(scope: CommandScope, words: Words) -> Answer {
+    pop_first(&scope, &words, LIST_ENDS).await
+}
 
-        if !popped.is_empty() {
-            let pair = |(score, member)| Reply::Array(vec![Reply::Bulk(member), Reply::Double(score)]);
-            return Ok(Reply::Array(vec![
-                Reply::Bulk(key.clone()),
-                Reply::Array(popped.into_iter().map(pair).collect()),
-            ]));
+/// The part of `LMPOP` that runs for each key.
+pub(in crate::resp) fn lmpop_update(words: &[Bytes]) -> Parsed<'_> {
+    let MultiPop { keys, from_end, count, .. } = parse_pop(words, LIST_ENDS)?;
+    update(move |_, current| {
+        let mut all = lists::elements(current.value)?;
+        let popped = lists::take(&mut all, if from_end { End::Right } else { End::Left }, count);
+        if popped.is_empty() {
+            return Ok((Write::Nothing, Reply::NullArray));
         }
-    }
-    Ok(Reply::NullArray)
+        Ok((Write::Value(Value::List(all)), Reply::Array(vec![Reply::Bulk(keys[0].clone()), Reply::all(popped)])))
+    })
+}
+
+pub(in crate::resp) async fn zmpop(scope: CommandScope, words: Words) -> Answer {
+    pop_first(&scope, &words, SCORE_ENDS).await
+}
+
+/// The part of `ZMPOP` that runs for each key.
+pub(in crate::resp) fn zmpop_update(words: &[Bytes]) -> Parsed<'_> {
+    let MultiPop { keys, from_end, count, .. } = parse_pop(words, SCORE_ENDS)?;
+    update(move |_, current| {
+        let mut all = scored(current.value)?;
+        let popped = scores::take(&mut all, from_end, count);
+        if popped.is_empty() {
+            return Ok((Write::Nothing, Reply::NullArray));
+        }
+
+        let pair = |(score, member)| Reply::Array(vec![Reply::Bulk(member), Reply::Double(score)]);
+        let pairs = Reply::Array(popped.into_iter().map(pair).collect());
+        Ok((Write::Value(Value::SortedSet(all)), Reply::Array(vec![Reply::Bulk(keys[0].clone()), pairs])))
+    })
 }

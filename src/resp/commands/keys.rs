@@ -8,14 +8,17 @@ use rand::RngExt;
 use crate::collection::Value;
 use crate::env::join_all;
 use crate::limits;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Write;
+use crate::net::Permission;
 use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::scope::KeyWrite;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::ScanOptions;
 use crate::resp::words::fits;
 use crate::resp::words::integer;
@@ -30,45 +33,63 @@ const COUNTED: usize = 20_000;
 /// Fewest keys, if there are as many, of which `RANDOMKEY` draws one.
 const DRAWN_FROM: usize = 64;
 
-pub(in crate::resp) async fn del(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn del(scope: CommandScope, words: Words) -> Answer {
     // A key that is named twice is deleted once.
     let mut keys = words[1..].to_vec();
     keys.sort_unstable();
     keys.dedup();
 
+    if let [key] = &keys[..] {
+        return scope.update(key, &words[..2]).await;
+    }
+    keys.iter().try_for_each(|key| scope.validate(key, &[Permission::Get, Permission::Delete]))?;
+
     let mut deleted = 0;
-    for some in keys.chunks(AT_ONCE) {
-        for outcome in join_all(some.iter().map(|key| delete(&ask, key))).await {
-            deleted += usize::from(outcome?);
+    for batch in keys.chunks(AT_ONCE) {
+        let mut errors = Vec::new();
+        for outcome in join_all(batch.iter().map(|key| delete(&scope, key))).await {
+            match outcome {
+                Ok(existed) => deleted += usize::from(existed),
+                Err(refusal) => errors.push(refusal),
+            }
+        }
+        // The error must account for the whole batch, including the keys after the first one that failed.
+        if let Some(refusal) = errors.into_iter().max_by_key(Refusal::is_uncertain) {
+            return Err(refusal.uncertain_if(deleted > 0));
         }
     }
     Ok(Reply::count(deleted))
 }
 
-/// Deletes a key. Returns whether it was there.
-async fn delete(ask: &CommandScope, key: &Bytes) -> Result<bool, Refusal> {
-    let answer = ask.change(key, |held: Held| match held.value {
-        Some(_) => Ok((Write::Delete, true)),
-        None => Ok((Write::Nothing, false)),
-    });
-    answer.await
+/// Deletes a key. Returns whether it existed.
+async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, Refusal> {
+    let reply = scope.update(key, &[Bytes::from_static(b"del"), key.clone()]).await?;
+    Ok(reply.encodes(&Reply::yes(true)))
 }
 
-pub(in crate::resp) async fn exists(ask: CommandScope, words: Words) -> Answer {
-    let held = ask.read_all(&words[1..]).await?;
+/// The part of `DEL` and `UNLINK` that runs for each key.
+pub(in crate::resp) fn del_update(_: &[Bytes]) -> Parsed<'_> {
+    update(|_, current| match current.value {
+        Some(_) => Ok((Write::Delete, Reply::yes(true))),
+        None => Ok((Write::Nothing, Reply::yes(false))),
+    })
+}
+
+pub(in crate::resp) async fn exists(scope: CommandScope, words: Words) -> Answer {
+    let held = scope.read_all(&words[1..]).await?;
     Ok(Reply::count(held.iter().filter(|held| held.value.is_some()).count()))
 }
 
-pub(in crate::resp) async fn kind(ask: CommandScope, words: Words) -> Answer {
-    let held = ask.read(&words[1]).await?;
+pub(in crate::resp) async fn kind(scope: CommandScope, words: Words) -> Answer {
+    let held = scope.read(&words[1]).await?;
     Ok(Reply::Simple(held.value.map_or("none", |value| value.kind().name())))
 }
 
-pub(in crate::resp) async fn copy(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn copy(scope: CommandScope, words: Words) -> Answer {
     let from = &words[1];
     let to = &words[2];
     let mut replaces = false;
-    let mut target = ask.clone();
+    let mut target = scope.clone();
     let mut rest = &words[3..];
 
     loop {
@@ -80,9 +101,9 @@ pub(in crate::resp) async fn copy(ask: CommandScope, words: Words) -> Answer {
             }
             [word, number, rest @ ..] if is(word, "db") => {
                 let database = usize::try_from(integer(number)?).ok();
-                let database = database.filter(|database| *database < ask.server.settings.databases.len());
+                let database = database.filter(|database| *database < scope.server.settings.databases.len());
                 let database = database.ok_or(Refusal::of("ERR DB index is out of range"))?;
-                let mut standing = (*ask.standing).clone();
+                let mut standing = (*scope.standing).clone();
                 standing.database = database;
                 target.standing = standing.into();
                 rest
@@ -91,30 +112,31 @@ pub(in crate::resp) async fn copy(ask: CommandScope, words: Words) -> Answer {
         };
     }
 
-    if from == to && ask.namespace(from) == target.namespace(to) {
+    if from == to && scope.namespace(from) == target.namespace(to) {
         return Err(Refusal::of("ERR source and destination objects are the same"));
     }
 
-    let held = ask.read(from).await?;
-    let life = held.life();
+    let held = scope.read(from).await?;
+    let expiry = held.expiry();
     let Some(value) = held.value.map(|value| value.read()) else { return Ok(Reply::yes(false)) };
 
     if replaces {
-        target.change(to, |_| Ok((Write::Lasting(value.clone(), life), Reply::yes(true)))).await
+        target.set(to, value, expiry).await?;
+        Ok(Reply::yes(true))
     } else {
-        Ok(Reply::yes(target.create(to, value, life).await?))
+        Ok(Reply::yes(target.create(to, value, expiry).await?))
     }
 }
 
-pub(in crate::resp) async fn keys(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn keys(scope: CommandScope, words: Words) -> Answer {
     let pattern = &words[1];
     if prefix(pattern).len() == pattern.len() && (1..=limits::KEY_MAX).contains(&pattern.len()) {
         // It is the name of one key.
-        let held = ask.read(pattern).await?;
+        let held = scope.read(pattern).await?;
         return Ok(Reply::all(held.value.map(|_| pattern.clone())));
     }
 
-    let mut pages = Pages::of(&ask, prefix(pattern), None);
+    let mut pages = Pages::of(&scope, prefix(pattern), None);
     let mut found = Vec::new();
     while let Some(page) = pages.next(limits::SCAN_PAGE_MAX).await? {
         found.extend(page.into_iter().filter(|key| fits(pattern, key)));
@@ -126,21 +148,21 @@ pub(in crate::resp) async fn keys(ask: CommandScope, words: Words) -> Answer {
 }
 
 /// A cursor is the part of the hash space to go on with, so it is good at every node; a page ends with such a part.
-pub(in crate::resp) async fn scan(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn scan(scope: CommandScope, words: Words) -> Answer {
     let cursor = std::str::from_utf8(&words[1]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
     let cursor = cursor.ok_or(Refusal::of("ERR invalid cursor"))?;
     let options = ScanOptions::read(&words[2..], true)?;
 
     let begins = options.pattern.as_ref().map_or(&[][..], |pattern| prefix(pattern));
-    let bucket = u32::try_from(cursor).ok().filter(|bucket| *bucket < ask.server.local.buckets());
+    let bucket = u32::try_from(cursor).ok().filter(|bucket| *bucket < scope.server.local.buckets());
     let Some(bucket) = bucket else { return Ok(page_reply(0, Vec::new())) };
 
-    let mut pages = Pages::of(&ask, begins, Some(bucket));
+    let mut pages = Pages::of(&scope, begins, Some(bucket));
     let (keys, next) = pages.up_to_a_boundary(options.count.unwrap_or(10)).await?;
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| options.fits(key)).collect();
 
     if let Some(kind) = &options.kind {
-        let held = ask.read_all(&keys).await?;
+        let held = scope.read_all(&keys).await?;
         let mut is_kind =
             held.iter().map(|held| held.value.as_ref().is_some_and(|value| is(kind, value.kind().name())));
         keys.retain(|_| is_kind.next().unwrap_or(false));
@@ -154,9 +176,9 @@ pub(in crate::resp) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
 }
 
 /// Counts the keys. Of more than [`COUNTED`], those in the rest of the hash space are taken to be as dense.
-pub(in crate::resp) async fn dbsize(ask: CommandScope, _: Words) -> Answer {
-    let (counted, next) = Pages::of(&ask, &[], None).up_to_a_boundary(COUNTED).await?;
-    let parts = ask.server.local.buckets();
+pub(in crate::resp) async fn dbsize(scope: CommandScope, _: Words) -> Answer {
+    let (counted, next) = Pages::of(&scope, &[], None).up_to_a_boundary(COUNTED).await?;
+    let parts = scope.server.local.buckets();
     let seen = next.unwrap_or(0);
     Ok(Reply::count(if seen == 0 { counted.len() } else { whole(counted.len(), seen, parts) }))
 }
@@ -168,15 +190,15 @@ fn whole(found: usize, seen: u32, parts: u32) -> usize {
 }
 
 /// One of the keys in a part of the hash space that is drawn, or where it has few, in those behind it.
-pub(in crate::resp) async fn randomkey(ask: CommandScope, _: Words) -> Answer {
-    let mut rng = ask.server.env.rng("randomkey");
-    let start = rng.random_range(0..ask.server.local.buckets());
+pub(in crate::resp) async fn randomkey(scope: CommandScope, _: Words) -> Answer {
+    let mut rng = scope.server.env.rng("randomkey");
+    let start = rng.random_range(0..scope.server.local.buckets());
 
     // From there to the end, then from the beginning.
     for from in [start, 0] {
         let mut next = Some(from);
         while let Some(from) = next {
-            let (keys, rest) = Pages::of(&ask, &[], Some(from)).up_to_a_boundary(DRAWN_FROM).await?;
+            let (keys, rest) = Pages::of(&scope, &[], Some(from)).up_to_a_boundary(DRAWN_FROM).await?;
             if !keys.is_empty() {
                 return Ok(Reply::Bulk(keys[rng.random_range(0..keys.len())].clone()));
             }
@@ -186,36 +208,47 @@ pub(in crate::resp) async fn randomkey(ask: CommandScope, _: Words) -> Answer {
     Ok(Reply::Null)
 }
 
-pub(in crate::resp) async fn flushdb(ask: CommandScope, words: Words) -> Answer {
-    flush(&ask, &words, [ask.server.database(ask.standing.database)].into()).await
+pub(in crate::resp) async fn flushdb(scope: CommandScope, words: Words) -> Answer {
+    flush(&scope, &words, [scope.server.database(scope.standing.database)].into()).await
 }
 
-pub(in crate::resp) async fn flushall(ask: CommandScope, words: Words) -> Answer {
-    let settings = &ask.server.settings;
+pub(in crate::resp) async fn flushall(scope: CommandScope, words: Words) -> Answer {
+    let settings = &scope.server.settings;
     let all = settings.databases.iter().chain(settings.prefixes.iter().map(|(_, of)| of)).collect();
-    flush(&ask, &words, all).await
+    flush(&scope, &words, all).await
 }
 
 /// Deletes all keys of namespaces, one after the other: keys that are written meanwhile may stay.
-async fn flush(ask: &CommandScope, words: &Words, namespaces: BTreeSet<&Namespace>) -> Answer {
+async fn flush(scope: &CommandScope, words: &Words, namespaces: BTreeSet<&Namespace>) -> Answer {
     if !matches!(&words[1..], [] | [_]) || words.get(1).is_some_and(|word| !is(word, "sync") && !is(word, "async")) {
         return Err(Refusal::SYNTAX);
     }
 
+    for namespace in &namespaces {
+        scope.authorize(Permission::Scan, namespace, &[])?;
+        scope.authorize(Permission::Delete, namespace, &[])?;
+    }
+
+    let mut any_deleted = false;
     for namespace in namespaces {
-        let mut pages = Pages::all(ask, namespace);
-        while let Some(page) = pages.next(limits::SCAN_PAGE_MAX).await? {
-            ask.replace_in(namespace, page.into_iter().map(|key| (key, None)).collect()).await?;
+        let mut pages = Pages::all(scope, namespace);
+        while let Some(page) =
+            pages.next(limits::SCAN_PAGE_MAX).await.map_err(|error| error.uncertain_if(any_deleted))?
+        {
+            let has_keys = !page.is_empty();
+            let deletes = page.into_iter().map(|key| KeyWrite { key, value: None }).collect();
+            scope.write_in(namespace, deletes).await.map_err(|error| error.uncertain_if(any_deleted))?;
+            any_deleted |= has_keys;
         }
     }
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn object(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn object(scope: CommandScope, words: Words) -> Answer {
     let [_, what, key] = &words[..] else {
         return Err(Refusal::of("ERR Unknown subcommand or wrong number of arguments for 'object'. Try OBJECT HELP."));
     };
-    let Some(value) = ask.read(key).await?.value else { return Ok(Reply::Null) };
+    let Some(value) = scope.read(key).await?.value else { return Ok(Reply::Null) };
 
     match () {
         () if is(what, "encoding") => Ok(Reply::word(encoding(&value.read()))),
@@ -226,12 +259,12 @@ pub(in crate::resp) async fn object(ask: CommandScope, words: Words) -> Answer {
 }
 
 /// What a key takes in the storage of one of its owners, roughly.
-pub(in crate::resp) async fn memory(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn memory(scope: CommandScope, words: Words) -> Answer {
     /// Bytes of a record beside its key and value.
     const RECORD: usize = 64;
     match &words[1..] {
         [what, key, ..] if is(what, "usage") => {
-            let held = ask.read(key).await?;
+            let held = scope.read(key).await?;
             Ok(held.value.as_ref().map_or(Reply::Null, |_| Reply::count(RECORD + key.len() + held.stored.len())))
         }
         _ => Err(Refusal::of("ERR only MEMORY USAGE is known here: what a node takes is in its metrics")),
@@ -249,13 +282,13 @@ fn encoding(value: &Value) -> &'static str {
 }
 
 /// Every write that was answered is at W owners already.
-pub(in crate::resp) async fn wait(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn wait(scope: CommandScope, words: Words) -> Answer {
     if integer(&words[1])? < 0 || integer(&words[2])? < 0 {
         return Err(Refusal::of("ERR timeout is negative"));
     }
-    let view = ask.server.local.view();
-    let policy = view.policy(ask.server.database(ask.standing.database));
-    let held = policy.and_then(|policy| ask.standing.w.unwrap_or(policy.w).needed(policy.n).ok());
+    let view = scope.server.local.view();
+    let policy = view.policy(scope.server.database(scope.standing.database));
+    let held = policy.and_then(|policy| scope.standing.w.unwrap_or(policy.w).needed(policy.n).ok());
     Ok(Reply::Integer(i64::from(held.unwrap_or(1).saturating_sub(1))))
 }
 

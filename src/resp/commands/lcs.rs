@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use crate::limits;
-use crate::resp::ask::CommandScope;
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
 use crate::resp::words::integer;
 use crate::resp::words::is;
 
@@ -92,13 +92,13 @@ fn runs(one: &[u8], other: &[u8]) -> Result<Vec<Run>, Refusal> {
     Ok(runs)
 }
 
-async fn read(ask: &CommandScope, key: &Bytes) -> Result<Bytes, Refusal> {
-    let found = string(ask.read(key).await?.value);
+async fn read(scope: &CommandScope, key: &Bytes) -> Result<Bytes, Refusal> {
+    let found = string(scope.read(key).await?.value);
     found.map(Option::unwrap_or_default).map_err(|_| Refusal::of("ERR The specified keys must contain string values"))
 }
 
-pub(in crate::resp) async fn lcs(ask: CommandScope, words: Words) -> Answer {
-    let (one, other) = (read(&ask, &words[1]).await?, read(&ask, &words[2]).await?);
+pub(in crate::resp) async fn lcs(scope: CommandScope, words: Words) -> Answer {
+    let (one, other) = (read(&scope, &words[1]).await?, read(&scope, &words[2]).await?);
     let wanted = Wanted::read(&words[3..])?;
     let runs = runs(&one, &other)?;
     let length = Reply::count(runs.iter().map(|(.., length)| length).sum());

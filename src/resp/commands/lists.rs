@@ -7,14 +7,15 @@ use bytes::Bytes;
 use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Write;
 use crate::resp::parse::Words;
 use crate::resp::refusals;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::amount;
 use crate::resp::words::integer;
 use crate::resp::words::is;
@@ -28,8 +29,8 @@ pub(super) fn elements(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {
     }
 }
 
-async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
-    elements(ask.read(key).await?.value)
+async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
+    elements(scope.read(key).await?.value)
 }
 
 /// An end of a list.
@@ -55,29 +56,29 @@ fn place(at: i64, length: usize) -> Option<usize> {
     usize::try_from(at).ok().filter(|_| at < length)
 }
 
-pub(in crate::resp) async fn lpush(ask: CommandScope, words: Words) -> Answer {
-    push(&ask, &words, End::Left, true).await
+pub(in crate::resp) fn lpush(words: &[Bytes]) -> Parsed<'_> {
+    push(words, End::Left, true)
 }
 
-pub(in crate::resp) async fn rpush(ask: CommandScope, words: Words) -> Answer {
-    push(&ask, &words, End::Right, true).await
+pub(in crate::resp) fn rpush(words: &[Bytes]) -> Parsed<'_> {
+    push(words, End::Right, true)
 }
 
-pub(in crate::resp) async fn lpushx(ask: CommandScope, words: Words) -> Answer {
-    push(&ask, &words, End::Left, false).await
+pub(in crate::resp) fn lpushx(words: &[Bytes]) -> Parsed<'_> {
+    push(words, End::Left, false)
 }
 
-pub(in crate::resp) async fn rpushx(ask: CommandScope, words: Words) -> Answer {
-    push(&ask, &words, End::Right, false).await
+pub(in crate::resp) fn rpushx(words: &[Bytes]) -> Parsed<'_> {
+    push(words, End::Right, false)
 }
 
-async fn push(ask: &CommandScope, words: &Words, end: End, creates: bool) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        if held.value.is_none() && !creates {
+fn push(words: &[Bytes], end: End, creates: bool) -> Parsed<'_> {
+    update(move |_, current| {
+        if current.value.is_none() && !creates {
             return Ok((Write::Nothing, Reply::Integer(0)));
         }
 
-        let mut all = VecDeque::from(elements(held.value)?);
+        let mut all = VecDeque::from(elements(current.value)?);
         for element in &words[2..] {
             match end {
                 End::Left => all.push_front(element.clone()),
@@ -86,105 +87,101 @@ async fn push(ask: &CommandScope, words: &Words, end: End, creates: bool) -> Ans
         }
         let length = Reply::count(all.len());
         Ok((Write::Value(Value::List(all.into())), length))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn lpop(ask: CommandScope, words: Words) -> Answer {
-    pop(&ask, &words, End::Left, "lpop").await
+pub(in crate::resp) fn lpop(words: &[Bytes]) -> Parsed<'_> {
+    pop(words, End::Left, "lpop")
 }
 
-pub(in crate::resp) async fn rpop(ask: CommandScope, words: Words) -> Answer {
-    pop(&ask, &words, End::Right, "rpop").await
+pub(in crate::resp) fn rpop(words: &[Bytes]) -> Parsed<'_> {
+    pop(words, End::Right, "rpop")
 }
 
-async fn pop(ask: &CommandScope, words: &Words, end: End, name: &str) -> Answer {
+fn pop<'a>(words: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
     let count = match &words[2..] {
         [] => None,
         [count] => Some(amount(count)?),
         _ => return Err(Refusal::err(format!("wrong number of arguments for '{name}' command"))),
     };
 
-    let answer = ask.change(&words[1], |held: Held| {
-        if held.value.is_none() {
+    update(move |_, current| {
+        if current.value.is_none() {
             return Ok((Write::Nothing, if count.is_some() { Reply::NullArray } else { Reply::Null }));
         }
 
-        let mut all = elements(held.value)?;
+        let mut all = elements(current.value)?;
         let popped = take(&mut all, end, count.unwrap_or(1));
         let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(all)) };
         let answer = if count.is_some() { Reply::all(popped) } else { Reply::maybe(popped.into_iter().next()) };
         Ok((write, answer))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn rpoplpush(ask: CommandScope, words: Words) -> Answer {
-    carry(&ask, &words, End::Right, End::Left).await
+pub(in crate::resp) fn rpoplpush(words: &[Bytes]) -> Parsed<'_> {
+    carry(words, End::Right, End::Left)
 }
 
-pub(in crate::resp) async fn lmove(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn lmove(words: &[Bytes]) -> Parsed<'_> {
     let end = |word: &Bytes| match () {
         () if is(word, "left") => Ok(End::Left),
         () if is(word, "right") => Ok(End::Right),
         () => Err(Refusal::SYNTAX),
     };
-    carry(&ask, &words, end(&words[3])?, end(&words[4])?).await
+    carry(words, end(&words[3])?, end(&words[4])?)
 }
 
 /// Carries an element from one end of a list to the other. To another list it would take two writes.
-async fn carry(ask: &CommandScope, words: &Words, from: End, to: End) -> Answer {
+fn carry(words: &[Bytes], from: End, to: End) -> Parsed<'_> {
     if words[1] != words[2] {
         return Err(refusals::refuse(&words[0]));
     }
 
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut all = elements(held.value)?;
+    update(move |_, current| {
+        let mut all = elements(current.value)?;
         let Some(element) = take(&mut all, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
         match to {
             End::Left => all.insert(0, element.clone()),
             End::Right => all.push(element.clone()),
         }
         Ok((Write::Value(Value::List(all)), Reply::Bulk(element)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn llen(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(ask.find(&words[1], Kind::List).await?.map_or(0, |all| all.len())))
+pub(in crate::resp) async fn llen(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::count(scope.find(&words[1], Kind::List).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn lrange(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn lrange(scope: CommandScope, words: Words) -> Answer {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
-    let mut all = read(&ask, &words[1]).await?;
+    let mut all = read(&scope, &words[1]).await?;
     let range = span(first, last, all.len());
     Ok(Reply::all(all.drain(range)))
 }
 
-pub(in crate::resp) async fn lindex(ask: CommandScope, words: Words) -> Answer {
-    let Some(all) = ask.find(&words[1], Kind::List).await? else { return Ok(Reply::Null) };
+pub(in crate::resp) async fn lindex(scope: CommandScope, words: Words) -> Answer {
+    let Some(all) = scope.find(&words[1], Kind::List).await? else { return Ok(Reply::Null) };
     let at = place(integer(&words[2])?, all.len());
     Ok(Reply::maybe(at.and_then(|at| all.members().nth(at)).map(|element| all.part(element.name))))
 }
 
-pub(in crate::resp) async fn lset(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        if held.value.is_none() {
+pub(in crate::resp) fn lset(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        if current.value.is_none() {
             return Err(Refusal::NO_SUCH_KEY);
         }
 
-        let mut all = elements(held.value)?;
+        let mut all = elements(current.value)?;
         let at = place(integer(&words[2])?, all.len()).ok_or(Refusal::OUT_OF_RANGE)?;
         all[at] = words[3].clone();
         Ok((Write::Value(Value::List(all)), Reply::OK))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn lrem(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn lrem(words: &[Bytes]) -> Parsed<'_> {
     let count = integer(&words[2])?;
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut all = elements(held.value)?;
+    update(move |_, current| {
+        let mut all = elements(current.value)?;
         let most = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
         let mut removed = 0;
         let mut stays = |element: &Bytes| {
@@ -203,46 +200,43 @@ pub(in crate::resp) async fn lrem(ask: CommandScope, words: Words) -> Answer {
 
         let write = if removed > 0 { Write::Value(Value::List(all)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn ltrim(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn ltrim(words: &[Bytes]) -> Parsed<'_> {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
-    let answer = ask.change(&words[1], |held: Held| {
-        if held.value.is_none() {
+    update(move |_, current| {
+        if current.value.is_none() {
             return Ok((Write::Nothing, Reply::OK));
         }
 
-        let mut all = elements(held.value)?;
+        let mut all = elements(current.value)?;
         let range = span(first, last, all.len());
         let kept: Vec<Bytes> = all.drain(range).collect();
         Ok((Write::Value(Value::List(kept)), Reply::OK))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn linsert(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn linsert(words: &[Bytes]) -> Parsed<'_> {
     let after = match () {
         () if is(&words[2], "before") => 0,
         () if is(&words[2], "after") => 1,
         () => return Err(Refusal::SYNTAX),
     };
 
-    let answer = ask.change(&words[1], |held: Held| {
-        if held.value.is_none() {
+    update(move |_, current| {
+        if current.value.is_none() {
             return Ok((Write::Nothing, Reply::Integer(0)));
         }
 
-        let mut all = elements(held.value)?;
+        let mut all = elements(current.value)?;
         let Some(at) = all.iter().position(|element| *element == words[3]) else {
             return Ok((Write::Nothing, Reply::Integer(-1)));
         };
         all.insert(at + after, words[4].clone());
         let length = Reply::count(all.len());
         Ok((Write::Value(Value::List(all)), length))
-    });
-    answer.await
+    })
 }
 
 /// What `LPOS` is asked for beside the element.
@@ -282,9 +276,9 @@ impl Wanted {
     }
 }
 
-pub(in crate::resp) async fn lpos(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn lpos(scope: CommandScope, words: Words) -> Answer {
     let Wanted { rank, count, most } = Wanted::read(&words[3..])?;
-    let all = read(&ask, &words[1]).await?;
+    let all = read(&scope, &words[1]).await?;
 
     // The lowest number has no positive one beside it, and Redis skips nothing for it.
     let skipped = rank.checked_abs().and_then(|rank| usize::try_from(rank - 1).ok()).unwrap_or(0);

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use rand::RngExt;
+use rand::rngs::StdRng;
 use rand::seq::index;
 
 use crate::limits;
-use crate::resp::ask::CommandScope;
 use crate::resp::reply::Refusal;
 use crate::resp::words::integer;
 use crate::resp::words::is;
@@ -84,8 +84,7 @@ pub(super) fn wanted(words: &[Bytes], with: &str) -> Result<(Option<i64>, bool),
 }
 
 /// Places drawn by chance: so many different ones, or, below zero, so many of which some may be the same.
-pub(super) fn draw(ask: &CommandScope, length: usize, count: i64) -> Result<Vec<usize>, Refusal> {
-    let mut rng = ask.server.env.rng("draw");
+pub(super) fn draw(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, Refusal> {
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if length == 0 {
         return Ok(Vec::new());

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::limits;
-use crate::resp::ask::CommandScope;
 use crate::resp::reply::Refusal;
+use crate::resp::scope::CommandScope;
 use crate::types::Bucket;
 use crate::types::Namespace;
 use crate::wire::blob::Blob;
@@ -17,7 +17,7 @@ const PAGE: usize = 100;
 
 /// A walk over the keys that begin with some bytes.
 pub(super) struct Pages<'a> {
-    ask: &'a CommandScope,
+    scope: &'a CommandScope,
     namespace: Namespace,
     begins: Blob,
     /// Where to go on; `None` at the end.
@@ -27,18 +27,18 @@ pub(super) struct Pages<'a> {
 
 impl<'a> Pages<'a> {
     /// All of them, or those from a part on.
-    pub(super) fn of(ask: &'a CommandScope, begins: &[u8], from: Option<u32>) -> Self {
+    pub(super) fn of(scope: &'a CommandScope, begins: &[u8], from: Option<u32>) -> Self {
         // A prefix that has a namespace of its own has all its keys there.
-        let namespace = ask.namespace(begins).clone();
+        let namespace = scope.namespace(begins).clone();
         // No key is as long as some prefixes are.
         let next =
             (begins.len() <= limits::KEY_MAX).then(|| ScanCursor { bucket: Bucket(from.unwrap_or(0)), after: None });
-        Self { ask, namespace, begins: Blob::copy(begins), next, began: Instant::now() }
+        Self { scope, namespace, begins: Blob::copy(begins), next, began: Instant::now() }
     }
 
     /// All keys of a namespace.
-    pub(super) fn all(ask: &'a CommandScope, namespace: &Namespace) -> Self {
-        Self { namespace: namespace.clone(), ..Self::of(ask, &[], None) }
+    pub(super) fn all(scope: &'a CommandScope, namespace: &Namespace) -> Self {
+        Self { namespace: namespace.clone(), ..Self::of(scope, &[], None) }
     }
 
     /// The next page, which may be empty. `None` at the end.
@@ -49,22 +49,22 @@ impl<'a> Pages<'a> {
             prefix: self.begins.clone(),
             cursor: Some(cursor),
             limit: u32::try_from(limit.min(limits::SCAN_PAGE_MAX)).unwrap_or(u32::MAX),
-            r: self.ask.standing.r,
+            r: self.scope.standing.r,
             keys_only: true,
         };
 
         // Each page has a time of its own: all of them may take long.
-        let deadline = Instant::now() + self.ask.server.settings.patience;
-        let page = self.ask.server.local.scan(self.ask.party()?, request, deadline).await;
-        let page = page.map_err(|error| Refusal::from_store(&error, false))?;
+        let deadline = Instant::now() + self.scope.server.settings.patience;
+        let page = self.scope.server.local.scan(self.scope.party()?, request, deadline).await;
+        let page = page.map_err(|error| Refusal::from_read(&error))?;
         self.next = page.next;
         Ok(Some(page.items.into_iter().map(|(key, _)| key.0).collect()))
     }
 
     /// Some keys at least, up to the end of a part, and the part to go on with; fewer when it takes long.
     pub(super) async fn up_to_a_boundary(&mut self, least: usize) -> Result<(Vec<Bytes>, Option<u32>), Refusal> {
-        let local = &self.ask.server.local;
-        let patience = self.ask.server.settings.patience;
+        let local = &self.scope.server.local;
+        let patience = self.scope.server.settings.patience;
         let mut keys: Vec<Bytes> = Vec::new();
         // The part with which to end, once there are enough or it takes long.
         let mut last = None;

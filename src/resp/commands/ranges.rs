@@ -5,9 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::collection::Value;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Write;
 use crate::resp::commands::scores::Scored;
 use crate::resp::commands::scores::members;
 use crate::resp::commands::scores::read;
@@ -17,6 +14,10 @@ use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::float;
 use crate::resp::words::integer;
 use crate::resp::words::is;
@@ -153,20 +154,20 @@ impl Wanted {
     }
 }
 
-async fn range(ask: &CommandScope, words: &Words, wanted: Wanted) -> Answer {
+async fn range(scope: &CommandScope, words: &Words, wanted: Wanted) -> Answer {
     let with_scores = wanted.with_scores;
-    Ok(members(select(ask, &words[1..4], wanted).await?.into_iter(), with_scores))
+    Ok(members(select(scope, &words[1..4], wanted).await?.into_iter(), with_scores))
 }
 
 /// The members in a range; `words` are the key and the two ends.
-async fn select(ask: &CommandScope, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored>, Refusal> {
+async fn select(scope: &CommandScope, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored>, Refusal> {
     let Wanted { by, reversed, limit, .. } = wanted;
     // Backwards the greater edge comes first, but ranks count from the end that is begun at.
     let swapped = reversed && by != RangeKind::Rank;
     let (first, last) = if swapped { (&words[2], &words[1]) } else { (&words[1], &words[2]) };
     let bounds = Bounds::read(by, first, last)?;
 
-    let mut all = read(ask, &words[0]).await?;
+    let mut all = read(scope, &words[0]).await?;
     if reversed && by == RangeKind::Rank {
         all.reverse();
     }
@@ -181,70 +182,69 @@ async fn select(ask: &CommandScope, words: &[Bytes], wanted: Wanted) -> Result<V
     Ok(found.into_iter().skip(skipped).take(most).collect())
 }
 
-pub(in crate::resp) async fn zrangestore(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn zrangestore(scope: CommandScope, words: Words) -> Answer {
     let wanted = Wanted::read(None, false, &words[5..])?;
     if wanted.with_scores {
         return Err(Refusal::SYNTAX);
     }
-    store(&ask, &words[1], select(&ask, &words[2..5], wanted).await?).await
+    store(&scope, &words[1], select(&scope, &words[2..5], wanted).await?).await
 }
 
-pub(in crate::resp) async fn zrange(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(None, false, &words[4..])?).await
+pub(in crate::resp) async fn zrange(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(None, false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrange(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(RangeKind::Rank), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrange(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(Some(RangeKind::Rank), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebyscore(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(RangeKind::Score), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebyscore(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(Some(RangeKind::Score), false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebyscore(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(RangeKind::Score), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebyscore(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(Some(RangeKind::Score), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebylex(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(RangeKind::Member), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebylex(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(Some(RangeKind::Member), false, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebylex(ask: CommandScope, words: Words) -> Answer {
-    range(&ask, &words, Wanted::read(Some(RangeKind::Member), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebylex(scope: CommandScope, words: Words) -> Answer {
+    range(&scope, &words, Wanted::read(Some(RangeKind::Member), true, &words[4..])?).await
 }
 
-pub(in crate::resp) async fn zcount(ask: CommandScope, words: Words) -> Answer {
-    count(&ask, &words, RangeKind::Score).await
+pub(in crate::resp) async fn zcount(scope: CommandScope, words: Words) -> Answer {
+    count(&scope, &words, RangeKind::Score).await
 }
 
-pub(in crate::resp) async fn zlexcount(ask: CommandScope, words: Words) -> Answer {
-    count(&ask, &words, RangeKind::Member).await
+pub(in crate::resp) async fn zlexcount(scope: CommandScope, words: Words) -> Answer {
+    count(&scope, &words, RangeKind::Member).await
 }
 
-async fn count(ask: &CommandScope, words: &Words, by: RangeKind) -> Answer {
+async fn count(scope: &CommandScope, words: &Words, by: RangeKind) -> Answer {
     let bounds = Bounds::read(by, &words[2], &words[3])?;
-    Ok(Reply::count(bounds.places(&read(ask, &words[1]).await?).len()))
+    Ok(Reply::count(bounds.places(&read(scope, &words[1]).await?).len()))
 }
 
-pub(in crate::resp) async fn zremrangebyrank(ask: CommandScope, words: Words) -> Answer {
-    remove(&ask, &words, RangeKind::Rank).await
+pub(in crate::resp) fn zremrangebyrank(words: &[Bytes]) -> Parsed<'_> {
+    remove(words, RangeKind::Rank)
 }
 
-pub(in crate::resp) async fn zremrangebyscore(ask: CommandScope, words: Words) -> Answer {
-    remove(&ask, &words, RangeKind::Score).await
+pub(in crate::resp) fn zremrangebyscore(words: &[Bytes]) -> Parsed<'_> {
+    remove(words, RangeKind::Score)
 }
 
-pub(in crate::resp) async fn zremrangebylex(ask: CommandScope, words: Words) -> Answer {
-    remove(&ask, &words, RangeKind::Member).await
+pub(in crate::resp) fn zremrangebylex(words: &[Bytes]) -> Parsed<'_> {
+    remove(words, RangeKind::Member)
 }
 
-async fn remove(ask: &CommandScope, words: &Words, by: RangeKind) -> Answer {
+fn remove(words: &[Bytes], by: RangeKind) -> Parsed<'_> {
     let bounds = Bounds::read(by, &words[2], &words[3])?;
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut all = scored(held.value)?;
+    update(move |_, current| {
+        let mut all = scored(current.value)?;
         let removed = all.drain(bounds.places(&all)).count();
         let write = if removed > 0 { Write::Value(Value::SortedSet(all)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
-    });
-    answer.await
+    })
 }

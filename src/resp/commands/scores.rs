@@ -6,10 +6,6 @@ use crate::collection::Kind;
 use crate::collection::Stored;
 use crate::collection::Value;
 use crate::collection::by_score;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Life;
-use crate::resp::ask::Write;
 use crate::resp::commands::hashes::scan_options;
 use crate::resp::commands::hashes::whole;
 use crate::resp::commands::members::Members;
@@ -21,9 +17,14 @@ use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
 use crate::resp::reply::show_score;
+use crate::resp::scope::CommandScope;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::amount;
 use crate::resp::words::float;
 use crate::resp::words::is;
+use crate::wire::command::Expiry;
 
 /// A member with its score.
 pub(super) type Scored = (f64, Bytes);
@@ -40,8 +41,8 @@ fn name(member: &Scored) -> &Bytes {
     &member.1
 }
 
-pub(super) async fn read(ask: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, Refusal> {
-    scored(ask.read(key).await?.value)
+pub(super) async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, Refusal> {
+    scored(scope.read(key).await?.value)
 }
 
 /// What is asked of a `ZADD` beside scores and members.
@@ -103,21 +104,21 @@ impl AddOptions {
     }
 }
 
-pub(in crate::resp) async fn zadd(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn zadd(words: &[Bytes]) -> Parsed<'_> {
     let (options, pairs) = AddOptions::read(&words[2..])?;
-    add(&ask, &words[1], options, pairs).await
+    add(options, pairs)
 }
 
-pub(in crate::resp) async fn zincrby(ask: CommandScope, words: Words) -> Answer {
-    add(&ask, &words[1], AddOptions { adds_up: true, ..AddOptions::default() }, &words[2..]).await
+pub(in crate::resp) fn zincrby(words: &[Bytes]) -> Parsed<'_> {
+    add(AddOptions { adds_up: true, ..AddOptions::default() }, &words[2..])
 }
 
-async fn add(ask: &CommandScope, key: &Bytes, options: AddOptions, pairs: &[Bytes]) -> Answer {
+fn add(options: AddOptions, pairs: &[Bytes]) -> Parsed<'_> {
     let given = pairs.chunks(2).map(|pair| Ok((float(&pair[0]).ok_or(Refusal::NOT_A_FLOAT)?, &pair[1])));
     let given: Vec<(f64, &Bytes)> = given.collect::<Result<_, Refusal>>()?;
 
-    let answer = ask.change(key, |held: Held| {
-        let mut members = Members::new(scored(held.value)?, given.len(), name);
+    update(move |_, current| {
+        let mut members = Members::new(scored(current.value)?, given.len(), name);
         let mut added = 0;
         let mut changed = 0;
         let mut last = None;
@@ -144,59 +145,57 @@ async fn add(ask: &CommandScope, key: &Bytes, options: AddOptions, pairs: &[Byte
         let count = if options.counts_changed { added + changed } else { added };
         let answer = if options.adds_up { last.map_or(Reply::Null, Reply::Double) } else { Reply::count(count) };
         Ok((write, answer))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn zrem(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut all = scored(held.value)?;
+pub(in crate::resp) fn zrem(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let mut all = scored(current.value)?;
         let removed = remove(&mut all, &words[2..], name);
         let write = if removed > 0 { Write::Value(Value::SortedSet(all)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn zcard(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(ask.find(&words[1], Kind::SortedSet).await?.map_or(0, |all| all.len())))
+pub(in crate::resp) async fn zcard(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::count(scope.find(&words[1], Kind::SortedSet).await?.map_or(0, |all| all.len())))
 }
 
-pub(in crate::resp) async fn zscore(ask: CommandScope, words: Words) -> Answer {
-    let all = ask.find(&words[1], Kind::SortedSet).await?;
+pub(in crate::resp) async fn zscore(scope: CommandScope, words: Words) -> Answer {
+    let all = scope.find(&words[1], Kind::SortedSet).await?;
     let member = all.as_ref().and_then(|all| all.member(&words[2]));
     Ok(member.map_or(Reply::Null, |member| Reply::Double(member.score)))
 }
 
-pub(in crate::resp) async fn zmscore(ask: CommandScope, words: Words) -> Answer {
-    let mut members = Members::new(read(&ask, &words[1]).await?, words.len() - 2, name);
+pub(in crate::resp) async fn zmscore(scope: CommandScope, words: Words) -> Answer {
+    let mut members = Members::new(read(&scope, &words[1]).await?, words.len() - 2, name);
     let mut score = |word: &Bytes| members.find(word).map_or(Reply::Null, |member| Reply::Double(member.0));
     Ok(Reply::Array(words[2..].iter().map(&mut score).collect()))
 }
 
-pub(in crate::resp) async fn zrank(ask: CommandScope, words: Words) -> Answer {
-    let rank = rank(&ask, &words).await?;
+pub(in crate::resp) async fn zrank(scope: CommandScope, words: Words) -> Answer {
+    let rank = rank(&scope, &words).await?;
     Ok(rank.map_or(Reply::Null, |(rank, _)| Reply::count(rank)))
 }
 
-pub(in crate::resp) async fn zrevrank(ask: CommandScope, words: Words) -> Answer {
-    let rank = rank(&ask, &words).await?;
+pub(in crate::resp) async fn zrevrank(scope: CommandScope, words: Words) -> Answer {
+    let rank = rank(&scope, &words).await?;
     Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members - 1 - rank)))
 }
 
 /// How many members stand before one, and how many there are.
-async fn rank(ask: &CommandScope, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
-    let Some(all) = ask.find(&words[1], Kind::SortedSet).await? else { return Ok(None) };
+async fn rank(scope: &CommandScope, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
+    let Some(all) = scope.find(&words[1], Kind::SortedSet).await? else { return Ok(None) };
     let rank = all.members().position(|member| member.name == words[2]);
     Ok(rank.map(|rank| (rank, all.len())))
 }
 
-pub(in crate::resp) async fn zpopmin(ask: CommandScope, words: Words) -> Answer {
-    pop(&ask, &words, false).await
+pub(in crate::resp) fn zpopmin(words: &[Bytes]) -> Parsed<'_> {
+    pop(words, false)
 }
 
-pub(in crate::resp) async fn zpopmax(ask: CommandScope, words: Words) -> Answer {
-    pop(&ask, &words, true).await
+pub(in crate::resp) fn zpopmax(words: &[Bytes]) -> Parsed<'_> {
+    pop(words, true)
 }
 
 /// Takes so many members from an end, if there are as many.
@@ -205,15 +204,15 @@ pub(super) fn take(all: &mut Vec<Scored>, from_end: bool, wanted: usize) -> Vec<
     if from_end { all.drain(all.len() - wanted..).rev().collect() } else { all.drain(..wanted).collect() }
 }
 
-async fn pop(ask: &CommandScope, words: &Words, from_end: bool) -> Answer {
+fn pop(words: &[Bytes], from_end: bool) -> Parsed<'_> {
     let count = match &words[2..] {
         [] => None,
         [count] => Some(amount(count)?),
         _ => return Err(Refusal::SYNTAX),
     };
 
-    let answer = ask.change(&words[1], |held: Held| {
-        let mut all = scored(held.value)?;
+    update(move |_, current| {
+        let mut all = scored(current.value)?;
         let popped = take(&mut all, from_end, count.unwrap_or(1));
         let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(all)) };
 
@@ -223,14 +222,13 @@ async fn pop(ask: &CommandScope, words: &Words, from_end: bool) -> Answer {
             None => Reply::Array(pairs.flat_map(|(member, score)| [member, score]).collect()),
         };
         Ok((write, answer))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn zrandmember(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn zrandmember(scope: CommandScope, words: Words) -> Answer {
     let (count, with_scores) = wanted(&words[2..], "withscores")?;
-    let all = read(&ask, &words[1]).await?;
-    let drawn = draw(&ask, all.len(), count.unwrap_or(1))?;
+    let all = read(&scope, &words[1]).await?;
+    let drawn = draw(scope.server.env.rng("draw"), all.len(), count.unwrap_or(1))?;
     let mut drawn = drawn.into_iter().map(|at| all[at].clone());
     Ok(match count {
         None => Reply::maybe(drawn.next().map(|(_, member)| member)),
@@ -239,10 +237,10 @@ pub(in crate::resp) async fn zrandmember(ask: CommandScope, words: Words) -> Ans
 }
 
 /// Writes members in place of whatever a key holds. Answers with their number.
-pub(super) async fn store(ask: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> Answer {
+pub(super) async fn store(scope: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> Answer {
     members.sort_by(by_score);
     let count = Reply::count(members.len());
-    ask.set(key, Value::SortedSet(members), Life::Usual).await?;
+    scope.set(key, Value::SortedSet(members), Expiry::NamespaceDefault).await?;
     Ok(count)
 }
 
@@ -254,8 +252,8 @@ pub(super) fn members(members: impl Iterator<Item = Scored>, with_scores: bool) 
     Reply::all(members.map(|(_, member)| member))
 }
 
-pub(in crate::resp) async fn zscan(ask: CommandScope, words: Words) -> Answer {
-    let all = read(&ask, &words[1]).await?;
+pub(in crate::resp) async fn zscan(scope: CommandScope, words: Words) -> Answer {
+    let all = read(&scope, &words[1]).await?;
     let options = scan_options(&words, !all.is_empty())?;
     let all = all.into_iter().filter(|(_, member)| options.fits(member));
     Ok(whole(all.flat_map(|(score, member)| [member, show_score(score).into()])))

@@ -9,20 +9,22 @@ use bytes::BytesMut;
 use crate::collection::Stored;
 use crate::collection::Value;
 use crate::limits;
-use crate::resp::ask::CommandScope;
-use crate::resp::ask::Held;
-use crate::resp::ask::Life;
-use crate::resp::ask::Write;
 use crate::resp::commands::expiry::Span;
 use crate::resp::decimal;
 use crate::resp::parse::Words;
 use crate::resp::reply::Answer;
 use crate::resp::reply::Refusal;
 use crate::resp::reply::Reply;
+use crate::resp::scope::CommandScope;
+use crate::resp::scope::KeyWrite;
+use crate::resp::update::Parsed;
+use crate::resp::update::Write;
+use crate::resp::update::update;
 use crate::resp::words::float;
 use crate::resp::words::integer;
 use crate::resp::words::is;
 use crate::resp::words::span;
+use crate::wire::command::Expiry;
 
 const TOO_LONG: Refusal = Refusal::of("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
@@ -31,17 +33,17 @@ pub(super) fn string(value: Option<Stored>) -> Result<Option<Bytes>, Refusal> {
     value.map(|value| value.into_string().ok_or(Refusal::WRONG_TYPE)).transpose()
 }
 
-pub(in crate::resp) async fn get(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::maybe(string(ask.read(&words[1]).await?.value)?))
+pub(in crate::resp) async fn get(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::maybe(string(scope.read(&words[1]).await?.value)?))
 }
 
-pub(in crate::resp) async fn strlen(ask: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(string(ask.read(&words[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
+pub(in crate::resp) async fn strlen(scope: CommandScope, words: Words) -> Answer {
+    Ok(Reply::count(string(scope.read(&words[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
 }
 
-pub(in crate::resp) async fn getrange(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn getrange(scope: CommandScope, words: Words) -> Answer {
     let (first, last) = (integer(&words[2])?, integer(&words[3])?);
-    let bytes = string(ask.read(&words[1]).await?.value)?.unwrap_or_default();
+    let bytes = string(scope.read(&words[1]).await?.value)?.unwrap_or_default();
     let part = part(first, last, bytes.len());
     Ok(Reply::Bulk(bytes.slice(part)))
 }
@@ -53,8 +55,8 @@ pub(super) fn part(first: i64, last: i64, length: usize) -> Range<usize> {
     if first < 0 && last < 0 && first > last { 0..0 } else { span(first, if is_before { 0 } else { last }, length) }
 }
 
-pub(in crate::resp) async fn mget(ask: CommandScope, words: Words) -> Answer {
-    let held = ask.read_all(&words[1..]).await?;
+pub(in crate::resp) async fn mget(scope: CommandScope, words: Words) -> Answer {
+    let held = scope.read_all(&words[1..]).await?;
     // What is no string is as good as missing.
     Ok(Reply::Array(held.into_iter().map(|held| Reply::maybe(string(held.value).unwrap_or(None))).collect()))
 }
@@ -64,9 +66,9 @@ pub(in crate::resp) async fn mget(ask: CommandScope, words: Words) -> Answer {
 struct SetOptions {
     only_if: Option<OnlyIf>,
     answers_old: bool,
-    keeps_life: bool,
-    /// In which way the value's life is told, and how much it is.
-    life: Option<(Span, Bytes)>,
+    keeps_ttl: bool,
+    /// The unit and the amount of the expiry option.
+    ttl: Option<(Span, Bytes)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,12 +91,12 @@ impl SetOptions {
                 options.only_if = Some(condition);
             } else if is(word, "get") {
                 options.answers_old = true;
-            } else if is(word, "keepttl") && options.life.is_none() {
-                options.keeps_life = true;
-            } else if let (Some(span), [amount, rest @ ..], false) = (Span::named(word), rest, options.keeps_life)
-                && options.life.as_ref().is_none_or(|(before, _)| *before == span)
+            } else if is(word, "keepttl") && options.ttl.is_none() {
+                options.keeps_ttl = true;
+            } else if let (Some(span), [amount, rest @ ..], false) = (Span::named(word), rest, options.keeps_ttl)
+                && options.ttl.as_ref().is_none_or(|(before, _)| *before == span)
             {
-                options.life = Some((span, amount.clone()));
+                options.ttl = Some((span, amount.clone()));
                 words = rest;
             } else {
                 return Err(Refusal::SYNTAX);
@@ -102,70 +104,75 @@ impl SetOptions {
         }
         Ok(options)
     }
-}
 
-pub(in crate::resp) async fn set(ask: CommandScope, words: Words) -> Answer {
-    let key = &words[1];
-    let value = &words[2];
-    let options = SetOptions::read(&words[3..])?;
-    let life = options.life.as_ref().map(|(span, amount)| span.life(&ask, amount, "set"));
-    let life = life.transpose()?.unwrap_or(Life::Usual);
-
-    match options {
-        SetOptions { only_if: None, answers_old: false, keeps_life: false, .. } => {
-            ask.set(key, Value::String(value.clone()), life).await?;
-            Ok(Reply::OK)
-        }
-        SetOptions { only_if: Some(OnlyIf::Absent), answers_old: false, keeps_life: false, .. } => {
-            let created = ask.create(key, Value::String(value.clone()), life).await?;
-            Ok(if created { Reply::OK } else { Reply::Null })
-        }
-        options => change_to(&ask, key, value, life, &options).await,
+    fn expiry(&self, now_ms: u64) -> Result<Expiry, Refusal> {
+        self.ttl.as_ref().map_or(Ok(Expiry::NamespaceDefault), |(span, amount)| span.expiry(now_ms, amount, "set"))
     }
 }
 
-/// A `SET` that depends on what the key holds.
-async fn change_to(ask: &CommandScope, key: &Bytes, value: &Bytes, life: Life, options: &SetOptions) -> Answer {
-    let answer = ask.change(key, |held| {
-        let done = match options.only_if {
-            None => true,
-            Some(OnlyIf::Absent) => held.value.is_none(),
-            Some(OnlyIf::Present) => held.value.is_some(),
-        };
-        let life = if options.keeps_life { held.life() } else { life };
+/// Runs `SET`, as a plain write if its outcome does not depend on the current value.
+pub(in crate::resp) async fn set(scope: CommandScope, words: Words) -> Answer {
+    let key = &words[1];
+    let value = Value::String(words[2].clone());
+    let options = SetOptions::read(&words[3..])?;
+    let expiry = options.expiry(scope.now_ms())?;
 
-        let answer = match (options.answers_old, done) {
-            (true, _) => Reply::maybe(string(held.value)?),
+    match options {
+        SetOptions { only_if: None, answers_old: false, keeps_ttl: false, .. } => {
+            scope.set(key, value, expiry).await?;
+            Ok(Reply::OK)
+        }
+        SetOptions { only_if: Some(OnlyIf::Absent), answers_old: false, keeps_ttl: false, .. } => {
+            Ok(if scope.create(key, value, expiry).await? { Reply::OK } else { Reply::Null })
+        }
+        _ => scope.update(key, &words).await,
+    }
+}
+
+pub(in crate::resp) fn set_update(words: &[Bytes]) -> Parsed<'_> {
+    replace(&words[2], SetOptions::read(&words[3..])?)
+}
+
+fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
+    update(move |context, current| {
+        let applies = match options.only_if {
+            None => true,
+            Some(OnlyIf::Absent) => current.value.is_none(),
+            Some(OnlyIf::Present) => current.value.is_some(),
+        };
+        let expiry = if options.keeps_ttl { current.expiry() } else { options.expiry(context.now_ms)? };
+
+        let reply = match (options.answers_old, applies) {
+            (true, _) => Reply::maybe(string(current.value)?),
             (false, true) => Reply::OK,
             (false, false) => Reply::Null,
         };
 
-        let write = if done { Write::Lasting(Value::String(value.clone()), life) } else { Write::Nothing };
-        Ok((write, answer))
-    });
-    answer.await
+        let write = if applies { Write::Replace(Value::String(value.clone()), expiry) } else { Write::Nothing };
+        Ok((write, reply))
+    })
 }
 
-pub(in crate::resp) async fn setnx(ask: CommandScope, words: Words) -> Answer {
-    let created = ask.create(&words[1], Value::String(words[2].clone()), Life::Usual).await?;
+pub(in crate::resp) async fn setnx(scope: CommandScope, words: Words) -> Answer {
+    let created = scope.create(&words[1], Value::String(words[2].clone()), Expiry::NamespaceDefault).await?;
     Ok(Reply::yes(created))
 }
 
-pub(in crate::resp) async fn setex(ask: CommandScope, words: Words) -> Answer {
-    set_for(&ask, &words, Span::Seconds, "setex").await
+pub(in crate::resp) async fn setex(scope: CommandScope, words: Words) -> Answer {
+    set_for(&scope, &words, Span::Seconds, "setex").await
 }
 
-pub(in crate::resp) async fn psetex(ask: CommandScope, words: Words) -> Answer {
-    set_for(&ask, &words, Span::Millis, "psetex").await
+pub(in crate::resp) async fn psetex(scope: CommandScope, words: Words) -> Answer {
+    set_for(&scope, &words, Span::Millis, "psetex").await
 }
 
-async fn set_for(ask: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
-    let life = span.life(ask, &words[2], name)?;
-    ask.set(&words[1], Value::String(words[3].clone()), life).await?;
+async fn set_for(scope: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
+    let expiry = span.expiry(scope.now_ms(), &words[2], name)?;
+    scope.set(&words[1], Value::String(words[3].clone()), expiry).await?;
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn mset(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn mset(scope: CommandScope, words: Words) -> Answer {
     if words.len().is_multiple_of(2) {
         return Err(Refusal::of("ERR wrong number of arguments for 'mset' command"));
     }
@@ -175,11 +182,11 @@ pub(in crate::resp) async fn mset(ask: CommandScope, words: Words) -> Answer {
     for pair in words[1..].chunks(2) {
         pairs.insert(pair[0].clone(), Some(Value::String(pair[1].clone()).encode()?));
     }
-    ask.replace_all(pairs.into_iter().collect()).await?;
+    scope.write_all(pairs.into_iter().map(|(key, value)| KeyWrite { key, value }).collect()).await?;
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn msetnx(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn msetnx(scope: CommandScope, words: Words) -> Answer {
     if words.len().is_multiple_of(2) {
         return Err(Refusal::of("ERR wrong number of arguments for 'msetnx' command"));
     }
@@ -191,41 +198,47 @@ pub(in crate::resp) async fn msetnx(ask: CommandScope, words: Words) -> Answer {
 
     // Of a key that is named twice the last value stays.
     let value = words[words.len() - 1].clone();
-    Ok(Reply::yes(ask.create(&words[1], Value::String(value), Life::Usual).await?))
+    Ok(Reply::yes(scope.create(&words[1], Value::String(value), Expiry::NamespaceDefault).await?))
 }
 
-pub(in crate::resp) async fn getset(ask: CommandScope, words: Words) -> Answer {
-    let options = SetOptions { answers_old: true, ..SetOptions::default() };
-    change_to(&ask, &words[1], &words[2], Life::Usual, &options).await
+pub(in crate::resp) fn getset(words: &[Bytes]) -> Parsed<'_> {
+    replace(&words[2], SetOptions { answers_old: true, ..SetOptions::default() })
 }
 
-pub(in crate::resp) async fn getdel(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held| match string(held.value)? {
+pub(in crate::resp) fn getdel(_: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| match string(current.value)? {
         Some(bytes) => Ok((Write::Delete, Reply::Bulk(bytes))),
         None => Ok((Write::Nothing, Reply::Null)),
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn getex(ask: CommandScope, words: Words) -> Answer {
+/// Runs `GETEX`, which is a plain read if it has no options.
+pub(in crate::resp) async fn getex(scope: CommandScope, words: Words) -> Answer {
+    if words.len() == 2 {
+        return get(scope, words).await;
+    }
+    getex_update(&words).map(drop)?;
+    scope.update(&words[1], &words).await
+}
+
+pub(in crate::resp) fn getex_update(words: &[Bytes]) -> Parsed<'_> {
     let span = match &words[2..] {
-        [] => return get(ask, words).await,
+        [] => return update(|_, current| Ok((Write::Nothing, Reply::maybe(string(current.value)?)))),
         [word] if is(word, "persist") => None,
         [word, _] => Some(Span::named(word).ok_or(Refusal::SYNTAX)?),
         _ => return Err(Refusal::SYNTAX),
     };
 
-    let answer = ask.change(&words[1], |held| {
-        let Some(bytes) = string(held.value)? else { return Ok((Write::Nothing, Reply::Null)) };
-        let life = span.map_or(Ok(Life::Endless), |span| span.life(&ask, &words[3], "getex"))?;
-        Ok((Write::Same(life), Reply::Bulk(bytes)))
-    });
-    answer.await
+    update(move |context, current| {
+        let Some(bytes) = string(current.value)? else { return Ok((Write::Nothing, Reply::Null)) };
+        let expiry = span.map_or(Ok(Expiry::Never), |span| span.expiry(context.now_ms, &words[3], "getex"))?;
+        Ok((Write::Expiry(expiry), Reply::Bulk(bytes)))
+    })
 }
 
-pub(in crate::resp) async fn append(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held| {
-        let old = string(held.value)?.unwrap_or_default();
+pub(in crate::resp) fn append(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let old = string(current.value)?.unwrap_or_default();
         if old.len() + words[2].len() > limits::VALUE_MAX {
             return Err(TOO_LONG);
         }
@@ -234,16 +247,15 @@ pub(in crate::resp) async fn append(ask: CommandScope, words: Words) -> Answer {
         let length = Reply::count(new.len());
         // As in Redis, to append nothing makes an empty string where there was none.
         Ok((Write::Value(Value::String(new)), length))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn setrange(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn setrange(words: &[Bytes]) -> Parsed<'_> {
     let offset = usize::try_from(integer(&words[2])?).map_err(|_| Refusal::of("ERR offset is out of range"))?;
     let part = &words[3];
 
-    let answer = ask.change(&words[1], |held| {
-        let old = string(held.value)?;
+    update(move |_, current| {
+        let old = string(current.value)?;
         if part.is_empty() {
             return Ok((Write::Nothing, Reply::count(old.map_or(0, |old| old.len()))));
         }
@@ -255,33 +267,31 @@ pub(in crate::resp) async fn setrange(ask: CommandScope, words: Words) -> Answer
         new[offset..end].copy_from_slice(part);
         let length = Reply::count(new.len());
         Ok((Write::Value(Value::String(new.freeze())), length))
-    });
-    answer.await
+    })
 }
 
-pub(in crate::resp) async fn incr(ask: CommandScope, words: Words) -> Answer {
-    add(&ask, &words[1], 1).await
+pub(in crate::resp) fn incr(_: &[Bytes]) -> Parsed<'_> {
+    add(1)
 }
 
-pub(in crate::resp) async fn decr(ask: CommandScope, words: Words) -> Answer {
-    add(&ask, &words[1], -1).await
+pub(in crate::resp) fn decr(_: &[Bytes]) -> Parsed<'_> {
+    add(-1)
 }
 
-pub(in crate::resp) async fn incrby(ask: CommandScope, words: Words) -> Answer {
-    add(&ask, &words[1], integer(&words[2])?).await
+pub(in crate::resp) fn incrby(words: &[Bytes]) -> Parsed<'_> {
+    add(integer(&words[2])?)
 }
 
-pub(in crate::resp) async fn decrby(ask: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) fn decrby(words: &[Bytes]) -> Parsed<'_> {
     let by = integer(&words[2])?.checked_neg().ok_or(Refusal::of("ERR decrement would overflow"))?;
-    add(&ask, &words[1], by).await
+    add(by)
 }
 
-async fn add(ask: &CommandScope, key: &Bytes, by: i64) -> Answer {
-    let answer = ask.change(key, |held: Held| {
-        let sum = sum(string(held.value)?.as_deref(), by)?;
+fn add<'a>(by: i64) -> Parsed<'a> {
+    update(move |_, current| {
+        let sum = sum(string(current.value)?.as_deref(), by)?;
         Ok((Write::Value(Value::String(sum.to_string().into())), Reply::Integer(sum)))
-    });
-    answer.await
+    })
 }
 
 /// A number with something added to it; what is not there is 0.
@@ -290,12 +300,11 @@ pub(in crate::resp) fn sum(old: Option<&[u8]>, by: i64) -> Result<i64, Refusal> 
     old.checked_add(by).ok_or(Refusal::of("ERR increment or decrement would overflow"))
 }
 
-pub(in crate::resp) async fn incrbyfloat(ask: CommandScope, words: Words) -> Answer {
-    let answer = ask.change(&words[1], |held: Held| {
-        let sum = float_sum(string(held.value)?.as_deref(), &words[2], Refusal::NOT_A_FLOAT)?;
+pub(in crate::resp) fn incrbyfloat(words: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let sum = float_sum(string(current.value)?.as_deref(), &words[2], Refusal::NOT_A_FLOAT)?;
         Ok((Write::Value(Value::String(sum.clone())), Reply::Bulk(sum)))
-    });
-    answer.await
+    })
 }
 
 /// The same with a fraction. `otherwise` is what is said when the old value is no number.

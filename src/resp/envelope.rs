@@ -1,0 +1,78 @@
+//! The format in which a read-modify-write command travels to an owner of its key.
+//!
+//! Nodes of different versions exchange this format, so it must not change. A command is the postcard encoding of a
+//! [`Header`], followed by each argument as a postcard byte string. Its reply is the RESP encoding of the response in the
+//! client's protocol version, which the listener passes on without parsing it.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::limits;
+use crate::resp::parse::Words;
+use crate::resp::reply::Refusal;
+use crate::wire::blob;
+use crate::wire::blob::Blob;
+
+/// The reply to a command that would write a value although [`Caller::may_put`] is false.
+pub(super) const PUT_DENIED: Refusal = Refusal::of("NOPERM put");
+/// The reply to a command that would delete its key although [`Caller::may_delete`] is false.
+pub(super) const DELETE_DENIED: Refusal = Refusal::of("NOPERM delete");
+
+/// The properties of the client that affect the outcome of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Caller {
+    pub(super) resp3: bool,
+    /// Whether the client has the `put` grant for the key.
+    pub(super) may_put: bool,
+    /// Whether the client has the `delete` grant for the key.
+    pub(super) may_delete: bool,
+}
+
+/// The start of an encoded command. A new format gets a new variant at the end.
+#[derive(Debug, Serialize, Deserialize)]
+enum Header {
+    V1(Caller),
+}
+
+/// Encodes a command.
+pub(super) fn encode(caller: Caller, arguments: &[Bytes]) -> Result<Bytes, postcard::Error> {
+    /// Upper bound for the size of the header and of an argument's length prefix.
+    const OVERHEAD: usize = 4;
+
+    let size: usize = arguments.iter().map(|argument| OVERHEAD + argument.len()).sum();
+    let mut encoded = postcard::to_extend(&Header::V1(caller), Vec::with_capacity(OVERHEAD + size))?;
+    for argument in arguments {
+        encoded = postcard::to_extend(argument, encoded)?;
+    }
+    Ok(encoded.into())
+}
+
+/// Decodes a command. Returns `None` if it is malformed or has an unknown format.
+pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Words)> {
+    let (Header::V1(caller), mut rest) = blob::decode_prefix(encoded).ok()?;
+    let mut arguments = Words::new();
+    while !rest.is_empty() {
+        if arguments.len() == limits::REDIS_WORDS_MAX {
+            return None;
+        }
+        let (Blob(argument), tail) = blob::decode_prefix(&rest).ok()?;
+        arguments.push(argument);
+        rest = tail;
+    }
+    Some((caller, arguments))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_is_stable() {
+        let caller = Caller { resp3: false, may_put: true, may_delete: false };
+        let arguments = vec![Bytes::from("append"), Bytes::from("k"), Bytes::new()];
+        let encoded = Bytes::from_static(b"\x00\x00\x01\x00\x06append\x01k\x00");
+        assert_eq!(encode(caller, &arguments).unwrap(), encoded);
+        assert_eq!(decode(&encoded), Some((caller, arguments)));
+    }
+}

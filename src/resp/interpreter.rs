@@ -1,0 +1,148 @@
+//! Runs a read-modify-write command against the current value of its key.
+
+use bytes::Bytes;
+
+use crate::resp::envelope;
+use crate::resp::envelope::Caller;
+use crate::resp::reply::Refusal;
+use crate::resp::reply::Reply;
+use crate::resp::table;
+use crate::resp::update::KeyState;
+use crate::resp::update::UpdateContext;
+use crate::resp::update::Write;
+use crate::wire::command::Change;
+use crate::wire::command::Effect;
+use crate::wire::command::Inputs;
+use crate::wire::rpc::check_value;
+
+const UNSUPPORTED: Refusal =
+    Refusal::of("ERR the node that owns this key does not support the command; it may run an older version");
+
+/// The [`Interpreter`](crate::wire::command::Interpreter) for Redis commands. Every node needs it, with or without a
+/// listener, because a command runs at an owner of its key.
+pub fn interpret(inputs: Inputs<'_>) -> Effect {
+    let decoded = envelope::decode(inputs.command);
+    let resp3 = decoded.as_ref().is_some_and(|(caller, _)| caller.resp3);
+    let outcome = decoded.ok_or(UNSUPPORTED).and_then(|(caller, arguments)| run(caller, &arguments, inputs));
+    let (change, reply) = outcome.unwrap_or_else(|refusal| (Change::Keep, Reply::Refusal(refusal)));
+
+    let mut encoded = Vec::new();
+    reply.write(&mut encoded, resp3);
+    Effect { change, reply: encoded.into() }
+}
+
+fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(Change, Reply), Refusal> {
+    let command = arguments.first().and_then(|name| table::find(name));
+    let command = command.filter(|command| command.takes(arguments.len()));
+    let parse = command.and_then(|command| command.run.update()).ok_or(UNSUPPORTED)?;
+    let update = parse(arguments)?;
+
+    let current = KeyState::new(inputs.current.cloned())?;
+    let (stored, expiry) = (current.stored.clone(), current.expiry());
+    let (write, reply) = update(UpdateContext { now_ms: inputs.now_ms, seed: inputs.seed }, current)?;
+
+    let change = match write {
+        Write::Nothing => Change::Keep,
+        Write::Delete => Change::Delete,
+        Write::Value(value) | Write::Replace(value, _) if value.is_empty() => Change::Delete,
+        Write::Value(value) => Change::Put { value: value.encode()?, expiry },
+        Write::Replace(value, expiry) => Change::Put { value: value.encode()?, expiry },
+        Write::Expiry(expiry) => Change::Put { value: stored, expiry },
+    };
+
+    // The required grant depends on the effect: `LPOP` needs `delete` only when it removes the last element.
+    match &change {
+        Change::Delete if !caller.may_delete => return Err(envelope::DELETE_DENIED),
+        Change::Put { .. } if !caller.may_put => return Err(envelope::PUT_DENIED),
+        Change::Put { value, .. } => check_value(value.len()).map_err(Refusal::err)?,
+        Change::Keep | Change::Delete => {}
+    }
+    Ok((change, reply))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::limits;
+    use crate::wire::command::Entry;
+    use crate::wire::command::Expiry;
+
+    const NOW_MS: u64 = 1_000_000;
+    const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
+
+    fn encode(caller: Caller, line: &str) -> Bytes {
+        let arguments: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
+        envelope::encode(caller, &arguments).unwrap()
+    }
+
+    fn effect(caller: Caller, line: &str, current: Option<&Entry>) -> Effect {
+        interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0 })
+    }
+
+    /// Returns the entry that a command creates.
+    fn created_by(line: &str) -> Entry {
+        let Change::Put { value, .. } = effect(ADMIN, line, None).change else { panic!("{line} wrote nothing") };
+        Entry { value, expires_at: None }
+    }
+
+    fn put(value: &'static str, expiry: Expiry, reply: &'static str) -> Effect {
+        Effect { change: Change::Put { value: value.into(), expiry }, reply: reply.into() }
+    }
+
+    fn keep(reply: &'static str) -> Effect {
+        Effect { change: Change::Keep, reply: reply.into() }
+    }
+
+    #[test]
+    fn expiry_follows_the_inputs() {
+        let entry = Entry { value: "1".into(), expires_at: Some(NOW_MS + 5) };
+        assert_eq!(effect(ADMIN, "incr k", None), put("1", Expiry::NamespaceDefault, ":1\r\n"));
+        assert_eq!(effect(ADMIN, "incr k", Some(&entry)), put("2", Expiry::At(NOW_MS + 5), ":2\r\n"));
+        assert_eq!(effect(ADMIN, "expire k 2", Some(&entry)), put("1", Expiry::At(NOW_MS + 2_000), ":1\r\n"));
+        assert_eq!(effect(ADMIN, "persist k", Some(&entry)), put("1", Expiry::Never, ":1\r\n"));
+        assert_eq!(effect(ADMIN, "pexpireat k 1000000", Some(&entry)).change, Change::Delete);
+    }
+
+    #[test]
+    fn required_grant_depends_on_the_effect() {
+        let list = created_by("rpush k a b");
+        let no_delete = Caller { may_delete: false, ..ADMIN };
+        assert_eq!(effect(no_delete, "lpop k", Some(&list)).reply, "$1\r\na\r\n");
+        assert_eq!(effect(no_delete, "lpop k 2", Some(&list)), keep("-NOPERM delete\r\n"));
+        assert_eq!(effect(no_delete, "del k", None), keep(":0\r\n"));
+
+        let no_put = Caller { may_put: false, ..ADMIN };
+        assert_eq!(effect(no_put, "lpop k", Some(&list)), keep("-NOPERM put\r\n"));
+        assert_eq!(effect(no_put, "lpop k 2", Some(&list)).change, Change::Delete);
+    }
+
+    #[test]
+    fn oversized_value_is_rejected() {
+        let effect = effect(ADMIN, &format!("getset k {}", "x".repeat(limits::VALUE_MAX + 1)), None);
+        assert!(effect.change == Change::Keep && effect.reply.starts_with(b"-ERR the value has"));
+    }
+
+    #[test]
+    fn spop_depends_only_on_the_seed() {
+        let (set, command) = (created_by("sadd k a b c d"), encode(ADMIN, "spop k"));
+        let pop = |seed| interpret(Inputs { command: &command, current: Some(&set), now_ms: NOW_MS, seed });
+        assert!((0..64).all(|seed| pop(seed) == pop(seed)));
+        assert_eq!((0..64).map(|seed| pop(seed).reply).collect::<BTreeSet<_>>().len(), 4);
+    }
+
+    #[test]
+    fn malformed_commands_change_nothing() {
+        let valid = encode(ADMIN, "incrby k 5");
+        let mut commands: Vec<Bytes> = (0..valid.len()).map(|length| valid.slice(..length)).collect();
+        commands.push([b"\x01", &valid[1..]].concat().into());
+        commands.push([&valid[..4], &[0xff; 9], b"\x01"].concat().into());
+        commands.extend(["get k", "nope k", "lmpop 0 k left", "lmpop 9 k left"].map(|line| encode(ADMIN, line)));
+
+        for command in &commands {
+            let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0 });
+            assert!(effect.change == Change::Keep && effect.reply.starts_with(b"-ERR "), "{command:?}: {effect:?}");
+        }
+    }
+}

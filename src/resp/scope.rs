@@ -1,0 +1,403 @@
+//! A command's access to the store.
+//!
+//! Reads and plain writes are ordinary requests to the local node. A command whose write depends on the current value
+//! goes through [`CommandScope::update`], which runs it atomically at an owner of the key.
+//!
+//! Every error of a write is either `UNCERTAIN` or a guarantee that no key was changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tokio::time::sleep;
+
+use crate::collection::Kind;
+use crate::collection::Stored;
+use crate::collection::Value;
+use crate::env::Backoff;
+use crate::env::join_all;
+use crate::limits;
+use crate::net::Identity;
+use crate::net::Permission;
+use crate::node::Party;
+use crate::resp::envelope;
+use crate::resp::envelope::Caller;
+use crate::resp::reply::Answer;
+use crate::resp::reply::Refusal;
+use crate::resp::reply::Reply;
+use crate::resp::reply::may_have_happened;
+use crate::resp::room::Room;
+use crate::resp::server::Server;
+use crate::resp::standing::Standing;
+use crate::resp::update::KeyState;
+use crate::types::Condition;
+use crate::types::Namespace;
+use crate::wire::blob::Blob;
+use crate::wire::command::CommandRequest;
+use crate::wire::command::Entry;
+use crate::wire::command::Expiry;
+use crate::wire::rpc::GetDone;
+use crate::wire::rpc::GetRequest;
+use crate::wire::rpc::KeyContext;
+use crate::wire::rpc::PutItem;
+use crate::wire::rpc::PutRequest;
+use crate::wire::rpc::ServeError;
+use crate::wire::rpc::WriteMode;
+use crate::wire::rpc::check_key;
+use crate::wire::rpc::check_value;
+
+/// Upper bound of the delay before the first retry. It doubles with each further retry.
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+/// Maximum delay between two attempts.
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
+
+/// Maximum number of keys in one request of a multi-key write.
+const WRITE_BATCH_KEYS: usize = 64;
+/// Number of concurrent reads when the keys of a command do not fit into one request.
+const CONCURRENT_READS: usize = 16;
+
+/// The context in which one command of a client runs.
+#[derive(Debug, Clone)]
+pub(super) struct CommandScope {
+    pub(super) server: Arc<Server>,
+    /// The state of the connection when the command arrived.
+    pub(super) standing: Arc<Standing>,
+    pub(super) deadline: Instant,
+    pub(super) room: Arc<Room>,
+    /// The sequence number of the command on its connection.
+    pub(super) number: u64,
+}
+
+/// An unconditional write of one key.
+#[derive(Debug)]
+pub(super) struct KeyWrite {
+    pub(super) key: Bytes,
+    /// The encoded value, or `None` to delete the key.
+    pub(super) value: Option<Bytes>,
+}
+
+impl CommandScope {
+    /// Returns the current time in milliseconds since the Unix epoch.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.server.env.wall_ms()
+    }
+
+    pub(super) fn party(&self) -> Result<&Party, Refusal> {
+        self.standing.party.as_ref().ok_or(Refusal::of("NOAUTH Authentication required."))
+    }
+
+    pub(super) fn namespace(&self, key: &[u8]) -> &Namespace {
+        self.server.namespace(self.standing.database, key)
+    }
+
+    /// Checks that the client has a permission for every key that starts with `prefix`.
+    pub(super) fn authorize(&self, verb: Permission, namespace: &Namespace, prefix: &[u8]) -> Result<(), Refusal> {
+        match &self.party()?.identity {
+            Identity::Client { name, grants } if !grants.allows(verb, namespace, prefix) => {
+                Err(Refusal::from_read(&ServeError::Forbidden(grants.refusal(name, verb, namespace))))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a key is valid and that the client has the given permissions for it. A multi-key command calls this
+    /// for all of its keys before it writes any.
+    pub(super) fn validate(&self, key: &[u8], verbs: &[Permission]) -> Result<(), Refusal> {
+        verbs.iter().try_for_each(|verb| self.authorize(*verb, self.namespace(key), key))?;
+        check_key(key).map_err(Refusal::err)
+    }
+
+    /// Reads a key.
+    pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, Refusal> {
+        let state = self.fetch(key).await?;
+        if self.room.has(state.stored.len()) {
+            return Ok(state);
+        }
+
+        // The connection buffers too much. Drop the value and read it again once it can be sent immediately.
+        drop(state);
+        let state = self.after_earlier_commands().await.fetch(key).await?;
+        self.room.check(state.stored.len())?;
+        Ok(state)
+    }
+
+    /// Reads a key that must be absent or hold a value of the given type.
+    pub(super) async fn find(&self, key: &Bytes, kind: Kind) -> Result<Option<Stored>, Refusal> {
+        let found = self.read(key).await?.value;
+        if found.as_ref().is_some_and(|found| found.kind() != kind) { Err(Refusal::WRONG_TYPE) } else { Ok(found) }
+    }
+
+    /// Like [`Self::read`], for several keys. The states are in the order of the keys.
+    pub(super) async fn read_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, Refusal> {
+        let states = self.fetch_all(keys).await?;
+        if self.room.has(total_size(&states)) {
+            return Ok(states);
+        }
+
+        drop(states);
+        let states = self.after_earlier_commands().await.fetch_all(keys).await?;
+        self.room.check(total_size(&states))?;
+        Ok(states)
+    }
+
+    /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline.
+    async fn after_earlier_commands(&self) -> Self {
+        self.room.turn(self.number).await;
+        Self { deadline: Instant::now() + self.server.settings.patience, ..self.clone() }
+    }
+
+    async fn fetch(&self, key: &Bytes) -> Result<KeyState, Refusal> {
+        let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
+        key_state(outcome.unwrap_or_else(|| Err(missing_outcome())))
+    }
+
+    async fn fetch_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, Refusal> {
+        let Some(namespace) = keys.first().map(|key| self.namespace(key)) else { return Ok(Vec::new()) };
+        if keys.len() <= limits::BATCH_KEYS_MAX && keys.iter().all(|key| self.namespace(key) == namespace) {
+            let outcomes = self.get(namespace, keys.iter().cloned().map(Blob).collect()).await?;
+            return outcomes.into_iter().map(key_state).collect();
+        }
+
+        let mut states = Vec::with_capacity(keys.len());
+        let mut size = 0;
+        for chunk in keys.chunks(CONCURRENT_READS) {
+            for state in join_all(chunk.iter().map(|key| self.fetch(key))).await {
+                let state = state?;
+                size += state.stored.len();
+                states.push(state);
+            }
+            if size > limits::REDIS_ANSWER_MAX {
+                let limit = limits::REDIS_ANSWER_MAX;
+                return Err(Refusal::err(format!("the values hold over {limit} bytes: ask for fewer keys")));
+            }
+        }
+        Ok(states)
+    }
+
+    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<GetDone, ServeError>>, Refusal> {
+        let request = GetRequest { namespace: namespace.clone(), keys, r: self.standing.r, strict: false };
+        let outcomes = self.server.local.get(self.party()?, request, self.deadline).await;
+        outcomes.map_err(|error| Refusal::from_read(&error))
+    }
+
+    /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update
+    /// function for `arguments`.
+    pub(super) async fn update(&self, key: &Bytes, arguments: &[Bytes]) -> Answer {
+        let party = self.party()?;
+        let namespace = self.namespace(key);
+        check_key(key).map_err(Refusal::err)?;
+
+        let allows = |verb| match &party.identity {
+            Identity::Client { grants, .. } => grants.allows(verb, namespace, key),
+            Identity::Node(_) | Identity::Admin(_) => true,
+        };
+        let caller = Caller {
+            resp3: self.standing.resp3,
+            may_put: allows(Permission::Put),
+            may_delete: allows(Permission::Delete),
+        };
+        let command = Blob(envelope::encode(caller, arguments).map_err(Refusal::err)?);
+        let request =
+            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.standing.w };
+
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let encoded = loop {
+            let error = match self.server.local.execute(party, request.clone(), self.deadline).await {
+                Ok(encoded) => break encoded,
+                Err(error) => error,
+            };
+            // A second request is a new command, so it is only safe if the first one was certainly not applied.
+            if may_have_happened(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
+                return Err(Refusal::from_write(&error));
+            }
+        };
+
+        let reply = Reply::from_encoded(encoded);
+        // The owner does not know the client's grants, so the message that lists them is built here.
+        match &reply {
+            Err(refusal) if *refusal == envelope::PUT_DENIED => self.authorize(Permission::Put, namespace, key)?,
+            Err(refusal) if *refusal == envelope::DELETE_DENIED => {
+                self.authorize(Permission::Delete, namespace, key)?
+            }
+            _ => {}
+        }
+        reply
+    }
+
+    /// Replaces the value of a key. An empty collection deletes the key.
+    pub(super) async fn set(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<(), Refusal> {
+        let value = if value.is_empty() { None } else { Some(value.encode()?) };
+        let item = self.item(KeyWrite { key: key.clone(), value });
+        let written = self.put(self.party()?, self.namespace(key), vec![item], expiry, self.deadline).await;
+        written.map_err(|error| Refusal::from_write(&error))
+    }
+
+    /// Writes a key if it is absent. Returns whether the key was written.
+    pub(super) async fn create(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<bool, Refusal> {
+        let item = self.item(KeyWrite { key: key.clone(), value: Some(value.encode()?) });
+        let item = PutItem { condition: Some(Condition::IfAbsent), ..item };
+        match self.put(self.party()?, self.namespace(key), vec![item], expiry, self.deadline).await {
+            Ok(()) => Ok(true),
+            Err(ServeError::Condition(_)) => Ok(false),
+            Err(error) => Err(Refusal::from_write(&error)),
+        }
+    }
+
+    /// Validates all writes and then applies them. The writes are not atomic as a group.
+    pub(super) async fn write_all(&self, writes: Vec<KeyWrite>) -> Result<(), Refusal> {
+        let mut groups: BTreeMap<&Namespace, Vec<KeyWrite>> = BTreeMap::new();
+        for write in writes {
+            self.validate(&write.key, &[if write.value.is_some() { Permission::Put } else { Permission::Delete }])?;
+            check_value(write.value.as_ref().map_or(0, Bytes::len)).map_err(Refusal::err)?;
+            groups.entry(self.namespace(&write.key)).or_default().push(write);
+        }
+
+        for (index, (namespace, writes)) in groups.into_iter().enumerate() {
+            self.write_in(namespace, writes).await.map_err(|refusal| refusal.uncertain_if(index > 0))?;
+        }
+        Ok(())
+    }
+
+    /// Applies writes to one namespace in batches. The caller has validated the writes.
+    pub(super) async fn write_in(&self, namespace: &Namespace, writes: Vec<KeyWrite>) -> Result<(), Refusal> {
+        for (index, batch) in batches(writes).into_iter().enumerate() {
+            let items = batch.into_iter().map(|write| self.item(write)).collect();
+            // Each batch has its own deadline, so that the number of keys is not limited by the request timeout.
+            let deadline = Instant::now() + self.server.settings.patience;
+            let written = self.put(self.party()?, namespace, items, Expiry::NamespaceDefault, deadline).await;
+            written.map_err(|error| Refusal::from_write(&error).uncertain_if(index > 0))?;
+        }
+        Ok(())
+    }
+
+    /// Assigns a write its request ID.
+    fn item(&self, write: KeyWrite) -> PutItem {
+        PutItem {
+            key: Blob(write.key),
+            value: write.value.map(Blob),
+            context: KeyContext::default(),
+            request: self.server.local.next_request(),
+            ttl: None,
+            condition: None,
+        }
+    }
+
+    /// Writes items, and retries those that fail until the deadline. An item keeps its request ID in every attempt, so
+    /// that replicas can recognize a duplicate. [`may_have_happened`] holds for the error unless no item was written.
+    async fn put(
+        &self,
+        party: &Party,
+        namespace: &Namespace,
+        mut pending: Vec<PutItem>,
+        expiry: Expiry,
+        deadline: Instant,
+    ) -> Result<(), ServeError> {
+        let until = match expiry {
+            Expiry::NamespaceDefault => None,
+            Expiry::At(at) => Some(Some(at)),
+            Expiry::Never => Some(None),
+        };
+        let mode = WriteMode { replaces: pending.iter().all(|item| item.condition.is_none()), until };
+
+        let mut any_written = false;
+        // Whether a failed attempt may have been applied.
+        let mut retry = false;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+
+        loop {
+            // The TTL is for nodes that are too old to understand an absolute expiry time.
+            let ttl = until.flatten().map(|at| Duration::from_millis(at.saturating_sub(self.now_ms())));
+            let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
+            let put = PutRequest { namespace: namespace.clone(), items, w: self.standing.w, sloppy: None, retry };
+
+            let mut errors = Vec::new();
+            match self.server.local.put(party, put, mode, deadline).await {
+                Ok(outcomes) => {
+                    let mut outcomes = outcomes.into_iter();
+                    pending.retain(|_| {
+                        let error = outcomes.next().map_or_else(|| Some(missing_outcome()), Result::err);
+                        let failed = error.is_some();
+                        any_written |= !failed;
+                        errors.extend(error);
+                        failed
+                    });
+                }
+                Err(error) => errors.push(error),
+            }
+            retry |= errors.iter().any(may_have_happened);
+
+            // A permanent error takes precedence, because it makes further attempts pointless.
+            let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
+            if !self.wait_to_retry(&error, &mut backoff, deadline).await {
+                // This includes a failed condition, which an earlier attempt of the same write may have caused.
+                let is_misleading = (any_written || retry) && !may_have_happened(&error);
+                return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
+            }
+        }
+    }
+
+    /// Sleeps before the next attempt. Returns false at once if the error is permanent or too little time is left.
+    async fn wait_to_retry(&self, error: &ServeError, backoff: &mut Backoff, deadline: Instant) -> bool {
+        if !error.is_retryable() || Instant::now() + 2 * backoff.longest() > deadline {
+            return false;
+        }
+        tracing::debug!(%error, "a write of a Redis client failed; will retry");
+        let delay = backoff.next(&mut self.server.env.rng("redis"));
+        sleep(delay).await;
+        true
+    }
+}
+
+/// Converts the outcome of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
+fn key_state(outcome: Result<GetDone, ServeError>) -> Result<KeyState, Refusal> {
+    let found = outcome.map_err(|error| Refusal::from_read(&error))?;
+    let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
+    KeyState::new(newest.map(|sibling| Entry { value: sibling.value.0, expires_at: sibling.expires_at }))
+}
+
+fn total_size(states: &[KeyState]) -> usize {
+    states.iter().map(|state| state.stored.len()).sum()
+}
+
+fn missing_outcome() -> ServeError {
+    ServeError::Internal("the response has fewer outcomes than the request has keys".to_owned())
+}
+
+/// Splits writes into batches that stay within the limits of one request.
+fn batches(writes: Vec<KeyWrite>) -> Vec<Vec<KeyWrite>> {
+    let mut batches: Vec<Vec<KeyWrite>> = Vec::new();
+    let mut batch_size = 0;
+    for write in writes {
+        let size = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
+        match batches.last_mut() {
+            Some(batch) if batch.len() < WRITE_BATCH_KEYS && batch_size + size <= limits::VALUE_MAX => {
+                batch_size += size;
+                batch.push(write);
+            }
+            _ => {
+                batch_size = size;
+                batches.push(vec![write]);
+            }
+        }
+    }
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_limited_by_keys_and_bytes() {
+        let lengths = |count, size| {
+            let value = Bytes::from(vec![0; size]);
+            let writes = (0..count).map(|_| KeyWrite { key: "k".into(), value: Some(value.clone()) }).collect();
+            batches(writes).iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!(lengths(130, 1), [64, 64, 2]);
+        assert_eq!(lengths(5, limits::VALUE_MAX / 3), [2, 2, 1]);
+        assert_eq!(lengths(2, limits::VALUE_MAX), [1, 1]);
+    }
+}

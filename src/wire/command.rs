@@ -1,0 +1,84 @@
+//! Read-modify-write commands that run at an owner of their key.
+//!
+//! A command and its reply are opaque to the node. An [`Interpreter`] gives them their meaning.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Consistency, Namespace};
+use crate::wire::blob::Blob;
+
+/// The live value of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The value as it is stored.
+    pub value: Bytes,
+    /// The expiry time in milliseconds since the Unix epoch, if the value has one.
+    pub expires_at: Option<u64>,
+}
+
+/// The expiry of a value that is being written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// The TTL of the namespace applies, if the namespace has one.
+    NamespaceDefault,
+    /// The value expires at this time, in milliseconds since the Unix epoch.
+    At(u64),
+    /// The value does not expire.
+    Never,
+}
+
+/// The change that a command makes to its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// Leaves the key unchanged.
+    Keep,
+    /// Deletes the key.
+    Delete,
+    /// Replaces the value of the key.
+    Put {
+        /// The new value as it is stored.
+        value: Bytes,
+        /// The expiry of the new value.
+        expiry: Expiry,
+    },
+}
+
+/// The result of interpreting a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Effect {
+    /// The change to commit.
+    pub change: Change,
+    /// The reply that the caller receives once the change is committed.
+    pub reply: Bytes,
+}
+
+/// Everything that the effect of a command may depend on.
+#[derive(Debug, Clone, Copy)]
+pub struct Inputs<'a> {
+    /// The encoded command.
+    pub command: &'a Bytes,
+    /// The value of the key, or `None` if the key is absent or has expired.
+    pub current: Option<&'a Entry>,
+    /// The current time in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+    /// The seed for commands that choose at random.
+    pub seed: u64,
+}
+
+/// Computes the effect of a command. It must be pure, because a command may be interpreted several times and at several
+/// nodes before one effect is committed.
+pub type Interpreter = fn(Inputs<'_>) -> Effect;
+
+/// A request to run a command on one key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct CommandRequest {
+    /// The namespace of the key.
+    pub namespace: Namespace,
+    /// The key that the command reads and may change.
+    pub key: Blob,
+    /// The encoded command.
+    pub command: Blob,
+    /// The number of replicas that must store the change; the namespace's W when absent.
+    pub w: Option<Consistency>,
+}
