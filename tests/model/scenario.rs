@@ -1,0 +1,99 @@
+//! The bounds of one run of the checker, and the bugs that can be planted in it.
+
+use crate::history::RequestId;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// A write whose result depends on the previous value.
+    Increment(RequestId),
+    /// A write without a result. Two clients with the same ID stand for one request that is sent to two proposers.
+    BlindWrite(RequestId),
+    /// A read that found no two matching owners and runs a full round.
+    NoOp,
+}
+
+impl Operation {
+    pub(crate) fn id(self) -> Option<RequestId> {
+        match self {
+            Self::Increment(id) | Self::BlindWrite(id) => Some(id),
+            Self::NoOp => None,
+        }
+    }
+}
+
+/// The kinds of round that a client's proposer may start with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FirstRound {
+    Fast,
+    Full,
+    Either,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Client {
+    pub(crate) operation: Operation,
+    pub(crate) proposer: usize,
+    pub(crate) first_round: FirstRound,
+    /// The operation stays uncertain if it has not completed within this number of rounds.
+    pub(crate) rounds: u8,
+}
+
+/// A deviation from the protocol that the checker must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    ReadsIgnorePromises,
+    NoDoubtAfterRestart,
+    NoFenceAfterRestart,
+    /// The proposer of a fast round stores its proposal before a receiver has accepted it.
+    ProposerStoresFirst,
+    NoDeduplication,
+    BuildsOnUnconfirmedBase,
+    /// An owner that lost its disk does not fence the other owners.
+    NoFenceAfterDiskLoss,
+    /// The receiver of a fast round remembers the IDs in the proposal, but not those in the base.
+    FastRoundOmitsBaseIds,
+    /// An owner takes part in a fast round although it lost its memory of IDs after the request began.
+    FastRoundIgnoresMemoryLoss,
+    /// A fence that another owner requested does not raise the ceiling, so a restart forgets it.
+    VolatileFence,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Scenario {
+    pub(crate) clients: Vec<Client>,
+    /// Whether the clients start in the listed order. Their operations still overlap.
+    pub(crate) start_in_order: bool,
+    /// The number of concurrent one-round-trip readers, at most two. Each reads any number of times.
+    pub(crate) readers: usize,
+    /// The number of request IDs in a proposal, including its own.
+    pub(crate) listed_ids: usize,
+    /// Whether hints and anti-entropy copy proposals between owners.
+    pub(crate) merges: bool,
+    pub(crate) restarts: u8,
+    pub(crate) disk_loss: bool,
+    /// Enables behavior that multiplies the state space: prepares that arrive after their round or lose their reply,
+    /// quorums of three promises, gaps between ballots, and ceilings above the highest promise.
+    pub(crate) unreduced: bool,
+    pub(crate) bug: Option<Bug>,
+}
+
+impl Scenario {
+    pub(crate) fn new(clients: &[(Operation, usize, FirstRound, u8)]) -> Self {
+        let client = |&(operation, proposer, first_round, rounds)| Client { operation, proposer, first_round, rounds };
+        Self {
+            clients: clients.iter().map(client).collect(),
+            start_in_order: false,
+            readers: 1,
+            listed_ids: 2,
+            merges: true,
+            restarts: 0,
+            disk_loss: false,
+            unreduced: false,
+            bug: None,
+        }
+    }
+
+    pub(crate) fn has(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+}
