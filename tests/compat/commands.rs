@@ -85,13 +85,8 @@ fn every_verb_flag_and_value_is_still_taken() {
     describe(&[], &mut offered);
     if !lists::recording() {
         let released = lists::read("commands.txt");
-        offered.extend(
-            released
-                .lines()
-                .filter(|line| !offered.contains(*line) && still_understood(line))
-                .map(str::to_owned)
-                .collect::<Vec<String>>(),
-        );
+        let hidden = released.into_iter().filter(|line| !offered.contains(line) && still_understood(line));
+        offered.extend(hidden.collect::<Vec<String>>());
     }
     lists::hold("commands.txt", &offered);
 }
@@ -121,11 +116,11 @@ fn every_setting_is_still_taken() {
     }
     if !lists::recording() {
         let released = lists::read("settings.txt");
-        let kept = released.lines().filter(|line| {
-            !offered.contains(*line)
+        let kept = released.into_iter().filter(|line| {
+            !offered.contains(line)
                 && line.strip_prefix("node ").is_some_and(|key| !key.contains(' ') && still_set(key))
         });
-        offered.extend(kept.map(str::to_owned).collect::<Vec<String>>());
+        offered.extend(kept.collect::<Vec<String>>());
     }
     lists::hold("settings.txt", &offered);
 }

@@ -1,4 +1,4 @@
-//! What the released version stored: today's program opens it, finds all of it, goes on with it, and finds it again.
+//! Data and backups written by each release: the current program must read all of it and be able to modify it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +16,50 @@ use crate::processes::Cluster;
 use crate::processes::PROGRAM;
 use crate::processes::eventually;
 use crate::processes::has_redis;
-use crate::released;
+use crate::released::B06A88B;
+use crate::released::Release;
+use crate::released::run;
+use crate::released::test_each_release;
+use crate::resp;
 
 const KEYS: usize = 150;
 const SETTINGS: [&str; 3] = ["--", "--set", "namespaces.recent.conflict=last-write-wins"];
 const DECADE: Duration = Duration::from_secs(3650 * 24 * 3600);
+
+/// Redis commands that store counters, locks and collections.
+const REDIS_WRITES: &[&str] = &[
+    "INCRBY r:counter 24",
+    "INCR r:counter",
+    "SET r:lock holder NX EX 300000000",
+    "SET r:deleted x NX",
+    "DEL r:deleted",
+    "SET r:expired x PX 1",
+    "SET r:mixed 5",
+    "INCR r:mixed",
+    "SET r:mixed 100",
+    "HSET r:hash a 1 b 2",
+    "SADD r:set a b",
+    "RPUSH r:list b a c",
+    "ZADD r:zset 1.5 a -2 b",
+];
+/// Commands that read and modify those values, with their responses. Together they leave the values as they were.
+const REDIS_CHECKS: &[(&str, &str)] = &[
+    ("MGET r:counter r:lock r:deleted r:expired r:mixed", "25 holder (nil) (nil) 100"),
+    ("EXPIRE r:lock 100 NX", "0"),
+    ("SET r:lock other NX", "(nil)"),
+    ("SET r:deleted y NX", "OK"),
+    ("DEL r:deleted", "1"),
+    ("INCR r:counter", "26"),
+    ("DECR r:counter", "25"),
+    ("HGETALL r:hash", "a 1 b 2"),
+    ("SMISMEMBER r:set a b c", "1 1 0"),
+    ("RPUSH r:list d", "4"),
+    ("RPOP r:list", "d"),
+    ("LRANGE r:list 0 -1", "b a c"),
+    ("ZRANGE r:zset 0 -1 WITHSCORES", "b -2 a 1.5"),
+];
+
+test_each_release!(embedded_store_is_readable, redis_store_is_readable);
 
 /// The values of a key and when they expire, in an order of their own.
 type Values = Vec<(Bytes, Option<u64>)>;
@@ -151,13 +190,31 @@ async fn hints_arrive(cluster: &Cluster) {
     client.close().await;
 }
 
-async fn everything_stored_is_there(storage: &str) {
+async fn write_redis_values(cluster: &Cluster) {
+    for command in REDIS_WRITES {
+        resp::call(cluster.text(0, "redis"), command).await.unwrap_or_else(|error| panic!("{command}: {error}"));
+    }
+}
+
+async fn check_redis_values(cluster: &Cluster) {
+    for node in 0..cluster.size() {
+        for (command, expected) in REDIS_CHECKS {
+            let response = resp::call(cluster.text(node, "redis"), command).await.map_err(|error| error.to_string());
+            assert_eq!(response.as_deref(), Ok(*expected), "node {node}: {command}");
+        }
+    }
+}
+
+async fn store_is_readable(release: &Release, storage: &str) {
     let arguments = [&["--storage", storage][..], &SETTINGS].concat();
-    let mut cluster = Cluster::start_from(released::program(), &arguments).await;
+    let mut cluster = Cluster::start_from(release.program(), &arguments).await;
     let client = cluster.client().await;
     let mut stored = Stored::default();
     stored.fill(&client, 0..KEYS).await;
     stored.vary(&cluster).await;
+    if release.serves_redis {
+        write_redis_values(&cluster).await;
+    }
     // A node that was killed has no orderly end on its disk, and others keep for it what it misses.
     cluster.kill(2).await;
     stored.fill(&client, KEYS..KEYS + 30).await;
@@ -168,6 +225,9 @@ async fn everything_stored_is_there(storage: &str) {
     PROGRAM.clone_into(&mut cluster.program);
     cluster.start_again(&[]).await;
     stored.check(&cluster, "after the upgrade").await;
+    if release.serves_redis {
+        check_redis_values(&cluster).await;
+    }
     hints_arrive(&cluster).await;
     let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
     let client = cluster.client().await;
@@ -179,16 +239,50 @@ async fn everything_stored_is_there(storage: &str) {
     assert!(cluster.terminate().await.success(), "{}", cluster.said());
     cluster.start_again(&[]).await;
     stored.check(&cluster, "after a restart").await;
-}
-
-#[tokio::test]
-async fn everything_stored_is_there_embedded() {
-    everything_stored_is_there("embedded").await;
-}
-
-#[tokio::test]
-async fn everything_stored_is_there_redis() {
-    if has_redis() {
-        everything_stored_is_there("redis").await;
+    if release.serves_redis {
+        check_redis_values(&cluster).await;
     }
+}
+
+async fn embedded_store_is_readable(release: &Release) {
+    store_is_readable(release, "embedded").await;
+}
+
+async fn redis_store_is_readable(release: &Release) {
+    if has_redis() {
+        store_is_readable(release, "redis").await;
+    }
+}
+
+/// Restores a full and an incremental backup made by the release into an empty cluster.
+async fn backup_is_restorable(release: &Release) {
+    let folder = tempfile::tempdir().unwrap();
+    let backups = folder.path().to_str().unwrap();
+    let arguments = [&["--storage", "memory"][..], &SETTINGS].concat();
+
+    let source = Cluster::start_from(release.program(), &arguments).await;
+    let client = source.client().await;
+    let mut stored = Stored::default();
+    stored.fill(&client, 0..KEYS).await;
+    write_redis_values(&source).await;
+    run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
+    // Only the incremental backup has the siblings, the deletions and the large value.
+    stored.vary(&source).await;
+    run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
+    stored.note(&client).await;
+    client.close().await;
+    drop(source);
+
+    let restored = Cluster::start(&arguments).await;
+    for subcommand in ["list", "verify", "restore"] {
+        run(PROGRAM, &restored.client_config(), &["backup", subcommand, backups]).await;
+    }
+    stored.check(&restored, "after the restore").await;
+    check_redis_values(&restored).await;
+}
+
+/// Earlier releases cannot make backups.
+#[tokio::test]
+async fn backup_of_b06a88b_is_restorable() {
+    backup_is_restorable(&B06A88B).await;
 }

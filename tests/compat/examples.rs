@@ -1,5 +1,6 @@
-//! The examples of the released version, compiled against today's library and run against today's nodes.
+//! The examples of each release, compiled against the current library and run against current nodes.
 
+use std::ffi::OsString;
 use std::process::Command;
 
 use crate::cargo::cargo;
@@ -7,28 +8,50 @@ use crate::cargo::target;
 use crate::processes::Cluster;
 use crate::processes::complaint;
 use crate::processes::output;
+use crate::released::D87AF99;
+use crate::released::RELEASES;
+use crate::released::Release;
 
-/// Each with what it says at the end, and what it is told beyond the usual.
-const EXAMPLES: [(&str, &str, &[&str]); 4] = [
-    ("released_quickstart", "settled: apples,milk,pears\n", &[]),
-    ("released_cart", "settled: 1 sibling\n", &[]),
-    ("released_counter", "60 visits, counted by 3 writers\n", &[]),
-    ("released_bulk_load", "2000 found", &["2000"]),
+/// The name of each example, and text that its output must contain.
+const EXAMPLES: [(&str, &str); 4] = [
+    ("quickstart", "settled: apples,milk,pears\n"),
+    ("cart", "settled: 1 sibling\n"),
+    ("counter", "60 visits, counted by 3 writers\n"),
+    ("bulk_load", "2000 found"),
 ];
+
+fn arguments(release: &Release, example: &str, cluster: &Cluster) -> Vec<OsString> {
+    let key_count = (example == "bulk_load").then(|| "2000".into());
+    if release.name == D87AF99.name {
+        let files = cluster.admin();
+        let connection = [cluster.text(0, "quic").into(), files.ca.into(), files.cert.into(), files.key.into()];
+        connection.into_iter().chain(key_count).collect()
+    } else {
+        key_count.into_iter().chain([cluster.client_config().into()]).collect()
+    }
+}
 
 #[tokio::test]
 async fn released_examples_run_against_todays_library_and_nodes() {
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
-    let files = cluster.admin();
-    // Nothing is left to do where all tests are run.
-    let wanted = EXAMPLES.iter().flat_map(|(name, ..)| ["--example", name]);
-    cargo(&["build", "--locked", "--quiet", "--all-features"].into_iter().chain(wanted).collect::<Vec<&str>>(), &[]);
-    let built = target().join("debug/examples");
-    for (name, says, more) in EXAMPLES {
-        let mut example = Command::new(built.join(name));
-        example.arg(cluster.text(0, "quic")).args([files.ca.clone(), files.cert.clone(), files.key.clone()]).args(more);
-        let done = output(example).await;
-        let said = String::from_utf8_lossy(&done.stdout);
-        assert!(done.status.success() && said.contains(says), "{name}: {said}{}", complaint(&done));
+    let target_name = |release: &Release, example: &str| format!("{}_{example}", release.name);
+    let targets: Vec<String> = RELEASES
+        .iter()
+        .flat_map(|release| EXAMPLES.map(|(example, _)| format!("--example={}", target_name(release, example))))
+        .collect();
+    // This builds nothing when the whole test suite has been built.
+    let build = ["build", "--locked", "--quiet", "--all-features"].into_iter();
+    cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>(), &[]);
+
+    for release in RELEASES {
+        // Releases use the same keys, so each gets an empty cluster.
+        let cluster = Cluster::start(&["--storage", "memory"]).await;
+        for (example, expected) in EXAMPLES {
+            let name = target_name(release, example);
+            let mut command = Command::new(target().join("debug/examples").join(&name));
+            command.args(arguments(release, example, &cluster));
+            let done = output(command).await;
+            let stdout = String::from_utf8_lossy(&done.stdout);
+            assert!(done.status.success() && stdout.contains(expected), "{name}: {stdout}{}", complaint(&done));
+        }
     }
 }

@@ -1,49 +1,45 @@
-//! The lists of what a released version offered, in the folder of its commit: one thing a line, each as text that says
-//! all that a user relies on.
+//! The lists of what each release offers. Every line states one fact that users can rely on.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
-/// The version that everything is compared with.
-pub(crate) const RELEASED: &str = "d87af99";
-/// Set to write the lists from this very version, as is done once at a release, instead of comparing with them.
-const RECORD: &str = "DYNAMOMINI_RECORD";
+use crate::released::RELEASES;
 
-/// Whether lists are written, not compared.
+/// Returns whether the tests record the lists of the newest release from the current code.
 pub(crate) fn recording() -> bool {
-    std::env::var_os(RECORD).is_some()
+    std::env::var_os("DYNAMOMINI_RECORD").is_some()
 }
 
-fn file(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/compat").join(RELEASED).join(name)
+/// Writes a list of the newest release.
+pub(crate) fn record(name: &str, lines: impl IntoIterator<Item = impl AsRef<str>>) {
+    let text: String = lines.into_iter().map(|line| format!("{}\n", line.as_ref())).collect();
+    std::fs::write(RELEASES.last().unwrap().file(name), text).unwrap();
 }
 
-/// The text of a list.
-pub(crate) fn read(name: &str) -> String {
-    let file = file(name);
-    std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
-}
-
-/// Writes a list.
-pub(crate) fn write(name: &str, text: &str) {
-    std::fs::write(file(name), text).unwrap();
-}
-
-/// Everything on the list must be among what is offered now; more is welcome. Returns what is new.
-pub(crate) fn hold(name: &str, offered: &BTreeSet<String>) -> BTreeSet<String> {
-    if recording() {
-        write(name, &offered.iter().map(|line| format!("{line}\n")).collect::<String>());
+/// Returns the lines that a list has in any release.
+pub(crate) fn read(name: &str) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for release in RELEASES {
+        let file = release.file(name);
+        let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        assert!(!text.is_empty(), "{} is empty", file.display());
+        lines.extend(text.lines().map(str::to_owned));
     }
-    let released: BTreeSet<String> = read(name).lines().map(str::to_owned).collect();
-    assert!(!released.is_empty(), "{name} is empty");
-    let gone: Vec<&str> = released.difference(offered).map(String::as_str).collect();
+    lines
+}
+
+/// Asserts that the current code offers every line that a list has in any release, or records the list.
+pub(crate) fn hold(name: &str, offered: &BTreeSet<String>) {
+    if recording() {
+        return record(name, offered);
+    }
+    let released = read(name);
+    let missing: Vec<&str> = released.difference(offered).map(String::as_str).collect();
     assert!(
-        gone.is_empty(),
-        "{} of {} lines of {RELEASED}/{name} hold no more. Programs and scripts rely on them: keep the old name beside the \
-         new one.\n{}",
-        gone.len(),
+        missing.is_empty(),
+        "{} of {} lines of tests/compat/*/{name} no longer hold. Programs and scripts rely on them, so keep the old name \
+         next to the new one.\n{}",
+        missing.len(),
         released.len(),
-        gone.join("\n")
+        missing.join("\n")
     );
-    offered.difference(&released).cloned().collect()
 }

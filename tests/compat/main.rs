@@ -1,8 +1,7 @@
-//! What was released keeps working: programs, scripts, configurations, data and clusters of the version in
-//! [`lists::RELEASED`], with today's program.
+//! Checks that the programs, scripts, configurations, data and clusters of every release in [`released::RELEASES`] keep
+//! working with the current code.
 //!
-//! `d87af99` has what that version offered, one thing a line. At a release the lists are written anew, by
-//! `DYNAMOMINI_RECORD=1 cargo test --all-features --test compat`; until then nothing on them may go away.
+//! Each release has a directory that lists what it offers. docs/development.md explains how to add a release.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 
@@ -18,6 +17,8 @@ mod steady;
 mod example;
 mod lists;
 mod released;
+mod resp;
+mod workload;
 
 mod api;
 mod commands;

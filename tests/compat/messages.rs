@@ -1,4 +1,4 @@
-//! Protocol 1: every message as the released version encoded it, read and encoded again by today's types.
+//! Decodes every message as each release encoded it, and encodes it again with the current types.
 //!
 //! The JSON beside the bytes has the names of all fields, so that two fields which changed places are noticed, too.
 
@@ -44,13 +44,13 @@ fn again<T: Serialize + DeserializeOwned>(kind: &str, encoded: &Bytes) -> String
 }
 
 #[test]
-fn messages_of_protocol_1_mean_what_they_meant() {
+fn released_messages_keep_their_meaning() {
     if lists::recording() {
         let lines = [of::<Traced>("request"), of::<Reply>("reply"), of::<Credential>("credential")].concat();
-        lists::write(LIST, &lines.iter().map(|line| format!("{line}\n")).collect::<String>());
+        return lists::record(LIST, lines);
     }
     let released = lists::read(LIST);
-    let today = released.lines().map(|line| {
+    let today = released.iter().map(|line| {
         let mut words = line.split(' ');
         let (kind, encoded) = (words.next().unwrap(), bytes(words.next().unwrap()));
         match kind {

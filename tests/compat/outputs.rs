@@ -12,9 +12,11 @@ use serde_json::Value;
 
 use crate::lists;
 use crate::processes::Cluster;
+use crate::processes::PROGRAM;
 use crate::processes::eventually;
 use crate::processes::program;
 use crate::processes::send;
+use crate::released::run;
 
 /// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows
 /// `<<` is typed in.
@@ -32,6 +34,19 @@ const ASKED: &[&str] = &[
     "get locked --context",
     "delete locked --json",
     "scan --json",
+    "set plain v --json",
+    "set plain w --explain --json",
+    "set plain x --if-absent --json",
+    "set --batch - --json << {\"key\": \"c\", \"value\": \"3\"}\n",
+    "get plain --explain --json",
+    "key inspect plain --json",
+    "backup create DIR/backups --json",
+    "backup list DIR/backups --json",
+    "backup verify DIR/backups --json",
+    "backup restore DIR/backups --json",
+    "export DIR/export.jsonl --prefix plain --json",
+    "export - --prefix plain --json",
+    "import DIR/export.jsonl --json",
     "status --json",
     "members --json",
     "top --json --count 2 --interval 200ms",
@@ -80,8 +95,10 @@ const ASKED_OF_TWO: &[&str] = &[
     "status --json",
     "members --json",
     "ring k --json",
+    "doctor --json",
 ];
-const ROUTES: &[&str] = &["/", "/metrics", "/health/live", "/health/ready", "/status", "/log", "/nothing"];
+const ROUTES: &[&str] =
+    &["/", "/cluster", "/health", "/metrics", "/health/live", "/health/ready", "/status", "/log", "/nothing"];
 
 /// What a value has: a line for each key with its kind of value.
 fn keys(value: &Value, at: &str, found: &mut BTreeSet<String>) {
@@ -138,6 +155,26 @@ fn ask(cluster: &Cluster, asked: &str, found: &mut BTreeSet<String>) {
     }
 }
 
+/// Records the keys of the first change that `watch` prints.
+async fn watch(cluster: &Cluster, found: &mut BTreeSet<String>) {
+    let config = cluster.client_config();
+    let watcher = run(PROGRAM, &config, &["watch", "watched", "--values", "--limit", "1", "--json"]);
+    // A watch sees only changes made after it has started.
+    let writer = async {
+        loop {
+            run(PROGRAM, &config, &["set", "watched", "v"]).await;
+        }
+    };
+    let stdout = tokio::select! {
+        biased;
+        stdout = watcher => stdout,
+        never = writer => never,
+    };
+    for line in stdout.lines() {
+        keys(&serde_json::from_str(line).unwrap(), "watch --values --json: stdout", found);
+    }
+}
+
 /// Status and body of what a node answers over HTTP.
 fn get(address: &str, route: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
@@ -178,6 +215,7 @@ async fn scripts_find_every_key_status_route_and_metric() {
     for asked in ASKED {
         ask(&cluster, asked, &mut found);
     }
+    watch(&cluster, &mut found).await;
     // Each tells of the kinds of requests that it was asked, and some were perhaps asked of n3 alone.
     ask(&cluster, "status --json", &mut found);
     (0..cluster.size()).for_each(|node| visit(cluster.text(node, "admin"), &mut found));
@@ -202,5 +240,7 @@ async fn scripts_find_every_key_status_route_and_metric() {
     for event in cluster.events() {
         keys(&event, &format!("dev --json: {}", event["event"].as_str().unwrap()), &mut found);
     }
+    // A node reports only the request kinds that it has served, and timers decide when it serves these.
+    found.retain(|line| !["requests.dropped", "requests.upkeep"].iter().any(|kind| line.contains(kind)));
     lists::hold("outputs.txt", &found);
 }

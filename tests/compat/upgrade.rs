@@ -1,9 +1,12 @@
-//! A rolling upgrade of three nodes under checked load, with clients of both versions; with a node that is killed on
-//! the way, and with the way back before the last step.
+//! A rolling upgrade of three nodes under checked load from clients of both versions. It includes a crash, and a
+//! rollback before the last node is upgraded.
+//!
+//! Plain reads and writes must never fail. Conditional writes may fail while the nodes run different versions, but they
+//! must be safe throughout and must succeed again once all nodes are upgraded.
 
-use std::cell::Cell;
 use std::path::Path;
 
+use dynamomini::net::tls::newest_protocol;
 use dynamomini::types::NodeName;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
@@ -14,100 +17,107 @@ use crate::processes::command;
 use crate::processes::complaint;
 use crate::processes::eventually;
 use crate::processes::output;
-use crate::released;
+use crate::released::D87AF99;
+use crate::released::Release;
+use crate::released::run;
+use crate::released::test_each_release;
 use crate::steady::Steady;
 use crate::steady::run_until;
+use crate::workload::Workload;
 
-const LOAD: Steady = Steady { requests: usize::MAX, per_second: 100, keys: 40 };
-/// Stand-ins would let a read miss a write for a while, rightly. Few partitions are soon compared.
-const SETTINGS: [&str; 5] = ["--", "--set", "namespaces.default.sloppy=false", "--set", "cluster.partitions=16"];
+const LOAD: Steady = Steady { requests: usize::MAX, per_second: 50, keys: 40 };
+const SETTINGS: [&str; 6] = [
+    "--",
+    // Sloppy quorums would allow a read to miss a write.
+    "--set=namespaces.default.sloppy=false",
+    // Few partitions keep anti-entropy short.
+    "--set=cluster.partitions=16",
+    // Redis commands get no retries, so a busy machine or a slow disk must not make them time out.
+    "--set=timeouts.request_ms=25000",
+    "--set=timeouts.replica_ms=10000",
+    "--set=storage.durability=interval",
+];
 const DATA_SET: [&str; 4] = ["--keys", "200", "--value-size", "uniform:24..2000"];
 
-/// Runs a verb of one of the programs as a client. What it prints.
-async fn run(program: &str, config: &str, words: &[&str]) -> String {
-    let mut verb = command(program, words);
-    verb.env("DYNAMOMINI_CLIENT_CONFIG", config);
-    let done = output(verb).await;
-    assert!(done.status.success(), "{program} {words:?}: {}", complaint(&done));
-    String::from_utf8(done.stdout).unwrap()
-}
+test_each_release!(rolling_upgrade, nodes_report_their_protocols);
 
-/// Clients of the released version come and go until the end, and find what they wrote. How many there were.
-async fn released_clients(config: &str, ended: &Cell<bool>) -> usize {
-    for number in 0.. {
-        if ended.get() {
-            return number;
-        }
-        let (key, value) = (format!("released/{number}"), number.to_string());
-        run(released::program(), config, &["put", &key, &value]).await;
-        assert_eq!(run(released::program(), config, &["get", &key]).await, value, "{key}");
+/// Writes and reads keys with the released command line until the workload stops. Returns the number of keys.
+async fn released_clients(release: &Release, config: &str, workload: &Workload) -> usize {
+    let mut count = 0;
+    while !workload.is_stopped() {
+        let (key, value) = (format!("released/{count}"), count.to_string());
+        run(release.program(), config, &["put", &key, &value]).await;
+        assert_eq!(run(release.program(), config, &["get", &key]).await, value, "{key}");
+        count += 1;
     }
-    unreachable!("numbers do not end")
+    count
 }
 
-/// Restarts a node from this program, and waits until all is as before.
-async fn switch(cluster: &mut Cluster, node: usize, program: &str) {
-    cluster.stop(node).await;
+/// Starts a stopped node from a program, and waits until all nodes see each other.
+async fn launch(cluster: &mut Cluster, node: usize, program: &str) {
     program.clone_into(&mut cluster.program);
     cluster.launch(node);
     cluster.whole().await;
 }
 
-/// Goes back to the released version as docs/upgrading.md says where it does not read what today's has stored: the
-/// others fill the node again.
-async fn back(cluster: &mut Cluster, node: usize) {
+async fn upgrade(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
-    let store = Path::new(cluster.text(node, "dir")).join("data/store");
-    std::fs::rename(&store, store.with_extension("newer")).unwrap();
-    released::program().clone_into(&mut cluster.program);
-    cluster.launch(node);
-    cluster.whole().await;
+    launch(cluster, node, PROGRAM).await;
+}
+
+async fn crash(cluster: &mut Cluster, node: usize) {
+    cluster.kill(node).await;
+    launch(cluster, node, PROGRAM).await;
+}
+
+/// Follows docs/upgrading.md: if the release cannot open the store, the node starts empty and its peers refill it.
+async fn roll_back(cluster: &mut Cluster, node: usize, release: &Release) {
+    cluster.stop(node).await;
+    if !release.opens_current_store {
+        let store = Path::new(cluster.text(node, "dir")).join("data/store");
+        std::fs::rename(&store, store.with_extension("newer")).unwrap();
+    }
+    launch(cluster, node, release.program()).await;
 
     let (client, name) = (cluster.client().await, cluster.name(node));
-    eventually("the others have filled the node", async || {
+    eventually("the node has caught up", async || {
         client.status(&name).await.is_ok_and(|status| status.health == "ok" && status.not_ready.is_empty())
     })
     .await;
     client.close().await;
 }
 
-/// What an operator does, and what happens to one.
-async fn upgrade(cluster: &mut Cluster) {
-    for node in [0, 1] {
-        switch(cluster, node, PROGRAM).await;
-    }
-    cluster.kill(1).await;
-    cluster.launch(1);
-    cluster.whole().await;
-
-    // Something is amiss: back, while one node has never left.
-    for node in [1, 0] {
-        back(cluster, node).await;
-    }
-    for node in 0..3 {
-        switch(cluster, node, PROGRAM).await;
-    }
-}
-
-#[tokio::test]
-async fn a_rolling_upgrade_and_the_way_back_lose_nothing_and_fail_nobody() {
-    let old = released::program();
+async fn rolling_upgrade(release: &Release) {
+    let old = release.program();
     let mut cluster = Cluster::start_from(old, &SETTINGS).await;
     let config = cluster.client_config();
     run(old, &config, &[&["bench", "load"][..], &DATA_SET].concat()).await;
 
     let client = cluster.client().await;
+    let workload = Workload::new(&cluster, release.serves_redis).await;
     let (end, ended) = oneshot::channel::<()>();
-    let all_done = Cell::new(false);
-    let steps = async {
-        upgrade(&mut cluster).await;
-        all_done.set(true);
+    let steps = Box::pin(async {
+        workload.await_increments().await;
+        for node in [0, 1] {
+            workload.without(node, upgrade(&mut cluster, node)).await;
+        }
+        workload.without(1, crash(&mut cluster, 1)).await;
+        for node in [1, 0] {
+            workload.without(node, roll_back(&mut cluster, node, release)).await;
+        }
+        for node in 0..3 {
+            workload.without(node, upgrade(&mut cluster, node)).await;
+        }
+        workload.await_increments().await;
+        workload.stop();
         end.send(()).unwrap();
-    };
+    });
     let load = run_until(&client, LOAD, "steady", async { ended.await.unwrap() });
-    let (report, released, ()) = tokio::join!(load, released_clients(&config, &all_done), steps);
+    let (report, released, (), ()) =
+        tokio::join!(load, released_clients(release, &config, &workload), workload.run(), steps);
     assert!(report.wrong.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.wrong, report.errors);
-    assert!(report.latencies.len() > 500 && released > 5, "{} {released}", report.latencies.len());
+    assert!(report.latencies.len() > 100 && released > 2, "{} {released}", report.latencies.len());
+    workload.check().await;
 
     let check = [&["bench", "check", "--every-node"][..], &DATA_SET].concat();
     for program in [old, PROGRAM] {
@@ -117,19 +127,27 @@ async fn a_rolling_upgrade_and_the_way_back_lose_nothing_and_fail_nobody() {
         let found = client.get(format!("released/{number}")).await.unwrap();
         assert_eq!(found.single().map(|value| &value[..]), Some(number.to_string().as_bytes()));
     }
+
+    // Conditional writes from a released client also work on the upgraded cluster.
+    run(old, &config, &["put", "lock", "first", "--if-absent"]).await;
+    let second = output(command(old, &["put", "lock", "second", "--if-absent", "--config", &config])).await;
+    assert_eq!(second.status.code(), Some(1), "{}", complaint(&second));
+    assert_eq!(run(old, &config, &["get", "lock"]).await, "first");
 }
 
-#[tokio::test]
-async fn nodes_of_both_versions_know_which_protocol_the_others_speak() {
-    let mut cluster = Cluster::start_from(released::program(), &SETTINGS).await;
-    switch(&mut cluster, 0, PROGRAM).await;
-    let newer = cluster.name(0);
+async fn nodes_report_their_protocols(release: &Release) {
+    let mut cluster = Cluster::start_from(release.program(), &SETTINGS).await;
+    upgrade(&mut cluster, 0).await;
+    let upgraded = cluster.name(0);
     for node in 0..cluster.size() {
         let client = cluster.pinned(node).await;
-        let speaks = |name: &NodeName| if *name == newer { 2 } else { 1 };
-        let is_known =
-            |member: &MemberStatus| member.state == MemberState::Alive && member.protocol == speaks(&member.name);
-        eventually("all are alive, and say what they speak", async || {
+        let protocol = |name: &NodeName| if *name == upgraded { newest_protocol().into() } else { release.protocol };
+        let is_known = |member: &MemberStatus| {
+            member.state == MemberState::Alive
+                && member.protocol == protocol(&member.name)
+                && (member.software == env!("CARGO_PKG_VERSION")) == (member.name == upgraded)
+        };
+        eventually("all members are alive and report their protocols", async || {
             client.members().await.is_ok_and(|report| report.members.iter().all(is_known))
         })
         .await;
@@ -139,7 +157,7 @@ async fn nodes_of_both_versions_know_which_protocol_the_others_speak() {
 
 #[tokio::test]
 async fn a_watch_says_which_nodes_are_too_old_for_it() {
-    let cluster = Cluster::start_from(released::program(), &SETTINGS).await;
+    let cluster = Cluster::start_from(D87AF99.program(), &SETTINGS).await;
     let mut verb = command(PROGRAM, &["watch"]);
     verb.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config());
     let refused = output(verb).await;

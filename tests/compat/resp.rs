@@ -1,0 +1,36 @@
+//! A minimal Redis client that opens one connection per command and never retries.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Sends an inline command and returns the response as text, with the elements of an array separated by spaces. Values
+/// must not contain line breaks. An error response is returned as an error.
+pub(crate) async fn call(address: &str, command: &str) -> io::Result<String> {
+    tokio::time::timeout(TIMEOUT, exchange(address, command)).await?
+}
+
+async fn exchange(address: &str, command: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(format!("{command}\r\n").as_bytes()).await?;
+    let mut lines = BufReader::new(stream).lines();
+    let mut next_line = async || lines.next_line().await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof));
+
+    let (mut elements, mut remaining) = (Vec::new(), 1);
+    while remaining > 0 {
+        remaining -= 1;
+        let line = next_line().await?;
+        match line.split_at(1) {
+            ("-", error) => return Err(io::Error::other(error)),
+            ("$" | "*", "-1") => elements.push("(nil)".to_owned()),
+            ("$", _) => elements.push(next_line().await?),
+            ("*", count) => remaining += count.parse::<usize>().unwrap(),
+            (_, text) => elements.push(text.to_owned()),
+        }
+    }
+    Ok(elements.join(" "))
+}
