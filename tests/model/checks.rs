@@ -1,6 +1,8 @@
 //! Exhaustive checks of small scenarios, and of planted bugs that show that the checks can fail.
 
-use stateright::{Checker, HasDiscoveries, Model, UniformChooser};
+use std::hash::{DefaultHasher, Hasher};
+
+use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::protocol::{CATCH_UP, DEDUPLICATION, FAST_PATH, LINEARIZABLE, REPROPOSAL, SETTLE, WITHDRAWAL};
 use crate::scenario::FirstRound::{Either, Fast, Full};
@@ -119,7 +121,7 @@ fn owner_loses_disk() {
 }
 
 #[test]
-#[ignore = "takes a minute or more"]
+#[ignore = "samples a scenario that is too large to explore; run it after changing the protocol"]
 fn random_walks_through_large_scenario() {
     let clients = [
         (BlindWrite(1), A, Either, 2),
@@ -129,10 +131,26 @@ fn random_walks_through_large_scenario() {
         (NoOp, C, Full, 2),
     ];
     let scenario = Scenario { readers: 2, restarts: 2, disk_loss: true, unreduced: true, ..Scenario::new(&clients) };
-    let builder = scenario.checker().finish_when(HasDiscoveries::AnyFailures).target_state_count(10_000_000);
-    let checker = builder.spawn_simulation(1, UniformChooser).join();
-    report(&checker);
-    checker.assert_no_discovery(LINEARIZABLE);
+    // The simulation checker of stateright 0.31 cannot reconstruct a path if `next_state` rejects some actions.
+    let mut steps = 0u64;
+    for walk in 0..100_000u64 {
+        let (mut state, mut path) = (scenario.init_states().remove(0), Vec::new());
+        let mut random = DefaultHasher::new();
+        random.write_u64(walk);
+        for _ in 0..400 {
+            let mut actions = Vec::new();
+            scenario.actions(&state, &mut actions);
+            random.write_u8(0);
+            let action = actions[usize::try_from(random.finish() % actions.len() as u64).unwrap()];
+            if let Some(next) = scenario.next_state(&state, action) {
+                state = next;
+                path.push(action);
+                steps += 1;
+                assert_eq!(state.history.violation, None, "walk {walk}: {path:#?}");
+            }
+        }
+    }
+    eprintln!("random walks: {steps} steps");
 }
 
 #[test]
