@@ -226,6 +226,8 @@ pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 pub const STORE_CLEAN_PIECES: usize = 64;
 /// How often the embedded engine tries to read a value that it has to write again, before it counts as lost.
 pub const STORE_READ_TRIES: u32 = 64;
+/// Immediate retries of a read that failed with EIO, before the embedded engine treats the data as corrupt.
+pub const STORE_MEDIA_ERROR_RETRIES: u32 = 2;
 /// Bytes that the next file is filled with between two syncs.
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;
 /// Bytes by which a file is shortened at once.

@@ -9,18 +9,20 @@ use bytes::Bytes;
 
 use crate::limits;
 use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::disk::is_media_error;
 use crate::store::embedded::format;
 use crate::store::embedded::format::Content;
-use crate::store::embedded::format::DATA;
 use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::FrameHead;
+use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
 use crate::store::embedded::index::Index;
 use crate::store::embedded::index::Key;
 use crate::store::embedded::log::Cleaner;
+use crate::store::embedded::log::Current;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Shared;
 use crate::types::Bucket;
@@ -57,7 +59,7 @@ impl Log {
         let mut seen = 0;
         while seen < bytes {
             let index = shared.read();
-            let newest = self.current.as_ref().map_or(self.number, |current| current.number);
+            let newest = self.current.as_ref().map_or(self.number, Current::number);
             let Some((&file, stored)) = index.files.range(self.cleaned + 1..newest).next() else { break };
 
             if !stored.is_needed() {
@@ -65,10 +67,10 @@ impl Log {
                 continue;
             }
             if self.cleaner.file != file {
-                self.cleaner = Cleaner { file, at: DATA, ..Cleaner::default() };
+                self.cleaner = Cleaner { file, at: stored.framing.first_frame(), ..Cleaner::default() };
             }
 
-            let end = stored.end;
+            let (end, framing) = (stored.end, stored.framing);
             let disk = stored.file.clone();
             drop(index);
 
@@ -80,7 +82,7 @@ impl Log {
             }
 
             let read = match self.cleaner.entries {
-                None => self.cleaner.next_frame(&*disk, end).map(|()| HEAD as u64),
+                None => self.cleaner.next_frame(&*disk, framing, end).map(|()| HEAD as u64),
                 Some(_) => self.cleaner.next_record(shared, &mut moved),
             };
             match read {
@@ -88,7 +90,7 @@ impl Log {
                 Err(error) => {
                     tracing::warn!(%error, "reading the oldest file of the storage, to use it again");
                     if self.cleaner.entries.is_none() {
-                        self.cleaner.pass_over(end);
+                        self.cleaner.pass_over(end, &error);
                     }
                     break;
                 }
@@ -124,11 +126,11 @@ impl Cleaner {
         }
     }
 
-    fn next_frame(&mut self, disk: &dyn DiskFile, end: u64) -> io::Result<()> {
+    fn next_frame(&mut self, disk: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
         self.frame.resize(usize::try_from(GLANCE.min(end - self.at)).unwrap_or(HEAD), 0);
         disk.read(self.at, &mut self.frame)?;
         // What a damaged frame holds is found when all others are done.
-        let head = FrameHead::decode(&self.frame).filter(|head| self.at + head.length() <= end);
+        let head = framing.frame_head(&self.frame).filter(|head| self.at + head.length() <= end);
         let Some(head) = head else {
             self.at = end;
             return Ok(());
@@ -141,18 +143,21 @@ impl Cleaner {
             disk.read(self.at + seen as u64, &mut self.frame[seen..])?;
         }
 
-        if format::is_whole(&self.frame) {
+        if framing.verify(self.at, &self.frame) {
             self.entries = Some(Entries::new(&head));
             self.failures = 0;
+            self.at += head.length();
+        } else {
+            // The length in a corrupt head cannot be trusted either.
+            self.at = end;
         }
-        self.at += head.length();
         Ok(())
     }
 
     /// After a failure to read the next frame: what it holds is found without it when that goes on.
-    fn pass_over(&mut self, end: u64) {
+    fn pass_over(&mut self, end: u64, error: &io::Error) {
         self.failures += 1;
-        if self.failures > limits::STORE_READ_TRIES {
+        if is_media_error(error) || self.failures > limits::STORE_READ_TRIES {
             self.at = end;
             self.failures = 0;
         }
@@ -190,7 +195,8 @@ fn read(shared: &Shared, bucket: Bucket, key: &[u8], failures: &mut u32) -> io::
         Found::Nothing => return Ok(None),
         Found::Value(value, _) => Ok(Some(value)),
         Found::Lost => Ok(None),
-        Found::Stored(place, file) => place.read(&*file),
+        // Giving up here is permanent, unlike in a read, so even a media error gets all its retries.
+        Found::Stored(place, file) => place.read_strictly(&*file),
     };
 
     if read.is_err() && *failures < limits::STORE_READ_TRIES {

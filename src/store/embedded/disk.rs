@@ -13,10 +13,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::limits;
+use crate::store::embedded::format::BLOCK;
 use crate::store::files::create_directory;
 use crate::store::files::remove_file;
 use crate::store::files::replace_file;
 use crate::store::position_file::PositionFile;
+
+/// The error number of "Input/output error", which is the same on every Unix.
+pub(crate) const EIO: i32 = 5;
 
 /// A folder on a disk, with a small note beside it.
 pub(crate) trait Disk: Send + Sync + 'static {
@@ -51,6 +56,48 @@ pub(crate) trait DiskFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Gives back its room behind this length.
     fn truncate(&self, length: u64) -> io::Result<()>;
+}
+
+/// Checks whether a read failed because the stored data is bad. Disks report a bad sector as EIO, and so do btrfs and
+/// ZFS when their own checksum fails.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(EIO)
+}
+
+/// Reads like [`DiskFile::read`], and retries a few times after a media error.
+pub(crate) fn read_with_retries(file: &dyn DiskFile, at: u64, into: &mut [u8]) -> io::Result<()> {
+    for _ in 0..limits::STORE_MEDIA_ERROR_RETRIES {
+        match file.read(at, into) {
+            Err(error) if is_media_error(&error) => {}
+            result => return result,
+        }
+    }
+    file.read(at, into)
+}
+
+/// Reads a range and fills unreadable blocks with zeros, so that only the checksums that cover those blocks fail.
+/// Returns the number of unreadable blocks.
+pub(crate) fn read_salvaging(file: &dyn DiskFile, mut at: u64, mut into: &mut [u8]) -> io::Result<usize> {
+    match file.read(at, into) {
+        Err(error) if is_media_error(&error) => {}
+        result => return result.map(|()| 0),
+    }
+
+    let mut unreadable = 0;
+    while !into.is_empty() {
+        let rest_of_block = BLOCK - usize::try_from(at % BLOCK as u64).map_err(io::Error::other)?;
+        let (block, rest) = into.split_at_mut(rest_of_block.min(into.len()));
+        match read_with_retries(file, at, block) {
+            Err(error) if is_media_error(&error) => {
+                block.fill(0);
+                unreadable += 1;
+            }
+            result => result?,
+        }
+        at += block.len() as u64;
+        into = rest;
+    }
+    Ok(unreadable)
 }
 
 /// A folder of the system's.

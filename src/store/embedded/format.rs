@@ -3,6 +3,7 @@
 //! Pure: bytes in, values out. Whatever the bytes are, reading them ends, and takes nothing for whole that is not.
 //! `docs/design/stored-form.md` has the layout.
 
+use siphasher::sip::SipHasher13;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::epoch::BatchTrailer;
@@ -10,9 +11,10 @@ use crate::store::epoch::StoragePosition;
 use crate::types::Bucket;
 use crate::types::Epoch;
 
-/// Where the first frame of a file lies.
-pub(crate) const DATA: u64 = BLOCK as u64;
-const BLOCK: usize = 4096;
+/// Offset of the first frame in a file of the current format.
+pub(crate) const DATA: u64 = 2 * BLOCK as u64;
+/// The unit in which disks and the page cache fail.
+pub(crate) const BLOCK: usize = 4096;
 /// Bytes of a frame's head.
 pub(crate) const HEAD: usize = 64;
 /// Bytes that an entry takes beside its key and value.
@@ -23,22 +25,93 @@ const ALIGNED: usize = 8;
 /// Headers are kept in multiples of this: one byte says how long they are, and the next one mostly fits the same room.
 const HEADER_GRAIN: usize = 16;
 
-/// The version of the format; the one before it was a database of fjall's.
-pub(crate) const VERSION: u8 = 2;
+/// The format that this program writes. It also reads format 2; format 1 was a fjall database.
+pub(crate) const VERSION: u8 = 3;
+const UNSALTED_VERSION: u8 = 2;
 const FILE_MAGIC: &[u8; 7] = b"DMSTORE";
-const FRAME_MAGIC: &[u8; 4] = b"DMF2";
-/// The head of a file is written twice, so that one damaged sector does not cost the file.
-const COPIES: [usize; 2] = [0, 2048];
+const UNSALTED_MARKER: [u8; 4] = *b"DMF2";
+/// Format 2 appends this text to the owner of a file.
+pub(crate) const UNSALTED_OWNER_SUFFIX: &str = ", storage format 2";
+/// Length of the fields that precede the salt, or in format 2 the owner.
 const FILE_HEAD: usize = 44;
-/// With these, a head fits into one sector, which a disk writes whole or not at all.
+const SALT: usize = 16;
+/// With these limits a file head fits into one sector, which a disk writes atomically.
 const GAPS_MAX: usize = 8;
-const OWNER_MAX: usize = 512 - FILE_HEAD - GAPS_MAX * GAP;
+const OWNER_MAX: usize = 512 - FILE_HEAD - SALT - GAPS_MAX * GAP;
 const GAP: usize = 16;
 const CLEAN: u32 = 1;
 const SYNCED: u32 = 2;
 
 /// The frames before and behind others that are missing. With them it is told from one that has grown since.
 pub(crate) type Gap = (u64, u64);
+
+/// A random secret, drawn each time a log file is started. It never leaves the node.
+pub(crate) type Salt = [u8; SALT];
+
+/// The way in which a file tells its own frames from other bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Framing {
+    /// Format 2: a plain checksum. A value can contain bytes that pass as a frame.
+    Unsalted,
+    /// Format 3: a checksum that is keyed with the file's salt and covers the frame's offset.
+    Salted(Salt),
+}
+
+impl Framing {
+    /// Returns the offset of the file's first frame.
+    pub(crate) fn first_frame(self) -> u64 {
+        match self {
+            Self::Unsalted => BLOCK as u64,
+            Self::Salted(_) => DATA,
+        }
+    }
+
+    /// Returns the offsets of the two copies of the file head.
+    pub(crate) fn head_offsets(self) -> [usize; 2] {
+        match self {
+            Self::Unsalted => [0, BLOCK / 2],
+            Self::Salted(_) => [0, BLOCK],
+        }
+    }
+
+    /// Binds an encoded frame to this file and to the offset `at`.
+    pub(crate) fn seal(self, frame: &mut [u8], at: u64) {
+        let Some(head) = FrameHead::decode(frame) else { return };
+        frame[8..12].copy_from_slice(&self.marker());
+        let checksum = self.checksum(at, &frame[8..HEAD + head.entries as usize]);
+        frame[..8].copy_from_slice(&checksum.to_le_bytes());
+    }
+
+    /// Decodes a frame head that carries this file's marker. Only [`Self::verify`] proves that it is genuine.
+    pub(crate) fn frame_head(self, bytes: &[u8]) -> Option<FrameHead> {
+        if array(bytes, 8)? == self.marker() { FrameHead::decode(bytes) } else { None }
+    }
+
+    /// Checks whether a frame's head and entries were sealed for this file and offset. Values have their own checksums.
+    pub(crate) fn verify(self, at: u64, head_and_entries: &[u8]) -> bool {
+        let stored = array(head_and_entries, 0).map(u64::from_le_bytes);
+        head_and_entries.len() >= HEAD && stored == Some(self.checksum(at, &head_and_entries[8..]))
+    }
+
+    /// A secret marker keeps fake frame heads in values from making recovery checksum the large ranges they claim.
+    fn marker(self) -> [u8; 4] {
+        match self {
+            Self::Unsalted => UNSALTED_MARKER,
+            Self::Salted([a, b, c, d, ..]) => [a, b, c, d],
+        }
+    }
+
+    fn checksum(self, at: u64, bytes: &[u8]) -> u64 {
+        let digest = xxh3_64(bytes);
+        match self {
+            Self::Unsalted => digest,
+            // XXH3 makes no promises against an adversary, even with a seed, so the salt keys SipHash instead.
+            Self::Salted(salt) => {
+                SipHasher13::new_with_key(&salt).hash([at.to_le_bytes(), digest.to_le_bytes()].as_flattened())
+            }
+        }
+    }
+}
 
 /// What a file says of itself and of those before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +126,7 @@ pub(crate) struct FileHead {
     pub(crate) gaps: Vec<Gap>,
     /// Whose storage it is.
     pub(crate) owner: String,
+    pub(crate) framing: Framing,
 }
 
 /// What the beginning of a file turned out to be.
@@ -69,14 +143,18 @@ pub(crate) enum Beginning {
 }
 
 impl FileHead {
-    /// The first [`DATA`] bytes of the file.
+    /// Encodes the bytes that precede the file's first frame.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let owner = &self.owner.as_bytes()[..self.owner.len().min(OWNER_MAX)];
+        let (version, salt, owner) = match &self.framing {
+            Framing::Unsalted => (UNSALTED_VERSION, &[][..], format!("{}{UNSALTED_OWNER_SUFFIX}", self.owner)),
+            Framing::Salted(salt) => (VERSION, &salt[..], self.owner.clone()),
+        };
+        let owner = &owner.as_bytes()[..owner.len().min(OWNER_MAX)];
         let gaps = &self.gaps[self.gaps.len().saturating_sub(GAPS_MAX)..];
 
         let mut head = Vec::with_capacity(512);
         head.extend_from_slice(FILE_MAGIC);
-        head.push(VERSION);
+        head.push(version);
         head.extend_from_slice(&[0; 8]);
         head.extend_from_slice(&u64::from(self.number).to_le_bytes());
         head.extend_from_slice(&u64::from(self.oldest).to_le_bytes());
@@ -85,6 +163,7 @@ impl FileHead {
             head.extend_from_slice(&u16::try_from(length).unwrap_or(0).to_le_bytes());
         }
 
+        head.extend_from_slice(salt);
         head.extend_from_slice(owner);
         for (before, behind) in gaps {
             head.extend_from_slice(&before.to_le_bytes());
@@ -93,8 +172,9 @@ impl FileHead {
         let checksum = xxh3_64(&head[16..]).to_le_bytes();
         head[8..16].copy_from_slice(&checksum);
 
-        let mut block = vec![0; BLOCK];
-        for at in COPIES {
+        let offsets = self.framing.head_offsets();
+        let mut block = vec![0; 2 * offsets[1]];
+        for at in offsets {
             block[at..at + head.len()].copy_from_slice(&head);
         }
         block
@@ -102,27 +182,30 @@ impl FileHead {
 }
 
 impl Beginning {
-    /// Reads the first [`DATA`] bytes of a file.
-    pub(crate) fn decode(block: &[u8]) -> Self {
-        let copies = || COPIES.iter().filter_map(|at| block.get(*at..));
-        if let Some(head) = copies().find_map(file_head) {
+    /// Decodes the first [`DATA`] bytes of a file.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let copy_at = |at: usize| file_head(bytes.get(at..)?).filter(|head| head.framing.head_offsets().contains(&at));
+        if let Some(head) = [0, BLOCK, BLOCK / 2].into_iter().find_map(copy_at) {
             return Self::Head(head);
         }
-        if block.iter().all(|byte| *byte == 0) {
+        // In format 2 the second block may hold frames that were written ahead of the head.
+        if bytes.iter().take(BLOCK).all(|byte| *byte == 0) {
             return Self::Unused;
         }
 
-        let version = |copy: &[u8]| copy.strip_prefix(FILE_MAGIC)?.first().copied().filter(|found| *found > VERSION);
-        copies().find_map(version).map_or(Self::Damaged, Self::Later)
+        let version = bytes.strip_prefix(FILE_MAGIC).and_then(|rest| rest.first().copied());
+        version.filter(|version| *version > VERSION).map_or(Self::Damaged, Self::Later)
     }
 }
 
 fn file_head(copy: &[u8]) -> Option<FileHead> {
-    if copy.strip_prefix(FILE_MAGIC)?.first() != Some(&VERSION) {
-        return None;
-    }
+    let (framing, owner_at, suffix) = match *copy.strip_prefix(FILE_MAGIC)?.first()? {
+        UNSALTED_VERSION => (Framing::Unsalted, FILE_HEAD, UNSALTED_OWNER_SUFFIX),
+        VERSION => (Framing::Salted(array(copy, FILE_HEAD)?), FILE_HEAD + SALT, ""),
+        _ => return None,
+    };
 
-    let owner = FILE_HEAD..FILE_HEAD + usize::from(u16::from_le_bytes(array(copy, 40)?));
+    let owner = owner_at..owner_at + usize::from(u16::from_le_bytes(array(copy, 40)?));
     let gaps = owner.end..owner.end + GAP * usize::from(u16::from_le_bytes(array(copy, 42)?));
     let head = copy.get(..gaps.end)?;
     if u64::from_le_bytes(array(copy, 8)?) != xxh3_64(&head[16..]) {
@@ -134,7 +217,8 @@ fn file_head(copy: &[u8]) -> Option<FileHead> {
         oldest: u32::try_from(u64::from_le_bytes(array(head, 24)?)).ok()?,
         follows: u64::from_le_bytes(array(head, 32)?),
         gaps: head[gaps].chunks_exact(GAP).filter_map(gap).collect(),
-        owner: String::from_utf8(head[owner].to_vec()).ok()?,
+        owner: str::from_utf8(&head[owner]).ok()?.strip_suffix(suffix)?.to_owned(),
+        framing,
     })
 }
 
@@ -168,12 +252,8 @@ impl FrameHead {
         (HEAD as u64 + u64::from(self.entries) + u64::from(self.values)).next_multiple_of(ALIGNMENT)
     }
 
-    /// Reads the head of a frame. That it has the right magic says little: see [`is_whole`].
+    /// Decodes the head of a frame without checking it. For bytes from disk, use [`Framing::frame_head`].
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        if bytes.get(8..12)? != FRAME_MAGIC {
-            return None;
-        }
-
         let number = |at| Some(u64::from_le_bytes(array(bytes, at)?));
         let flags = u32::from_le_bytes(array(bytes, 60)?);
         let position = StoragePosition { epoch: Epoch(number(40)?), opens: number(48)?, commits: number(16)? };
@@ -186,12 +266,6 @@ impl FrameHead {
             values: u32::from_le_bytes(array(bytes, 56)?),
         })
     }
-}
-
-/// Whether head and entries are as they were written. The values have checksums of their own.
-pub(crate) fn is_whole(head_and_entries: &[u8]) -> bool {
-    let checksum = array(head_and_entries, 0).map(u64::from_le_bytes);
-    head_and_entries.len() >= HEAD && checksum == Some(xxh3_64(&head_and_entries[8..]))
 }
 
 /// What a frame says of one record.
@@ -274,7 +348,7 @@ pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
     HEAD as u64 + bytes + ALIGNMENT
 }
 
-/// Writes a frame: head, entries, values. The caller has seen to it that it is no longer than [`FRAME_MAX`].
+/// Encodes a frame of at most [`FRAME_MAX`] bytes: head, entries, values. It needs [`Framing::seal`] to be valid.
 pub(crate) fn frame<'a>(
     trailer: &BatchTrailer,
     previous: u64,
@@ -307,7 +381,6 @@ pub(crate) fn frame<'a>(
 
     let flags = if trailer.clean { CLEAN } else { 0 } | if trailer.synced { SYNCED } else { 0 };
     let position = trailer.position;
-    frame[8..12].copy_from_slice(FRAME_MAGIC);
     frame[12..16].copy_from_slice(&narrow(listed - HEAD).to_le_bytes());
     for (at, number) in
         [(16, position.commits), (24, previous), (32, durable), (40, position.epoch.0), (48, position.opens)]
@@ -318,8 +391,6 @@ pub(crate) fn frame<'a>(
     let values = narrow(frame.len() - listed);
     frame[56..60].copy_from_slice(&values.to_le_bytes());
     frame[60..64].copy_from_slice(&flags.to_le_bytes());
-    let checksum = xxh3_64(&frame[8..listed]).to_le_bytes();
-    frame[..8].copy_from_slice(&checksum);
     frame.resize(frame.len().next_multiple_of(ALIGNED), 0);
     frame
 }
@@ -390,6 +461,8 @@ mod tests {
         synced: true,
     };
 
+    const SALTED: Framing = Framing::Salted(*b"0123456789abcdef");
+
     fn entries() -> [Entry<'static>; 3] {
         let header = HeaderLength::NONE;
         [
@@ -403,21 +476,55 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// What is stored must be read by every later version.
+    fn file_head_with(framing: Framing) -> FileHead {
+        FileHead { number: 9, oldest: 4, follows: 0x0404, gaps: vec![(5, 7)], owner: "n1".to_owned(), framing }
+    }
+
     #[test]
-    fn the_bytes_are_these() {
-        let owner = "n1".to_owned();
-        let head = FileHead { number: 9, oldest: 4, follows: 0x0404, gaps: vec![(5, 7)], owner };
+    fn format_3_bytes_are_stable() {
+        let head = file_head_with(SALTED);
         let block = head.encode();
         assert_eq!(
-            hex(&block[..56]),
+            hex(&block[..78]),
             concat!(
-                "444d53544f524502b46c978e72648a72090000000000000004000000000000000404000000000000020001006e310500",
-                "0000000000000700",
+                "444d53544f5245036ef14861aea2ac480900000000000000040000000000000004040000000000000200010030313233",
+                "3435363738396162636465666e3105000000000000000700000000000000"
             )
         );
+        assert_eq!((block.len(), &block[..512]), (8192, &block[4096..4608]));
         assert_eq!(Beginning::decode(&block), Beginning::Head(head));
-        let frame = frame(&SEAL, 0x0403, 0x0402, entries().into_iter());
+
+        // Only the checksum and the marker differ from format 2.
+        let mut frame = frame(&SEAL, 0x0403, 0x0402, entries().into_iter());
+        SALTED.seal(&mut frame, 8192);
+        assert_eq!(hex(&frame[..12]), "13dbb027fda92f4e30313233");
+    }
+
+    #[test]
+    fn frame_is_valid_only_in_its_file_and_at_its_offset() {
+        let mut frame = frame(&SEAL, 1, 0, std::iter::empty());
+        SALTED.seal(&mut frame, DATA);
+        assert!(SALTED.verify(DATA, &frame));
+        assert!(!SALTED.verify(DATA + ALIGNMENT, &frame));
+        assert!(!Framing::Salted(*b"0123456789abcdeF").verify(DATA, &frame));
+        assert!(!Framing::Unsalted.verify(DATA, &frame));
+    }
+
+    #[test]
+    fn format_2_bytes_are_stable() {
+        let head = file_head_with(Framing::Unsalted);
+        let block = head.encode();
+        assert_eq!(
+            hex(&block[..80]),
+            concat!(
+                "444d53544f5245027cd4c1c2f612af5c090000000000000004000000000000000404000000000000140001006e312c20",
+                "73746f7261676520666f726d6174203205000000000000000700000000000000"
+            )
+        );
+        assert_eq!((block.len(), &block[..512]), (4096, &block[2048..2560]));
+        assert_eq!(Beginning::decode(&block), Beginning::Head(head));
+        let mut frame = frame(&SEAL, 0x0403, 0x0402, entries().into_iter());
+        Framing::Unsalted.seal(&mut frame, 4096);
         assert_eq!(
             hex(&frame),
             concat!(
@@ -441,11 +548,12 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_and_each_damaged_byte_is_noticed() {
-        let whole = frame(&SEAL, 1, 0, entries().into_iter());
+        let mut whole = frame(&SEAL, 1, 0, entries().into_iter());
+        SALTED.seal(&mut whole, DATA);
         let head = FrameHead::decode(&whole).unwrap();
         assert_eq!((head.trailer, head.previous, head.durable, head.length()), (SEAL, 1, 0, whole.len() as u64));
         let listed = &whole[..HEAD + usize::try_from(head.entries).unwrap()];
-        assert!(is_whole(listed));
+        assert!(SALTED.verify(DATA, listed));
         let mut reading = Entries::new(&head);
         let mut found = Vec::new();
         while let Some(entry) = reading.next(listed) {
@@ -461,15 +569,17 @@ mod tests {
         for at in 0..listed.len() {
             let mut bent = listed.to_vec();
             bent[at] ^= 1;
-            assert!(!is_whole(&bent), "byte {at}");
+            assert!(!SALTED.verify(DATA, &bent), "byte {at}");
         }
 
-        let head = FileHead { number: 1, oldest: 1, follows: 0, gaps: Vec::new(), owner: "x".to_owned() };
-        let mut block = head.encode();
-        block[20] ^= 1;
-        assert_eq!(Beginning::decode(&block), Beginning::Head(head), "the second copy was not asked");
-        block[2048 + 20] ^= 1;
-        assert_eq!(Beginning::decode(&block), Beginning::Damaged);
+        for framing in [Framing::Unsalted, SALTED] {
+            let head = file_head_with(framing);
+            let mut block = head.encode();
+            block[20] ^= 1;
+            assert_eq!(Beginning::decode(&block), Beginning::Head(head), "the second copy was not used");
+            block[framing.head_offsets()[1] + 20] ^= 1;
+            assert_eq!(Beginning::decode(&block), Beginning::Damaged);
+        }
     }
 
     proptest! {

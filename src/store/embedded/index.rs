@@ -17,11 +17,14 @@ use crate::store::ScanRange;
 use crate::store::StoreSize;
 use crate::store::cache::Cache;
 use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::disk::is_media_error;
+use crate::store::embedded::disk::read_with_retries;
 use crate::store::embedded::format;
-use crate::store::embedded::format::DATA;
 use crate::store::embedded::format::ENTRY;
 use crate::store::embedded::format::Entries;
+use crate::store::embedded::format::FileHead;
 use crate::store::embedded::format::FrameHead;
+use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::format::Listed;
@@ -75,6 +78,7 @@ pub(super) enum Found {
 pub(crate) struct Stored {
     pub(crate) name: String,
     pub(super) file: Arc<dyn DiskFile>,
+    pub(super) framing: Framing,
     /// Where its last frame ends.
     pub(super) end: u64,
     /// Bytes of its records that count.
@@ -105,8 +109,9 @@ pub(crate) struct Index {
 }
 
 impl Stored {
-    pub(super) fn new(name: String, file: Arc<dyn DiskFile>, follows: u64) -> Self {
-        Self { name, file, end: DATA, live: 0, follows, listed: false }
+    pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
+        let FileHead { framing, follows, .. } = *head;
+        Self { name, file, framing, end: framing.first_frame(), live: 0, follows, listed: false }
     }
 
     /// Whether any record in it counts.
@@ -359,10 +364,18 @@ impl Index {
 }
 
 impl Place {
-    /// Reads the value from its file. `None` when it is not what was written there.
+    /// Reads the value from its file. Returns `None` if the value is corrupt or lies in an unreadable block.
     pub(super) fn read(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
+        match self.read_strictly(file) {
+            Err(error) if is_media_error(&error) => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Like [`Self::read`], but returns the error for an unreadable block.
+    pub(super) fn read_strictly(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
         let mut value = vec![0; self.bytes()];
-        match file.read(u64::from(self.offset), &mut value) {
+        match read_with_retries(file, u64::from(self.offset), &mut value) {
             // The file is shorter than it was.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(|()| (format::checksum(&value) == self.checksum).then(|| value.into())),

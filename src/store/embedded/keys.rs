@@ -9,9 +9,9 @@ use std::io;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::DiskFile;
 use crate::store::embedded::format;
-use crate::store::embedded::format::DATA;
 use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::FrameHead;
+use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::walk::Chain;
 use crate::store::embedded::walk::Reader;
@@ -28,13 +28,13 @@ pub(super) fn name(log: &str) -> String {
 }
 
 /// Writes the keys of a file. Whether they arrive is not waited for.
-pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chain) -> io::Result<()> {
+pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chain<'_>) -> io::Result<()> {
     let keys = disk.create(&name(log))?;
     // One that grows step by step takes fresh pages of the system's for each file.
     let mut piece = Vec::with_capacity(2 * PIECE);
     let mut written = 0;
 
-    walk(&mut Reader::new(file)?, chain, |reader, at, head| {
+    walk(&mut Reader::salvaging(file)?, chain, |reader, at, head| {
         let listed = reader.listed(at, head)?;
         piece.extend_from_slice(&at.to_le_bytes());
         piece.extend_from_slice(&listed);
@@ -61,46 +61,49 @@ pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chai
 pub(super) fn read(
     disk: &dyn Disk,
     log: &str,
-    chain: Chain,
+    chain: Chain<'_>,
     mut each: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
 ) -> io::Result<bool> {
     let keys = disk.open(&name(log))?;
-    let mut reader = Reader::new(&*keys)?;
+    let mut reader = Reader::strict(&*keys)?;
 
     let mut frames = Vec::new();
     let mut at = 0;
+    // The stored offsets are not needed: where no frame is missing, each one starts at the end of the one before.
+    let mut place = chain.framing.first_frame();
     let mut last = chain.follows;
     while Some(last) != chain.last {
-        let whole = frame(&mut reader, at)?.filter(|(head, _)| head.previous == last && head.number() > last);
+        let whole = frame(&mut reader, at, chain.framing, place)?
+            .filter(|(head, _)| head.previous == last && head.number() > last);
         let Some((head, length)) = whole.filter(|(_, length)| at + PLACE + length <= reader.length()) else {
             return Ok(false);
         };
         last = head.number();
-        frames.push((head, length));
+        frames.push((place, head, length));
+        place += head.length();
         at += PLACE + length;
     }
 
     at = 0;
-    // No checksum covers the places that are written down; but where no frame is missing, each follows the last.
-    let mut place = DATA;
-    for (head, length) in frames {
+    for (place, head, length) in frames {
         let frame = reader.bytes(at + PLACE, length)?.unwrap_or_default();
         let Some((listed, behind)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
         let is_whole =
             |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
         each(place, &head, listed, behind.split_first_chunk().filter(is_whole).map_or(&[], |(_, headers)| headers));
-        place += head.length();
         at += PLACE + length;
     }
     Ok(true)
 }
 
-/// The head of a frame, if it is what was written, and how many bytes of the frame are here.
-fn frame(reader: &mut Reader<'_>, at: u64) -> io::Result<Option<(FrameHead, u64)>> {
-    let Some(head) = reader.bytes(at + PLACE, HEAD as u64)?.and_then(FrameHead::decode) else { return Ok(None) };
+/// Verifies the copy, stored at `at`, of the frame that lies at `place` in the log file. Returns the frame's head and
+/// the length of the copy.
+fn frame(reader: &mut Reader<'_>, at: u64, framing: Framing, place: u64) -> io::Result<Option<(FrameHead, u64)>> {
+    let head = reader.bytes(at + PLACE, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
+    let Some(head) = head else { return Ok(None) };
     let listed = reader.bytes(at + PLACE, HEAD as u64 + u64::from(head.entries))?;
     Ok(listed
-        .filter(|listed| format::is_whole(listed))
+        .filter(|listed| framing.verify(place, listed))
         .map(|listed| (head, (listed.len() + behind(&head, listed)) as u64)))
 }
 
@@ -115,7 +118,8 @@ fn behind(head: &FrameHead, listed: &[u8]) -> usize {
 mod tests {
     use super::*;
     use crate::store::embedded::disk::Folder;
-    use crate::store::embedded::format::{Content, Entry, HeaderLength};
+    use crate::store::embedded::format::{Content, DATA, Entry, HeaderLength};
+    use crate::store::embedded::walk::Evidence;
     use crate::store::epoch::{BatchTrailer, StoragePosition};
     use crate::store::position_file::PositionFile;
     use crate::types::{Bucket, Epoch};
@@ -126,15 +130,19 @@ mod tests {
         let position = StoragePosition { epoch: Epoch(1), opens: 2, commits: 4 };
         let (content, header) = (Content::Value(b"0123456789abcdef and more"), HeaderLength::of(16));
         let entries = [Entry { bucket: Bucket(7), key: b"key", content, header }];
-        let frame = format::frame(&BatchTrailer { position, clean: false, synced: true }, 3, 3, entries.into_iter());
+        let mut frame =
+            format::frame(&BatchTrailer { position, clean: false, synced: true }, 3, 3, entries.into_iter());
+        let framing = Framing::Salted([7; 16]);
+        framing.seal(&mut frame, DATA);
 
         let dir = tempfile::tempdir().unwrap();
         let disk = Folder::open(dir.path().join("log"), PositionFile::at(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
         file.write(DATA, &frame).unwrap();
-        write(&disk, "1.log", &*file, Chain { follows: 3, last: Some(4) }).unwrap();
+        write(&disk, "1.log", &*file, Chain { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
+            .unwrap();
 
-        let (place, listed) = (b"\0\x10\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
+        let (place, listed) = (b"\0\x20\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
         let expected = [place, listed, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
         assert_eq!(std::fs::read(dir.path().join("log/1.keys")).unwrap(), expected.concat());
     }

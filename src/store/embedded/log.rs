@@ -13,6 +13,8 @@ use std::sync::RwLockReadGuard;
 use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
 
 use crate::limits;
 use crate::store::Terms;
@@ -24,12 +26,15 @@ use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::FileHead;
 use crate::store::embedded::format::FrameHead;
+use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::Gap;
+use crate::store::embedded::format::Salt;
 use crate::store::embedded::index::Beside;
 use crate::store::embedded::index::Index;
 use crate::store::embedded::index::Key;
 use crate::store::embedded::index::Stored;
 use crate::store::embedded::index::Unsynced;
+use crate::store::embedded::watermark::Watermark;
 use crate::store::epoch::BatchTrailer;
 use crate::types::Bucket;
 
@@ -80,6 +85,11 @@ pub(crate) struct Log {
     /// For the name of the next file that is made.
     pub(super) name: u32,
     pub(super) cleaner: Cleaner,
+    pub(super) watermark: Watermark,
+    /// The salt of the next file. It changes only after a file has been started successfully: the head of a failed
+    /// attempt may be on disk, and the frames that a retry writes to the same file must stay valid under that head.
+    pub(super) next_salt: Salt,
+    pub(super) rng: StdRng,
 }
 
 /// How far the oldest file was gone through.
@@ -99,8 +109,8 @@ pub(super) struct Cleaner {
 
 /// The newest file.
 pub(super) struct Current {
-    pub(super) number: u32,
     file: Arc<dyn DiskFile>,
+    head: FileHead,
     end: u64,
     capacity: u64,
 }
@@ -112,6 +122,12 @@ pub(super) struct Spare {
     pub(super) capacity: u64,
     /// Whether the disk has given it all of its room already.
     pub(super) prepared: bool,
+}
+
+impl Current {
+    pub(super) fn number(&self) -> u32 {
+        self.head.number
+    }
 }
 
 impl Log {
@@ -135,20 +151,21 @@ impl Log {
             self.begin(shared, room, need)?;
         }
 
-        let frame = format::frame(trailer, self.last, self.durable, entries);
-        if let Err(error) = self.write(&frame, synced) {
+        let mut frame = format::frame(trailer, self.last, self.durable, entries);
+        if let Err(error) = self.write(&mut frame, synced) {
             tracing::warn!(%error, "a write to the storage failed: it goes on in another file");
             self.current = None;
             self.begin(shared, room, need)?;
-            self.write(&frame, synced).inspect_err(|_| self.current = None)?;
+            self.write(&mut frame, synced).inspect_err(|_| self.current = None)?;
         }
 
         self.tell(shared, trailer, frame, Terms { synced, ..terms });
         Ok(())
     }
 
-    fn write(&self, frame: &[u8], synced: bool) -> io::Result<()> {
+    fn write(&self, frame: &mut [u8], synced: bool) -> io::Result<()> {
         let current = self.current.as_ref().ok_or_else(|| io::Error::other("no file is open"))?;
+        current.head.framing.seal(frame, current.end);
         current.file.write(current.end, frame)?;
         if synced { current.file.sync() } else { Ok(()) }
     }
@@ -156,18 +173,26 @@ impl Log {
     /// The frame is written: now it counts.
     fn tell(&mut self, shared: &Shared, trailer: &BatchTrailer, frame: Vec<u8>, terms: Terms) {
         let Some((current, head)) = self.current.as_mut().zip(FrameHead::decode(&frame)) else { return };
-        let (file, at) = (current.number, current.end);
+        let (file, at) = (current.head.number, current.end);
         current.end += frame.len() as u64;
         self.last = trailer.position.commits;
+
+        if terms.synced {
+            self.mark_durable();
+        }
 
         let index = &mut *shared.write();
         index.learn(file, at, &head, &frame, Beside::Values { is_checked: terms.is_checked });
         if terms.synced {
-            self.durable = self.last;
             index.unsynced = Vec::new();
         } else {
             index.unsynced.push(Unsynced { file, at, frame: Bytes::from(frame) });
         }
+    }
+
+    fn mark_durable(&mut self) {
+        self.durable = self.last;
+        self.watermark.advance(self.durable);
     }
 
     /// Makes all frames durable.
@@ -188,7 +213,7 @@ impl Log {
             return false;
         }
 
-        self.durable = self.last;
+        self.mark_durable();
         shared.write().unsynced = Vec::new();
         true
     }
@@ -210,6 +235,7 @@ impl Log {
             follows: self.durable,
             gaps: self.gaps.clone(),
             owner: self.owner.clone(),
+            framing: Framing::Salted(self.next_salt),
         };
 
         if let Err(error) = fill(&spare, &head, &unsynced) {
@@ -219,20 +245,23 @@ impl Log {
             return Err(error);
         }
 
+        self.next_salt = self.rng.random();
+        self.watermark.open(&*self.disk);
+        self.mark_durable();
+
         let Spare { name, file, capacity, .. } = spare;
-        let mut current = Current { number: self.number, file: file.clone(), end: DATA, capacity };
         let index = &mut *shared.write();
-        index.files.insert(current.number, Stored::new(name, file, self.durable));
+        index.files.insert(head.number, Stored::new(name, file.clone(), &head));
         index.unsynced = Vec::new();
 
+        let mut end = DATA;
         for Unsynced { frame, .. } in &unsynced {
-            if let Some(head) = FrameHead::decode(frame) {
-                index.learn(current.number, current.end, &head, frame, Beside::Values { is_checked: false });
+            if let Some(frame_head) = FrameHead::decode(frame) {
+                index.learn(head.number, end, &frame_head, frame, Beside::Values { is_checked: false });
             }
-            current.end += frame.len() as u64;
+            end += frame.len() as u64;
         }
-        self.current = Some(current);
-        self.durable = self.last;
+        self.current = Some(Current { file, head, end, capacity });
 
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned) {
             let Stored { name, file, .. } = first.remove();
@@ -284,7 +313,9 @@ impl Log {
 fn fill(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io::Result<()> {
     let mut at = DATA;
     for Unsynced { frame, .. } in unsynced {
-        spare.file.write(at, frame)?;
+        let mut frame = frame.to_vec();
+        head.framing.seal(&mut frame, at);
+        spare.file.write(at, &frame)?;
         at += frame.len() as u64;
     }
     if !unsynced.is_empty() {

@@ -10,7 +10,7 @@
 //! | `format` | the bytes |
 //! | `index` | where each record lies, what a write needs of it, and values that were used lately |
 //! | `log`, `clean`, `prepare` | appending, making room, and what is done beside |
-//! | `walk`, `keys`, `load`, `open` | starting |
+//! | `walk`, `keys`, `watermark`, `load`, `open` | recovery at startup |
 //! | `takeover` | storages of earlier versions |
 //! | `core` | batches, reads, failures |
 
@@ -26,6 +26,7 @@ pub(crate) mod open;
 mod prepare;
 mod takeover;
 mod walk;
+pub(crate) mod watermark;
 
 #[cfg(test)]
 mod process_tests;
@@ -249,7 +250,7 @@ fn open_folder(
     create_directory(directory).map_err(failed)?;
     // Locked before anything is looked at, so that two processes share neither the files nor the position file.
     let lock = Some(open::lock(directory)?);
-    let taken_over = takeover::take_over(directory, &identity)?;
+    let taken_over = takeover::take_over(directory, &identity, &env)?;
 
     let folder = directory.join("log");
     let position_file = PositionFile::at(directory.join("store.memo"));

@@ -22,6 +22,7 @@ use crate::store::Warning;
 use crate::store::embedded::core::EngineCore;
 use crate::store::embedded::core::is_full;
 use crate::store::embedded::disk::Disk;
+use crate::store::embedded::disk::is_media_error;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::VERSION;
 use crate::store::embedded::format::checksum;
@@ -33,12 +34,15 @@ use crate::store::embedded::log::Need;
 use crate::store::epoch;
 use crate::store::epoch::BatchTrailer;
 use crate::store::epoch::StoragePosition;
+use crate::store::epoch::Verdict;
 use crate::store::health::Pulse;
 use crate::store::position_file;
 use crate::store::position_file::Found;
 
 /// By how much the numbers of frames grow with each start, more than any session writes.
 const NUMBERS_A_SESSION: u64 = 1 << 32;
+/// The label of the random stream from which salts are drawn.
+pub(crate) const SALT_STREAM: &str = "store.salt";
 
 /// Everything that opening needs.
 pub(crate) struct Opening {
@@ -81,17 +85,23 @@ pub(crate) fn machine_run() -> String {
 
 impl Opening {
     pub(crate) fn run(self) -> Result<(EngineCore, Vec<Warning>), OpenError> {
+        let hash = ClusterHash::new(&self.identity.cluster);
+        let saved = match self.disk.read_note() {
+            Ok(note) => position_file::found(&note, &hash),
+            Err(error) if is_media_error(&error) => Found::Damaged,
+            Err(error) => return Err(self.file_error(error)),
+        };
         let wanted = Wanted {
-            owner: owner_text(&self.identity),
+            owner: self.identity.to_string(),
             buckets: self.identity.buckets,
             cache_bytes: self.cache_bytes,
             file_min: self.file_min,
+            saved: if let Found::SavedPosition(saved) = &saved { Some(saved.clone()) } else { None },
+            rng: self.env.rng(SALT_STREAM),
         };
 
         let loaded = load(self.disk.clone(), wanted).map_err(|refusal| self.refused(refusal))?;
-        let hash = ClusterHash::new(&self.identity.cluster);
-        let note = self.disk.read_note().map_err(|error| self.file_error(error))?;
-        let (trailer, warnings) = self.judge(&loaded, &position_file::found(&note, &hash));
+        let (trailer, warnings) = self.judge(&loaded, &saved);
 
         let Loaded { log, shared, trailer: last, .. } = loaded;
         let core = EngineCore {
@@ -124,13 +134,15 @@ impl Opening {
     /// Decides on the epoch.
     fn judge(&self, loaded: &Loaded, saved: &Found) -> (BatchTrailer, Vec<Warning>) {
         let remembered = if let Found::SavedPosition(saved) = saved { Some(saved) } else { None };
-        let whole = loaded.lost == 0;
+        let whole = !loaded.has_lost_frames;
         let (position, verdict) = epoch::succeed_on_disk(&self.env, loaded.trailer, remembered, &self.run, whole);
+        let verdict = if whole { verdict } else { Verdict::Renew("part of the log is corrupt or missing") };
         let is_new = loaded.trailer.is_none() && *saved == Found::Nothing;
         let warning = verdict.warning().filter(|_| !is_new);
 
         // No frame that a disk may still have from an earlier session comes behind these.
-        let position = StoragePosition { commits: position.commits.saturating_add(NUMBERS_A_SESSION), ..position };
+        let commits = position.commits.max(loaded.synced).saturating_add(NUMBERS_A_SESSION);
+        let position = StoragePosition { commits, ..position };
         let synced = self.durability == Durability::EveryBatch;
         (BatchTrailer { position, clean: false, synced }, warning.into_iter().collect())
     }
@@ -140,7 +152,7 @@ impl Opening {
             Refusal::Disk(name, error) => OpenError::File { path: self.folder.join(name), error },
             Refusal::Damaged(reason) => OpenError::Damaged { directory: self.folder.clone(), reason },
             Refusal::Foreign(found) => {
-                OpenError::Foreign { what: name(&self.folder), found, expected: owner_text(&self.identity) }
+                OpenError::Foreign { what: name(&self.folder), found, expected: self.identity.to_string() }
             }
             Refusal::Later(version) => OpenError::Unsuitable {
                 what: name(&self.folder),
@@ -175,9 +187,4 @@ fn begin(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
         done => done?,
     }
     Ok(())
-}
-
-/// Whose storage it is, as it is written into its files. The number at the end is the version of the format.
-pub(crate) fn owner_text(identity: &StoreIdentity) -> String {
-    format!("{identity}, storage format {VERSION}")
 }

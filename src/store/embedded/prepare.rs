@@ -12,6 +12,7 @@ use crate::store::embedded::keys;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Spare;
 use crate::store::embedded::walk::Chain;
+use crate::store::embedded::walk::Evidence;
 
 /// Files that are ready for new records, beside those that are kept for other needs.
 const READY: usize = 1;
@@ -88,12 +89,13 @@ impl EngineCore {
         }
     }
 
-    fn next_unlisted(&self) -> Option<(u32, String, Arc<dyn DiskFile>, Chain)> {
+    fn next_unlisted(&self) -> Option<(u32, String, Arc<dyn DiskFile>, Chain<'static>)> {
         let index = self.shared.read();
         let full = index.files.iter().zip(index.files.values().skip(1));
         let (next, (number, stored)) =
             full.map(|(stored, next)| (next, stored)).find(|(_, (_, stored))| !stored.listed)?;
-        let chain = Chain { follows: stored.follows, last: Some(next.follows) };
+        let evidence = Evidence::default();
+        let chain = Chain { framing: stored.framing, follows: stored.follows, last: Some(next.follows), evidence };
         Some((*number, stored.name.clone(), stored.file.clone(), chain))
     }
 }

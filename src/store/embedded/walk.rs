@@ -1,52 +1,77 @@
-//! Going through the frames of a file from its beginning: those that follow each other, and behind damage those that
-//! still can be found.
+//! Iteration over the frames of a log file, including the search for frames that follow corruption.
+//!
+//! The decision table in [`super::load`] lists the cases.
 
 use std::io;
 
 use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::disk::read_salvaging;
 use crate::store::embedded::format;
 use crate::store::embedded::format::ALIGNMENT;
-use crate::store::embedded::format::DATA;
 use crate::store::embedded::format::Entries;
 use crate::store::embedded::format::FrameHead;
+use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::Gap;
 use crate::store::embedded::format::HEAD;
+use crate::types::Epoch;
 
 /// Read at once.
 const CHUNK: u64 = 256 * 1024;
 
-/// Which frames of a file count.
+/// The frames that a file is expected to hold.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Chain {
-    /// The one before the file.
+pub(super) struct Chain<'a> {
+    pub(super) framing: Framing,
+    /// The last frame before the file.
     pub(super) follows: u64,
-    /// The last one, where the next file says it. In the newest file a frame may have been on its way when all ended.
+    /// The file's last frame, according to the next file. `None` in the newest file, which may end in a torn write.
     pub(super) last: Option<u64>,
+    pub(super) evidence: Evidence<'a>,
 }
 
-/// What was found.
+/// Facts about the log that come from outside the file being read, and that no value can therefore forge.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Evidence<'a> {
+    /// The sync watermark.
+    pub(super) synced: u64,
+    /// The epoch in the position file.
+    pub(super) saved_epoch: Option<Epoch>,
+    /// The last frame that the position file shows to have been synced.
+    pub(super) saved_frame: u64,
+    /// The gaps that an earlier start has recorded.
+    pub(super) gaps: &'a [Gap],
+}
+
+/// The result of reading a file's frames.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Walked {
-    /// The last frame.
+    /// The last frame that was accepted.
     pub(super) last: u64,
-    /// Where frames are missing.
+    /// The epoch of that frame, if it is in this file.
+    epoch: Option<Epoch>,
     pub(super) gaps: Vec<Gap>,
+    /// Whether a format 2 file seems to continue after corruption, with frames that cannot be authenticated.
+    pub(super) has_unverified_tail: bool,
 }
 
-/// Calls `each` with place, head, and head and entries as bytes, of each frame, until it says that it has enough.
+/// Calls `each` with the offset and head of every frame in the chain, until it returns false.
 pub(super) fn walk(
     reader: &mut Reader<'_>,
-    chain: Chain,
+    chain: Chain<'_>,
     mut each: impl FnMut(&mut Reader<'_>, u64, &FrameHead) -> io::Result<bool>,
 ) -> io::Result<Walked> {
-    let mut at = DATA;
-    let mut walked = Walked { last: chain.follows, gaps: Vec::new() };
+    let mut at = chain.framing.first_frame();
+    let mut walked = Walked { last: chain.follows, ..Walked::default() };
     while chain.last != Some(walked.last) {
-        let next = reader.frame(at)?.filter(|head| head.previous == walked.last && chain.has(head, walked.last));
-        let head = match next {
+        let is_next = |head: &FrameHead| head.previous == walked.last && chain.has(head, walked.last);
+        let head = match reader.frame(chain.framing, at, is_next)? {
             Some(head) => head,
             None => {
-                let Some((found, head)) = reader.search(at + ALIGNMENT, chain, walked.last)? else { break };
+                let Some((found, head)) = search(reader, at + ALIGNMENT, chain, &walked)? else { break };
+                if !chain.is_authentic(&head, walked.last) {
+                    walked.has_unverified_tail = true;
+                    break;
+                }
                 walked.gaps.push((walked.last, head.number()));
                 at = found;
                 head
@@ -57,7 +82,14 @@ pub(super) fn walk(
             return Ok(walked);
         }
         walked.last = head.number();
+        walked.epoch = Some(head.trailer.position.epoch);
         at += head.length();
+
+        // Nothing follows a clean shutdown, except in the next file, which may start with a copy of that frame. A copy
+        // never reports a sync later than the file's start.
+        if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
+            break;
+        }
     }
 
     if let Some(last) = chain.last.filter(|last| *last != walked.last) {
@@ -66,25 +98,77 @@ pub(super) fn walk(
     Ok(walked)
 }
 
-impl Chain {
-    /// Whether a frame can be one behind `last`. What is left from an earlier use of the file has lower numbers.
+/// Finds the first frame at or after `from` with which the chain can resume.
+fn search(
+    reader: &mut Reader<'_>,
+    from: u64,
+    chain: Chain<'_>,
+    walked: &Walked,
+) -> io::Result<Option<(u64, FrameHead)>> {
+    let mut at = from.next_multiple_of(ALIGNMENT);
+    while at + HEAD as u64 <= reader.length() {
+        if let Some(head) = reader.frame(chain.framing, at, |head| chain.may_resume_with(head, walked))? {
+            return Ok(Some((at, head)));
+        }
+        at += ALIGNMENT;
+    }
+    Ok(None)
+}
+
+impl Chain<'_> {
+    /// Checks whether a frame's number lies between `last` and the end of the chain.
     fn has(&self, head: &FrameHead, last: u64) -> bool {
         head.number() > last && self.last.is_none_or(|end| head.number() <= end)
     }
+
+    /// Checks whether a frame can be the first one after a corrupt range.
+    fn may_resume_with(&self, head: &FrameHead, walked: &Walked) -> bool {
+        // If the missing frame was never synced, a power cut explains the hole, and later frames must be dropped too.
+        let hole_was_synced = self.last.is_some() || head.durable.max(self.evidence.synced) > walked.last;
+        let is_from_this_store = match self.framing {
+            Framing::Salted(_) => true,
+            Framing::Unsalted => {
+                [walked.epoch, self.evidence.saved_epoch].contains(&Some(head.trailer.position.epoch))
+                    || self.is_known_gap(head, walked.last)
+            }
+        };
+        self.has(head, walked.last) && hole_was_synced && is_from_this_store
+    }
+
+    /// Checks whether a frame that was found by searching may be applied. Without a salt, the frame could be part of a
+    /// value, so it takes outside evidence that the log really extends this far.
+    fn is_authentic(&self, head: &FrameHead, last: u64) -> bool {
+        self.framing != Framing::Unsalted
+            || self.last.is_some()
+            || head.number() <= self.evidence.saved_frame
+            || self.is_known_gap(head, last)
+    }
+
+    fn is_known_gap(&self, head: &FrameHead, last: u64) -> bool {
+        self.evidence.gaps.contains(&(last, head.number()))
+    }
 }
 
-/// Reads a file in pieces that are larger than what is asked for.
+/// A buffered reader of a file.
 pub(super) struct Reader<'a> {
     file: &'a dyn DiskFile,
     length: u64,
-    /// Where the piece begins that is here now.
+    /// Whether unreadable blocks read as zeros instead of failing.
+    salvages: bool,
+    /// Offset of the buffered piece.
     from: u64,
     piece: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(file: &'a dyn DiskFile) -> io::Result<Self> {
-        Ok(Self { file, length: file.length()?, from: 0, piece: Vec::new() })
+    /// Creates a reader that returns every read error.
+    pub(super) fn strict(file: &'a dyn DiskFile) -> io::Result<Self> {
+        Ok(Self { file, length: file.length()?, salvages: false, from: 0, piece: Vec::new() })
+    }
+
+    /// Creates a reader for which unreadable blocks are corrupt bytes.
+    pub(super) fn salvaging(file: &'a dyn DiskFile) -> io::Result<Self> {
+        Ok(Self { salvages: true, ..Self::strict(file)? })
     }
 
     pub(super) fn length(&self) -> u64 {
@@ -99,7 +183,14 @@ impl<'a> Reader<'a> {
             self.piece.resize(usize::try_from(piece).map_err(io::Error::other)?, 0);
             // Nothing is believed of a piece that failed.
             self.from = u64::MAX;
-            self.file.read(at, &mut self.piece)?;
+            if self.salvages {
+                let blocks = read_salvaging(self.file, at, &mut self.piece)?;
+                if blocks > 0 {
+                    tracing::warn!(offset = at, blocks, "a log file has unreadable blocks; treating them as corrupt");
+                }
+            } else {
+                self.file.read(at, &mut self.piece)?;
+            }
             self.from = at;
         }
 
@@ -108,12 +199,19 @@ impl<'a> Reader<'a> {
         Ok(self.piece.get(begin..end))
     }
 
-    /// The whole frame at this place, if there is one whose head and entries are what they were.
-    pub(super) fn frame(&mut self, at: u64) -> io::Result<Option<FrameHead>> {
-        let head = self.bytes(at, HEAD as u64)?.and_then(FrameHead::decode);
-        let Some(head) = head.filter(|head| at + head.length() <= self.length) else { return Ok(None) };
+    /// Returns the head of the frame at `at`, if the caller wants that frame and its checksum is valid.
+    fn frame(
+        &mut self,
+        framing: Framing,
+        at: u64,
+        is_wanted: impl FnOnce(&FrameHead) -> bool,
+    ) -> io::Result<Option<FrameHead>> {
+        let head = self.bytes(at, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
+        let Some(head) = head.filter(|head| at + head.length() <= self.length && is_wanted(head)) else {
+            return Ok(None);
+        };
         let listed = self.bytes(at, HEAD as u64 + u64::from(head.entries))?;
-        Ok(listed.is_some_and(format::is_whole).then_some(head))
+        Ok(listed.is_some_and(|listed| framing.verify(at, listed)).then_some(head))
     }
 
     /// Head and entries of the frame at this place.
@@ -136,23 +234,5 @@ impl<'a> Reader<'a> {
             }
         }
         Some(headers)
-    }
-
-    /// Looks behind a place that is no frame for the next one that counts. In the newest file that is one by which
-    /// those before it were on disk: else it may lie behind others that a power cut took, and then it does not count
-    /// either.
-    fn search(&mut self, from: u64, chain: Chain, last: u64) -> io::Result<Option<(u64, FrameHead)>> {
-        let mut at = from.next_multiple_of(ALIGNMENT);
-        while let Some(head) = self.bytes(at, HEAD as u64)? {
-            let likely = FrameHead::decode(head).is_some_and(|head| chain.has(&head, last));
-            if likely
-                && let Some(head) = self.frame(at)?
-                && (chain.last.is_some() || head.durable > last)
-            {
-                return Ok(Some((at, head)));
-            }
-            at += ALIGNMENT;
-        }
-        Ok(None)
     }
 }

@@ -12,6 +12,7 @@ use rand::rngs::StdRng;
 
 use crate::store::embedded::disk;
 use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::watermark;
 use crate::store::simulated::Disk;
 use crate::store::simulated::Platter;
 
@@ -30,6 +31,8 @@ struct Content {
     durable: Vec<u8>,
     /// Sectors that are on their way from the one to the other.
     dirty: BTreeSet<usize>,
+    /// Sectors that fail to read with EIO until they are overwritten.
+    bad: BTreeSet<usize>,
 }
 
 impl Files {
@@ -39,7 +42,7 @@ impl Files {
         let in_order = rng.random_bool(0.5);
         let mut gone = 0;
 
-        for content in self.0.values_mut() {
+        for (name, content) in &mut self.0 {
             let dirty: Vec<_> = std::mem::take(&mut content.dirty).into_iter().collect();
             let first = rng.random_range(0..=dirty.len());
             for (at, sector) in dirty.into_iter().enumerate() {
@@ -47,7 +50,7 @@ impl Files {
                 if arrives {
                     content.harden(sector);
                 }
-                gone += usize::from(!arrives);
+                gone += usize::from(!arrives && name != watermark::FILE_NAME);
             }
             content.seen = content.durable.clone();
         }
@@ -58,8 +61,13 @@ impl Files {
         self.0.values_mut().for_each(Content::sync);
     }
 
+    pub(super) fn sync(&mut self, name: &str) {
+        self.0.get_mut(name).into_iter().for_each(Content::sync);
+    }
+
+    /// Counts unsynced sectors, except those of the watermark, which holds no data and is never synced.
     pub(super) fn unsynced(&self) -> usize {
-        self.0.values().map(|content| content.dirty.len()).sum()
+        self.0.iter().filter(|(name, _)| *name != watermark::FILE_NAME).map(|(_, content)| content.dirty.len()).sum()
     }
 
     /// Changes bytes where they lie.
@@ -93,6 +101,7 @@ impl Content {
         }
         self.seen[at..end].copy_from_slice(bytes);
         self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
+        self.bad.retain(|sector| !(at.div_ceil(SECTOR)..end / SECTOR).contains(sector));
     }
 }
 
@@ -194,6 +203,9 @@ impl DiskFile for Open {
 
             let at = usize::try_from(at).map_err(io::Error::other)?;
             let bytes = content.seen.get(at..at + into.len()).ok_or(ErrorKind::UnexpectedEof)?;
+            if content.bad.range(at / SECTOR..(at + into.len()).div_ceil(SECTOR)).next().is_some() {
+                return Err(io::Error::from_raw_os_error(disk::EIO));
+            }
             into.copy_from_slice(bytes);
             Ok(())
         })
@@ -273,6 +285,23 @@ impl Files {
         self.0.remove(name);
     }
 
+    pub(super) fn bytes(&self, name: &str) -> &[u8] {
+        &self.0[name].seen
+    }
+
+    pub(super) fn insert(&mut self, name: &str, bytes: Vec<u8>) {
+        self.0.insert(name.to_owned(), Content { seen: bytes.clone(), durable: bytes, ..Content::default() });
+    }
+
+    /// Makes the sector that contains `at` unreadable.
+    pub(super) fn break_sector(&mut self, name: &str, at: usize) {
+        self.0.get_mut(name).unwrap().bad.insert(at / SECTOR);
+    }
+
+    pub(super) fn repair_sectors(&mut self) {
+        self.0.values_mut().for_each(|content| content.bad.clear());
+    }
+
     /// Damages a file in some way.
     pub(super) fn harm(&mut self, rng: &mut StdRng) {
         let names: Vec<_> = self.0.keys().cloned().collect();
@@ -281,11 +310,12 @@ impl Files {
         let length = content.seen.len();
         let (at, size) = (rng.random_range(0..length), rng.random_range(1..3_000));
         let range = at..(at + size).min(length);
-        match rng.random_range(0..6) {
+        match rng.random_range(0..8) {
             0..2 => content.seen[at] ^= 1 << rng.random_range(0..8),
             2 => content.seen[range].fill(0),
             3 => rng.fill(&mut content.seen[range]),
             4 => content.seen.truncate(at),
+            5..7 => drop(content.bad.insert(at / SECTOR)),
             _ => drop(self.0.remove(name)),
         }
         self.0.values_mut().for_each(|content| content.durable = content.seen.clone());

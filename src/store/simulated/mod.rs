@@ -7,6 +7,8 @@
 
 mod files;
 #[cfg(test)]
+mod recovery_tests;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
@@ -32,13 +34,13 @@ use crate::store::embedded::index::Place;
 use crate::store::embedded::load::Wanted;
 use crate::store::embedded::load::load;
 use crate::store::embedded::open::Opening;
-use crate::store::embedded::open::owner_text;
+use crate::store::embedded::watermark;
 use crate::store::simulated::files::Files;
 use crate::store::simulated::files::Mounted;
 use crate::types::Bucket;
 
 /// Shortest file of an engine's log here: so short that tests fill many.
-const FILE_MIN: u64 = 32 * 1024;
+const FILE_MIN: u64 = 36 * 1024;
 
 /// The faults that a disk has now.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -212,7 +214,7 @@ impl Disk {
         self.placed().into_iter().map(|placed| placed.storage_key).collect()
     }
 
-    /// Damages a record where it lies, unless it is of the last batch. Returns whether there was one.
+    /// Damages a record where it lies, unless its batch is not known to be synced. Returns whether there was one.
     pub fn damage(&self, storage_key: &StorageKey, damage: Damage) -> bool {
         let Some(placed) = self.placed().into_iter().find(|placed| placed.storage_key == *storage_key) else {
             return false;
@@ -220,6 +222,8 @@ impl Disk {
         let platter = &mut *self.lock();
 
         if placed.length > 0 {
+            // Otherwise a power cut could revert the watermark, and the batch would pass as a torn write.
+            platter.files.sync(watermark::FILE_NAME);
             let at = platter.rng.random_range(0..placed.length);
             let bit = 1 << platter.rng.random_range(0..8);
             platter.files.change(&placed.file, placed.offset, placed.length, |value| match damage {
@@ -247,9 +251,11 @@ impl Disk {
     /// Where all records lie, as an engine would find them.
     fn placed(&self) -> Vec<Placed> {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
-        let owner = owner_text(&identity);
+        let owner = identity.to_string();
         let buckets = identity.buckets;
-        let wanted = Wanted { owner, buckets, cache_bytes: 0, file_min: FILE_MIN };
+        // Nothing is written, so no salt is used.
+        let rng = StdRng::from_seed([0; 32]);
+        let wanted = Wanted { owner, buckets, cache_bytes: 0, file_min: FILE_MIN, saved: None, rng };
         let Ok(loaded) = load(Arc::new(Mounted::unfailing(self)), wanted) else { return Vec::new() };
 
         let index = loaded.shared.read();
@@ -261,7 +267,7 @@ impl Disk {
             storage_key: StorageKey { bucket, key },
             file: index.files.get(&place.file).map(|stored| stored.name.clone()).unwrap_or_default(),
             offset: u64::from(place.offset),
-            // What lies in the last frame would be taken for a batch that was on its way.
+            // A corrupt value in an unsynced frame would pass as a torn write.
             length: if index.not_on_disk(&place).is_some() { 0 } else { place.bytes() },
         };
 

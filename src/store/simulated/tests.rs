@@ -42,7 +42,7 @@ impl World for OneThread {
     }
 }
 
-fn open(disk: &Disk, durability: Durability) -> Engine {
+pub(super) fn open(disk: &Disk, durability: Durability) -> Engine {
     Engine::Embedded(disk.open(durability, &identity("n1"), &Env::new(Arc::new(OneThread))).unwrap().0)
 }
 

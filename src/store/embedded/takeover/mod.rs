@@ -27,6 +27,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::Dispatch;
 
+use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
@@ -38,14 +39,15 @@ use crate::store::embedded::disk::Folder;
 use crate::store::embedded::format::Content;
 use crate::store::embedded::format::Entry;
 use crate::store::embedded::format::HeaderLength;
+use crate::store::embedded::format::UNSALTED_OWNER_SUFFIX;
 use crate::store::embedded::index::Found;
 use crate::store::embedded::load::Loaded;
 use crate::store::embedded::load::Refusal;
 use crate::store::embedded::load::Wanted;
 use crate::store::embedded::load::load;
 use crate::store::embedded::log::Need;
+use crate::store::embedded::open::SALT_STREAM;
 use crate::store::embedded::open::name;
-use crate::store::embedded::open::owner_text;
 use crate::store::embedded::takeover::database::Fault;
 use crate::store::embedded::takeover::database::Old;
 use crate::store::embedded::takeover::database::Record;
@@ -59,13 +61,14 @@ use crate::types::Epoch;
 const DAMAGED: &str = "damaged";
 
 /// Sees to it that the storage in this directory, if there is one, is a log. Nobody else has it open.
-pub(super) fn take_over(directory: &Path, identity: &StoreIdentity) -> Result<Option<Warning>, OpenError> {
-    Takeover { directory, identity }.run()
+pub(super) fn take_over(directory: &Path, identity: &StoreIdentity, env: &Env) -> Result<Option<Warning>, OpenError> {
+    Takeover { directory, identity, env }.run()
 }
 
 struct Takeover<'a> {
     directory: &'a Path,
     identity: &'a StoreIdentity,
+    env: &'a Env,
 }
 
 impl Takeover<'_> {
@@ -222,10 +225,12 @@ impl Takeover<'_> {
     fn load_copy(&self) -> io::Result<Loaded> {
         let folder = Folder::open(self.at("log.new"), PositionFile::at(self.at("store.memo")))?;
         let wanted = Wanted {
-            owner: owner_text(self.identity),
+            owner: self.identity.to_string(),
             buckets: self.identity.buckets,
             cache_bytes: 0,
             file_min: limits::STORE_FILE_MIN,
+            saved: None,
+            rng: self.env.rng(SALT_STREAM),
         };
 
         load(Arc::new(folder), wanted).map_err(|refusal| match refusal {
@@ -247,9 +252,10 @@ impl Takeover<'_> {
         self.rename("db.sign", "db")
     }
 
-    /// What an earlier version says of the storage's owner.
+    /// What an earlier version says of the storage's owner. Existing stores are recognized by this text, so it does not
+    /// change with the log format.
     fn sign(&self) -> String {
-        format!("{}, which needs a later version of this program", owner_text(self.identity))
+        format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
     }
 
     fn at(&self, name: &str) -> PathBuf {

@@ -102,7 +102,8 @@ async fn a_takeover_that_was_interrupted_is_begun_again_or_ended() {
         let dir = tempfile::tempdir().unwrap();
         contract::copy_all(whole.path(), dir.path());
         let owner = identity("n1");
-        let takeover = Takeover { directory: dir.path(), identity: &owner };
+        let env = Env::real();
+        let takeover = Takeover { directory: dir.path(), identity: &owner, env: &env };
         if interrupted == 0 {
             fs::create_dir(dir.path().join("log.new")).unwrap();
             fs::write(dir.path().join("log.new/000001.log"), "half a copy").unwrap();
@@ -164,7 +165,8 @@ async fn a_copy_that_cannot_be_written_leaves_the_earlier_storage_as_it_was() {
     let dir = tempfile::tempdir().unwrap();
     let epoch = earlier(dir.path(), true);
     fs::write(dir.path().join("log.new"), "no folder").unwrap();
-    let refused = Takeover { directory: dir.path(), identity: &identity("n1") }.copy_all().unwrap_err();
+    let refused =
+        Takeover { directory: dir.path(), identity: &identity("n1"), env: &Env::real() }.copy_all().unwrap_err();
     assert!(refused.to_string().contains("could not be copied"), "{refused}");
     assert!(!dir.path().join("log.new").exists());
 

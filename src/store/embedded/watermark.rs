@@ -1,0 +1,69 @@
+//! The sync watermark: the number of the last frame that is known to be on disk, kept outside the log.
+//!
+//! The log alone cannot tell a corrupt end from a write that a crash interrupted. The watermark can: a frame at or below
+//! it was complete once. It is overwritten after every sync and is never synced itself. That is safe because any older
+//! value is still a valid lower bound, and it is enough because the page cache survives a crash of the process.
+
+use std::io;
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use crate::store::embedded::disk::Disk;
+use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::format;
+use crate::store::envelope;
+
+pub(crate) const FILE_NAME: &str = "synced.mark";
+const MAGIC: &[u8; 8] = b"DMMARK01";
+/// The magic, the checksum and the frame number.
+const LENGTH: usize = 24;
+
+/// The writer of the watermark. Its failures only weaken the detection of corruption, so they never fail a batch.
+#[derive(Default)]
+pub(super) struct Watermark {
+    file: Option<Arc<dyn DiskFile>>,
+}
+
+impl Watermark {
+    /// Opens or creates the file, unless it is open already.
+    pub(super) fn open(&mut self, disk: &dyn Disk) {
+        if self.file.is_some() {
+            return;
+        }
+        let opened = match disk.open(FILE_NAME) {
+            Err(error) if error.kind() == ErrorKind::NotFound => disk.create(FILE_NAME),
+            opened => opened,
+        };
+        self.file = opened.inspect_err(warn_not_written).ok();
+    }
+
+    /// Records that all frames up to `frame` are on disk.
+    pub(super) fn advance(&mut self, frame: u64) {
+        let Some(file) = &self.file else { return };
+        if let Err(error) = file.write(0, &envelope::wrap(MAGIC, &frame.to_le_bytes(), checksum)) {
+            warn_not_written(&error);
+            self.file = None;
+        }
+    }
+}
+
+/// Returns the stored watermark, or 0 if it is missing or corrupt.
+pub(super) fn read(disk: &dyn Disk) -> u64 {
+    let mut bytes = [0; LENGTH];
+    if let Err(error) = disk.open(FILE_NAME).and_then(|file| file.read(0, &mut bytes)) {
+        // A new store and a store in format 2 have no watermark, and a power cut may leave an empty file.
+        if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) {
+            tracing::warn!(%error, "failed to read the sync watermark; a corrupt end of the log may go undetected");
+        }
+        return 0;
+    }
+    envelope::body(MAGIC, &bytes, checksum).and_then(|body| body.try_into().ok()).map_or(0, u64::from_le_bytes)
+}
+
+fn checksum(body: &[u8]) -> [u8; 8] {
+    format::checksum(body).to_le_bytes()
+}
+
+fn warn_not_written(error: &io::Error) {
+    tracing::warn!(%error, "failed to write the sync watermark; will retry with the next log file");
+}

@@ -1,0 +1,317 @@
+//! Recovery from logs that contain forged frames, are in format 2, or have corrupt or unreadable parts.
+
+use super::tests::open;
+use super::*;
+use crate::hash::ClusterHash;
+use crate::store::contract::{contents, delete, eventually, get, identity, put, storage_key};
+use crate::store::embedded::format::{self, Beginning, Content, Entry, FileHead, Framing, Gap, HeaderLength};
+use crate::store::epoch::{BatchTrailer, SavedPosition, StoragePosition};
+use crate::store::{Engine, UNREADABLE, position_file};
+use crate::types::Epoch;
+
+const SYNCED: Durability = Durability::EveryBatch;
+/// The epoch of the format 2 stores that these tests build.
+const EPOCH: Epoch = Epoch(77);
+
+fn trailer(epoch: Epoch, number: u64, clean: bool) -> BatchTrailer {
+    BatchTrailer { position: StoragePosition { epoch, opens: 1, commits: number }, clean, synced: true }
+}
+
+/// Encodes an unsealed frame that follows a synced one and stores one value in bucket 1.
+fn frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
+    let entry =
+        Entry { bucket: Bucket(1), key: key.as_bytes(), content: Content::Value(value), header: HeaderLength::NONE };
+    let previous = trailer.position.commits - 1;
+    format::frame(&trailer, previous, previous, [entry].into_iter())
+}
+
+fn unsalted_frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
+    let mut frame = frame(trailer, key, value);
+    Framing::Unsalted.seal(&mut frame, 0);
+    frame
+}
+
+/// Returns the name and head of each log file that has a head, oldest first.
+fn log_files(disk: &Disk) -> Vec<(String, FileHead)> {
+    let files = &disk.lock().files;
+    let with_head = |name: String| match Beginning::decode(files.bytes(&name)) {
+        Beginning::Head(head) => Some((name, head)),
+        _ => None,
+    };
+    let mut found: Vec<_> = files.names().into_iter().filter_map(with_head).collect();
+    found.sort_by_key(|(_, head)| head.number);
+    found
+}
+
+/// Returns the newest log file that contains `bytes`, and their offset.
+fn locate(disk: &Disk, bytes: &[u8]) -> (String, usize) {
+    let search = |(name, _): (String, FileHead)| {
+        let at = disk.lock().files.bytes(&name).windows(bytes.len()).position(|window| window == bytes)?;
+        Some((name, at))
+    };
+    log_files(disk).into_iter().rev().find_map(search).unwrap()
+}
+
+fn flip(disk: &Disk, bytes: &[u8]) {
+    let (name, at) = locate(disk, bytes);
+    disk.lock().files.change(&name, at as u64, 1, |byte| byte[0] ^= 1);
+}
+
+/// Builds a format 2 store of one file: five frames that write `key1` to `key5`, followed by `stale` bytes from the
+/// file's previous use. The position file was last written after frame `saved`.
+fn format_2_store(clean: bool, saved: u64, gaps: Vec<Gap>, stale: &[u8]) -> Disk {
+    let owner = identity("n1");
+    let head =
+        FileHead { number: 1, oldest: 1, follows: 0, gaps, owner: owner.to_string(), framing: Framing::Unsalted };
+    let mut file = head.encode();
+    for number in 1..=5 {
+        file.extend(unsalted_frame(trailer(EPOCH, number, clean && number == 5), &format!("key{number}"), b"genuine"));
+    }
+    file.extend(stale);
+
+    let position = trailer(EPOCH, saved, clean).position;
+    let saved = SavedPosition { position, clean, synced: true, run: "run 0".to_owned() };
+    let disk = Disk::new([1; 32]);
+    disk.lock().files.insert("000001.log", file);
+    disk.lock().note = position_file::encode(&saved, &ClusterHash::new(&owner.cluster)).unwrap();
+    disk
+}
+
+/// Returns the numbers of the keys that a [`format_2_store`] holds, and checks that none has a forged value.
+async fn genuine_keys(engine: &Engine) -> Vec<u8> {
+    let all = contents(engine).await.into_iter().filter(|((bucket, _), _)| *bucket == 1);
+    all.map(|((_, key), value)| {
+        assert_eq!(value, "genuine", "{key:?}");
+        key[3] - b'0'
+    })
+    .collect()
+}
+
+// The value holds frames of all kinds that a user can build or copy, with the right epoch and numbers. Corruption of
+// the frame that holds the value then makes recovery search through it.
+#[tokio::test(start_paused = true)]
+async fn frames_inside_a_value_are_never_applied() {
+    let disk = Disk::new([1; 32]);
+    let engine = open(&disk, SYNCED);
+    engine.write(engine.epoch(), vec![put(1, "balance", "mine")]).await.unwrap();
+    let (_, head) = log_files(&disk).pop().unwrap();
+    let next = disk.lock().files.bytes(watermark::FILE_NAME)[16..].try_into().map(u64::from_le_bytes).unwrap() + 1;
+
+    let mut value = Vec::new();
+    // The last one has even the right salt, like a copy of the node's own file, but not the right offset.
+    for framing in [Framing::Unsalted, Framing::Salted([0; 16]), head.framing] {
+        let mut forged = frame(trailer(engine.epoch(), next + 1, false), "balance", b"forged");
+        framing.seal(&mut forged, format::DATA);
+        value.extend(forged);
+    }
+    // A key of 12 bytes aligns the value like a frame.
+    engine.write(engine.epoch(), vec![put(1, "uploaded-log", value.clone())]).await.unwrap();
+    assert!(locate(&disk, &value).1.is_multiple_of(8));
+    engine.write(engine.epoch(), vec![put(1, "later", "kept")]).await.unwrap();
+    disk.kill();
+    flip(&disk, b"uploaded-log");
+
+    let engine = open(&disk, SYNCED);
+    assert_eq!(get(&engine, 1, "balance").await.unwrap(), "mine");
+    assert_eq!(get(&engine, 1, "later").await.unwrap(), "kept");
+}
+
+// Files are reused many times, so their unused ends hold old copies of another node's log, at every alignment.
+#[tokio::test(start_paused = true)]
+async fn another_nodes_log_in_a_reused_file_is_ignored() {
+    let other = Disk::new([2; 32]);
+    for _ in 0..30 {
+        open(&other, SYNCED).close().await.unwrap();
+    }
+    let engine = open(&other, SYNCED);
+    engine.write(engine.epoch(), vec![put(1, "balance", "theirs"), put(1, "ghost", "theirs")]).await.unwrap();
+    engine.close().await.unwrap();
+    let (name, at) = locate(&other, b"theirs");
+    let their_frames = other.lock().files.bytes(&name)[8192..at + 24].to_vec();
+
+    let disk = Disk::new([3; 32]);
+    let mut engine = open(&disk, SYNCED);
+    let epoch = engine.epoch();
+    engine.write(epoch, vec![put(1, "balance", "mine")]).await.unwrap();
+    for round in 0..6 {
+        for padding in 0..100 {
+            let value = [vec![0; 3_000 + padding], their_frames.clone()].concat();
+            engine.write(epoch, vec![put(2, "upload", value)]).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        engine.write(epoch, vec![delete(2, "upload")]).await.unwrap();
+        if round % 2 == 0 {
+            engine.close().await.unwrap();
+        }
+        engine = open(&disk, SYNCED);
+        assert_eq!(contents(&engine).await, [((1, "balance".into()), "mine".into())].into(), "round {round}");
+        assert_eq!(engine.epoch(), epoch, "round {round}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_file_gets_its_own_salt() {
+    let disk = Disk::new([4; 32]);
+    let engine = open(&disk, SYNCED);
+    for key in 0..5u8 {
+        engine.write(engine.epoch(), vec![put(1, [key], vec![0; 20_000])]).await.unwrap();
+    }
+    let files = log_files(&disk);
+    assert!(files.len() >= 5 && files.windows(2).all(|pair| pair[0].1.framing != pair[1].1.framing), "{files:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forged_frames_in_format_2_are_not_applied() {
+    // The fields are: clean shutdown, epoch of the forged frame, its distance from the log's end, whether the epoch stays.
+    let cases = [
+        (true, EPOCH, 0, true),
+        (true, EPOCH, 64, true),
+        (true, Epoch(78), 64, true),
+        (false, Epoch(78), 64, true),
+        // This could also be a genuine frame after corruption, so it is reported as a loss.
+        (false, EPOCH, 64, false),
+    ];
+    for case @ (clean, forged_epoch, distance, keeps_epoch) in cases {
+        let number = if distance == 0 { 6 } else { 9 };
+        let stale = [vec![b'x'; distance], unsalted_frame(trailer(forged_epoch, number, false), "key1", b"forged")];
+        let disk = format_2_store(clean, 5, Vec::new(), &stale.concat());
+        for _ in 0..2 {
+            let engine = open(&disk, SYNCED);
+            assert_eq!(genuine_keys(&engine).await, [1, 2, 3, 4, 5], "{case:?}");
+            assert_eq!(engine.epoch() == EPOCH, keeps_epoch, "{case:?}");
+            engine.close().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn format_2_resumes_after_corruption_only_with_evidence() {
+    // The fields are: the frame in the position file, the recorded gaps, the surviving keys, whether the epoch stays.
+    let cases: [(u64, Vec<Gap>, &[u8], bool); 3] =
+        [(5, vec![], &[1, 3, 4, 5], false), (1, vec![(1, 3)], &[1, 3, 4, 5], true), (1, vec![], &[1], false)];
+    for (saved, gaps, survivors, keeps_epoch) in cases {
+        let disk = format_2_store(false, saved, gaps, &[]);
+        flip(&disk, b"key2");
+        for _ in 0..2 {
+            let engine = open(&disk, SYNCED);
+            assert_eq!((&genuine_keys(&engine).await[..], engine.epoch() == EPOCH), (survivors, keeps_epoch));
+            engine.close().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cleaning_converts_format_2() {
+    let disk = format_2_store(true, 5, Vec::new(), &[0; 30_000]);
+    let engine = open(&disk, SYNCED);
+    eventually("no file is in format 2", async || {
+        engine.write(EPOCH, vec![put(2, "churn", vec![1; 10_000])]).await.unwrap();
+        log_files(&disk).iter().all(|(_, head)| head.framing != Framing::Unsalted)
+    })
+    .await;
+    disk.kill();
+    let engine = open(&disk, SYNCED);
+    assert_eq!((genuine_keys(&engine).await, engine.epoch()), (vec![1, 2, 3, 4, 5], EPOCH));
+}
+
+/// Writes three batches and kills the process. Returns the disk and its epoch.
+async fn killed_after_three_batches() -> (Disk, Epoch) {
+    let disk = Disk::new([5; 32]);
+    let engine = open(&disk, SYNCED);
+    for name in ["first", "second", "third"] {
+        let batch = vec![put(1, format!("{name} key"), format!("{name} value")), put(2, name, "intact")];
+        engine.write(engine.epoch(), batch).await.unwrap();
+    }
+    disk.kill();
+    (disk, engine.epoch())
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrupt_value_in_last_frame_costs_only_its_record() {
+    let (disk, epoch) = killed_after_three_batches().await;
+    flip(&disk, b"third value");
+    let engine = open(&disk, SYNCED);
+    assert_eq!(get(&engine, 1, "third key").await, Some(UNREADABLE));
+    assert_eq!((get(&engine, 2, "third").await.unwrap(), engine.epoch()), ("intact".into(), epoch));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_end_of_log_is_reported_once() {
+    for (from, length) in [("third key", 1), ("second key", 170)] {
+        let (disk, epoch) = killed_after_three_batches().await;
+        let (name, at) = locate(&disk, from.as_bytes());
+        disk.lock().files.change(&name, at as u64, length, |bytes| bytes.fill(0));
+
+        let (engine, warnings) = disk.open(SYNCED, &identity("n1"), &Env::real()).unwrap();
+        let engine = Engine::Embedded(engine);
+        let renewed = engine.epoch();
+        assert!(renewed != epoch && warnings[0].finding.contains("corrupt or missing"), "{from}: {warnings:?}");
+        assert_eq!((get(&engine, 2, "first").await.is_some(), get(&engine, 2, "third").await), (true, None));
+        engine.close().await.unwrap();
+        assert_eq!(open(&disk, SYNCED).epoch(), renewed, "{from}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_block_in_a_value_costs_only_its_record() {
+    let disk = Disk::new([6; 32]);
+    let engine = open(&disk, SYNCED);
+    let epoch = engine.epoch();
+    let value = [&[b'.'; 5_000][..], b"bad sector", &[b'.'; 5_000]].concat();
+    for (key, value) in [("before", &b"intact"[..]), ("victim", &value), ("after", b"intact")] {
+        engine.write(epoch, vec![put(1, key, value.to_vec())]).await.unwrap();
+    }
+    let (name, at) = locate(&disk, b"bad sector");
+    disk.lock().files.break_sector(&name, at);
+
+    let check = async |engine: &Engine| {
+        let keys = ["before", "victim", "after"].map(|key| storage_key(1, key));
+        let expected = ["intact".into(), UNREADABLE, "intact".into()].map(Some);
+        assert_eq!((engine.get_many(&keys).await.unwrap(), engine.epoch()), (expected.to_vec(), epoch));
+        assert!(engine.scan(Bucket(1), b"", None, 10, usize::MAX).await.unwrap().is_damaged());
+    };
+    check(&engine).await;
+    disk.kill();
+    let engine = open(&disk, SYNCED);
+    check(&engine).await;
+
+    // The cleaner gets past the block, too.
+    for _ in 0..500 {
+        engine.write(epoch, vec![put(2, "churn", vec![1; 2_000])]).await.unwrap();
+    }
+    assert!(engine.size().await.unwrap().bytes < 400_000);
+    check(&engine).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_survives_one_unreadable_head() {
+    for at in [0, format::BLOCK] {
+        let (disk, epoch) = killed_after_three_batches().await;
+        let (name, _) = locate(&disk, b"third value");
+        disk.lock().files.break_sector(&name, at);
+        let engine = open(&disk, SYNCED);
+        assert_eq!((contents(&engine).await.len(), engine.epoch()), (6, epoch));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_that_becomes_readable_again_does_not_hide_later_writes() {
+    let (disk, _) = killed_after_three_batches().await;
+    let engine = open(&disk, SYNCED);
+    let epoch = engine.epoch();
+    engine.write(epoch, vec![put(3, "key", "old value")]).await.unwrap();
+    disk.kill();
+    let (name, _) = locate(&disk, b"old value");
+    for at in [0, format::BLOCK] {
+        disk.lock().files.break_sector(&name, at);
+    }
+
+    let engine = open(&disk, SYNCED);
+    assert_ne!(engine.epoch(), epoch);
+    engine.write(engine.epoch(), vec![put(3, "key", "new value")]).await.unwrap();
+    disk.kill();
+    disk.lock().files.repair_sectors();
+    let numbers: Vec<_> = log_files(&disk).into_iter().map(|(_, head)| head.number).collect();
+    assert!(numbers.is_sorted_by(|one, next| one < next), "{numbers:?}");
+    assert_eq!(get(&open(&disk, SYNCED), 3, "key").await.unwrap(), "new value");
+}
