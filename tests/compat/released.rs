@@ -27,7 +27,7 @@ pub(crate) static D87AF99: Release =
     Release { name: "d87af99", protocol: 1, serves_redis: false, opens_current_store: false, program: OnceLock::new() };
 
 pub(crate) static B06A88B: Release =
-    Release { name: "b06a88b", protocol: 2, serves_redis: true, opens_current_store: true, program: OnceLock::new() };
+    Release { name: "b06a88b", protocol: 2, serves_redis: true, opens_current_store: false, program: OnceLock::new() };
 
 /// All releases, oldest first.
 pub(crate) static RELEASES: [&Release; 2] = [&D87AF99, &B06A88B];
