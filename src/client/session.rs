@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::client::session::reread::Reread;
 use crate::client::{
     CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Resolve, SetOptions, Written, resolve,
 };
@@ -21,6 +22,9 @@ use crate::version::Context;
 /// A read returns whatever this session has read or written of the key before, or something later, even at R=1: an
 /// answer that is behind is asked for again, at each replica that this client reaches. A write replaces what the
 /// session has seen. Of at most [`limits::SESSION_KEYS_MAX`] keys this is remembered.
+///
+/// If every owner responds and none has a version that the session has seen, the version is considered lost, and the
+/// session continues from the value that the owners have.
 #[derive(Debug)]
 pub struct Session {
     /// Without the resolver, which comes after what several replicas say has been joined.
@@ -56,7 +60,8 @@ impl Session {
     /// Reads a key as [`Client::get`], never behind what the session has seen.
     ///
     /// # Errors
-    /// As [`Client::get`]; [`ClientError::Behind`] when no replica that answers has what the session has seen.
+    /// As [`Client::get`]; [`ClientError::Behind`] when a version that the session has seen is missing from the
+    /// responses and some owner did not respond.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Found, ClientError> {
         self.get_with(key, GetOptions::default()).await
     }
@@ -76,8 +81,14 @@ impl Session {
         let found = if found.context.0.context.includes(&min_context) {
             found
         } else {
-            let more = reread::reread(&self.client, &key, (found, &min_context), r, deadline).await;
-            more.ok_or(ClientError::Behind)?
+            match reread::reread(&self.client, &key, (found, &min_context), r, deadline).await {
+                Reread::CaughtUp(found) => found,
+                Reread::VersionLost(found) => {
+                    self.lock().reset(&key, &min_context);
+                    found
+                }
+                Reread::Behind => return Err(ClientError::Behind),
+            }
         };
 
         self.lock().read(&key, &found);
@@ -181,6 +192,15 @@ impl Seen {
         }
     }
 
+    /// Stops requiring `unsatisfiable` for reads of a key. Does nothing if a concurrent operation has raised the
+    /// requirement, because the newer versions must not be forgotten; a later read then resets it.
+    fn reset(&mut self, key: &Bytes, unsatisfiable: &Context) {
+        let known = self.known(key);
+        if unsatisfiable.includes(&known.min_context) {
+            known.min_context = Context::new();
+        }
+    }
+
     fn wrote(&mut self, key: &Bytes, written: &Written) {
         let known = self.known(key);
         known.min_context.merge(&written.context.0.context);
@@ -237,6 +257,21 @@ mod tests {
         let carried = seen.keys[&key].carry.clone();
         seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
         assert_eq!(seen.keys[&key].carry, carried);
+    }
+
+    #[test]
+    fn reset_keeps_concurrent_write() {
+        let mut seen = Seen::default();
+        let key = Bytes::from_static(b"k");
+        seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
+        let before_write = seen.min_context(&key);
+        seen.wrote(&key, &Written { context: context(&[]), dot: dot(2, 1), acks: 1 });
+        seen.reset(&key, &before_write);
+        assert!(seen.min_context(&key).covers(dot(2, 1)));
+
+        let after_write = seen.min_context(&key);
+        seen.reset(&key, &after_write);
+        assert_eq!(seen.min_context(&key), Context::new());
     }
 
     #[test]

@@ -136,7 +136,11 @@ pub(super) async fn read(
     level: Level,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let (candidates, trip) = candidates(coordinator, ring, policy, storage_key, level.needed);
+    let (mut candidates, trip) = candidates(coordinator, ring, policy, storage_key, level.needed);
+    if level.strict && level.needed == policy.n {
+        // Sessions rely on this read to prove that no owner has a version.
+        candidates.retain(|(_, role)| *role != Role::StandIn);
+    }
     coordinator.read_hedge.began();
     let mut fast = Asking::start(coordinator, storage_key, scope, level.needed, trip, &candidates, false);
     if coordinator.read_hedge.is_far(trip) {

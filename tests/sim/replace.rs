@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{BatchSet, Client, GetOptions, PutOptions};
-use dynamomini::types::Consistency;
+use dynamomini::client::{BatchSet, Client, ClientError, ErrorKind, GetOptions, PutOptions};
+use dynamomini::types::{Consistency, Namespace};
 use futures_util::future::join_all;
 
 use crate::cluster::Cluster;
@@ -188,5 +188,96 @@ fn neither_records_nor_contexts_grow_with_writers_or_writes() {
         // Counts take a byte more from 128 on.
         let (early, late) = (sizes[3], sizes[29]);
         assert!(late.0 <= early.0 + 16 && late.1 <= early.1 + 16, "they grow: {sizes:?}");
+    });
+}
+
+/// The session reads a version that only n1 has, and n1, which stores records in memory, then restarts.
+#[test]
+fn session_recovers_from_lost_version() {
+    for pinned in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+            let writer = cluster.pinned(2, 1).await;
+            let client = if pinned { cluster.pinned(1, 1).await } else { cluster.client(1).await };
+            let session = client.session();
+            writer.set("key", "old").await.unwrap();
+            converged(&cluster).await;
+
+            // The session's client, at host 101, reaches only n1.
+            cluster.part(&[1, 101], &[2, 3], true);
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            let one = Some(Consistency::One);
+            let context = writer.get_with("key", GetOptions { r: one, ..GetOptions::default() }).await.unwrap().context;
+            writer.put("key", "lost", PutOptions { w: one, context, ..PutOptions::default() }).await.unwrap();
+            let read = async || {
+                let found = session.get_with("key", GetOptions { r: one, ..GetOptions::default() }).await?;
+                Ok::<_, ClientError>(found.value().unwrap().unwrap())
+            };
+            assert_eq!(read().await.unwrap(), "lost");
+
+            // While n1 is down, it may still have the version.
+            cluster.crash(1);
+            cluster.part(&[1, 101], &[2, 3], false);
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            let error = read().await.unwrap_err();
+            assert!(pinned || error.kind() == ErrorKind::Behind, "{error}");
+
+            cluster.start_node(1).await;
+            let deadline = tokio::time::Instant::now() + Duration::from_secs(120);
+            while let Err(error) = read().await {
+                assert!(tokio::time::Instant::now() < deadline, "the session is stuck: {error}");
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+
+            // The session no longer requires the version, so it does not need every owner.
+            cluster.crash(3);
+            assert_eq!(read().await.unwrap(), "old");
+            0
+        });
+    }
+}
+
+/// A fallback node must not answer in place of the only owner that has the version.
+#[test]
+fn pinned_session_waits_for_unreachable_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 5).await;
+        let client = cluster.pinned(1, 1).await;
+        let view = client.view();
+        let namespace = Namespace::default();
+        let ring = view.ring(view.copies(&namespace).unwrap()).unwrap();
+        let owners = |key: &str| {
+            let owners = ring.preference_list(view.place(&namespace, key.as_bytes()).1).iter();
+            owners.map(|owner| view.name_of(*owner).as_str()[1..].parse().unwrap()).collect::<Vec<usize>>()
+        };
+        let key = (0..).map(|number| format!("k{number}")).find(|key| !owners(key).contains(&1)).unwrap();
+        let holder = owners(&key)[0];
+        let writer = cluster.pinned(2, holder).await;
+        writer.set(key.clone(), "old").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        // The holder writes a version that reaches nobody else, and the session reads it while n1 reaches no other node.
+        let others: Vec<usize> = (2..=5).filter(|node| *node != holder).collect();
+        cluster.part(&[holder], &[1], true);
+        cluster.part(&[holder, 1], &others, true);
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        let one = Some(Consistency::One);
+        let options = PutOptions { w: one, sloppy: Some(false), ..PutOptions::default() };
+        writer.put(key.clone(), "new", options).await.unwrap();
+        cluster.part(&[holder], &[1], false);
+        let session = client.session();
+        let read = async || session.get_with(key.clone(), GetOptions { r: one, ..GetOptions::default() }).await;
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+        while !read().await.is_ok_and(|found| found.siblings.len() == 2) {
+            assert!(tokio::time::Instant::now() < deadline, "the session never saw the new version");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+
+        cluster.part(&[holder], &[1], true);
+        cluster.part(&[1], &others, false);
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        assert_eq!(client.get(key.clone()).await.unwrap().siblings.len(), 1);
+        assert_eq!(read().await.unwrap_err().kind(), ErrorKind::Behind);
+        0
     });
 }

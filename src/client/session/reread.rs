@@ -1,7 +1,7 @@
-//! A read that came back behind what its session has seen: the owners are asked one by one, and what they say is
-//! joined.
+//! Recovery from a read that is older than what its session has seen: each owner is read separately, and the responses
+//! are joined.
 //!
-//! Which of them has what was seen, no quorum tells: it may be one that the others cannot reach, while this client can.
+//! A quorum read is not enough, because the owner with the missing version may be reachable only from this client.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -17,43 +17,70 @@ use crate::types::{ConflictPolicy, Consistency, NodeName};
 use crate::version::Context;
 use crate::wire::blob::Blob;
 
-/// Asks on until what was found covers the least context. `None` when nobody who answers has what is missing.
+/// The result of [`reread`].
+#[derive(Debug)]
+pub(super) enum Reread {
+    /// The value covers everything that the session has seen.
+    CaughtUp(Found),
+    /// Every owner responded and none has a version that the session has seen. The value is the join of the responses.
+    VersionLost(Found),
+    /// The responses lack a version, but an owner that did not respond may have it.
+    Behind,
+}
+
+/// Reads from more replicas until the result covers `min_context` or no replica is left.
 ///
-/// Where one replica is enough for this reader, the answer of one that has all is taken as it is.
+/// If the read needs only one replica, a single response that covers `min_context` is returned without a join.
 pub(super) async fn reread(
     client: &Client,
     key: &Bytes,
     (found, min_context): (Found, &Context),
     r: Option<Consistency>,
     deadline: Instant,
-) -> Option<Found> {
+) -> Reread {
     let view = client.routes().table().map(|table| table.view.clone());
     let policy = view.as_ref().and_then(|view| view.policy(&client.namespace));
     let one = policy.is_some_and(|policy| r.unwrap_or(policy.r).needed(policy.n) == Ok(1));
     let last_wins = policy.is_some_and(|policy| policy.conflict == ConflictPolicy::LastWriteWins);
 
+    let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
     let owners = owners(client, key);
     let mut answers: FuturesUnordered<_> = match &owners[..] {
         // It goes through one node, or nothing is known of the cluster.
         [] => [Consistency::Quorum, Consistency::All]
-            .map(|r| read_from(client, key, None, r, deadline))
+            .map(|r| read_from(client, key, None, gets(r), deadline))
             .into_iter()
             .collect(),
-        owners => owners.iter().map(|owner| read_from(client, key, Some(owner), Consistency::One, deadline)).collect(),
+        owners => {
+            owners.iter().map(|owner| read_from(client, key, Some(owner), gets(Consistency::One), deadline)).collect()
+        }
     };
 
     let mut joined = found;
+    let mut all_responded = true;
     while let Some(answer) = answers.next().await {
-        let Ok(answer) = answer else { continue };
+        let Ok(answer) = answer else {
+            all_responded = false;
+            continue;
+        };
         if one && answer.context.0.context.includes(min_context) {
-            return Some(answer);
+            return Reread::CaughtUp(answer);
         }
         joined = join(joined, answer, last_wins);
         if joined.context.0.context.includes(min_context) {
-            return Some(joined);
+            return Reread::CaughtUp(joined);
         }
     }
-    None
+    if !all_responded {
+        return Reread::Behind;
+    }
+
+    // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the read, and
+    // a fallback node may count towards R. A strict read of all replicas needs the owners themselves.
+    let confirmation = Gets { strict: true, ..gets(Consistency::All) };
+    let Ok(answer) = read_from(client, key, None, confirmation, deadline).await else { return Reread::Behind };
+    let joined = join(joined, answer, last_wins);
+    if joined.context.0.context.includes(min_context) { Reread::CaughtUp(joined) } else { Reread::VersionLost(joined) }
 }
 
 /// The owners of a key, where this client may choose among them.
@@ -70,14 +97,13 @@ async fn read_from(
     client: &Client,
     key: &Bytes,
     owner: Option<&NodeName>,
-    r: Consistency,
+    gets: Gets,
     deadline: Instant,
 ) -> Result<Found, ClientError> {
     let order = match owner {
         Some(owner) => Order::new(client.routes(), Targets::One(owner), Pick::Cheapest),
         None => client.order(key, Pick::Cheapest),
     };
-    let gets = Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
     let mut each = BatchOperation::new(gets, [Blob(key.clone())]);
     let result = Call { once: true, ..client.call(deadline) }.run(order, &mut each).await;
     each.finish(result).pop().unwrap_or_else(|| Err(crate::client::call::unexpected()))
