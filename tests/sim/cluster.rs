@@ -305,6 +305,12 @@ impl Cluster {
         &self.hosts[&number]
     }
 
+    /// Replaces the Redis listener of a running node with one that has other settings.
+    pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini::resp::Settings) {
+        let Running { node, world, .. } = &self.running[&number];
+        self.listeners.open_with(number, node, settings, &world.env());
+    }
+
     /// Empties everything that a node keeps. It must be down.
     pub(crate) fn lose_disk(&mut self, number: usize) {
         assert!(!self.running.contains_key(&number), "n{number} runs");

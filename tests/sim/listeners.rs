@@ -27,6 +27,10 @@ impl Listeners {
     pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
         let databases = vec![Namespace::default()];
         let settings = Settings { databases, prefixes: Vec::new(), users: None, patience: COMMAND_TIMEOUT };
+        self.open_with(number, node, settings, env);
+    }
+
+    pub(crate) fn open_with(&self, number: usize, node: &Node, settings: Settings, env: &Env) {
         self.0.borrow_mut().insert(number, StreamListener::new(node.local(), settings, 6379, &env.child()));
     }
 

@@ -34,6 +34,7 @@ mod ownership;
 mod quorum;
 mod reap;
 mod recovery;
+mod redis_errors;
 mod refill;
 mod replace;
 mod storms;
