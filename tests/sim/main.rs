@@ -21,6 +21,7 @@ mod world;
 mod client;
 mod cluster;
 
+mod consistency;
 mod duplex;
 mod gossip;
 mod hints;
@@ -37,6 +38,7 @@ mod recovery;
 mod redis_errors;
 mod refill;
 mod replace;
+mod round_trips;
 mod storms;
 mod sync;
 mod together;
