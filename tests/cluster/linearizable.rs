@@ -22,12 +22,17 @@ use crate::resp_client::Connection;
 
 /// Set for a test process that runs in a network namespace of its own. The value identifies the parent's namespace.
 const PARENT_NAMESPACE: &str = "LINEARIZABLE_PARENT_NAMESPACE";
-const REDIS_CLIENTS: usize = 8;
+const REDIS_CLIENTS: usize = 10;
 /// The lowest percentage of reads, and of writes, with a definite outcome under faults.
 const DEFINITE_PERCENT: usize = 60;
 
 fn number_from_environment(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
+}
+
+fn options(timeout: Duration) -> Options {
+    // Clients that reconnect often would soon all be waiting for a paused node.
+    Options { hot_keys: 3, plain: true, tombstones_removable: false, reconnect_probability: 0.005, timeout }
 }
 
 /// The addresses of the Redis listeners of a cluster's nodes.
@@ -75,8 +80,7 @@ async fn model_matches_real_redis() {
 
     for clients in [1, 4] {
         assert!(!control.call("FLUSHALL").await.is_error());
-        let options =
-            Options { hot_keys: 2, plain: true, tombstones_removable: false, timeout: Duration::from_secs(60) };
+        let options = options(Duration::from_secs(60));
         let workload = Workload::new(options, &mut StdRng::seed_from_u64(0));
         let client = |number: usize| RedisClient::new(&workload, &socket, number, StdRng::seed_from_u64(number as u64));
         join_all((1..=clients).map(client).map(async |mut client| {
@@ -127,7 +131,7 @@ impl Injector<'_> {
             if count % faults.len() == 0 {
                 faults.shuffle(&mut self.rng);
             }
-            sleep(Duration::from_millis(self.rng.random_range(300..900))).await;
+            sleep(Duration::from_millis(self.rng.random_range(300..700))).await;
             self.inject(faults[count % faults.len()]).await;
         }
     }
@@ -138,7 +142,7 @@ impl Injector<'_> {
         let victims: Vec<usize> = all.sample(&mut self.rng, count).copied().collect();
         let others: Vec<usize> = all.into_iter().filter(|node| !victims.contains(node)).collect();
         // The range includes the timeouts for replicas and for idle connections.
-        let duration = Duration::from_millis(self.rng.random_range(800..2_800));
+        let duration = Duration::from_millis(self.rng.random_range(600..2_500));
         let names: Vec<&str> = victims.iter().map(|node| self.cluster.text(*node, "id")).collect();
         self.log.push(format!("{:9.3}  {fault:?} at {names:?} for {duration:?}", self.start.elapsed().as_secs_f64()));
 
@@ -232,9 +236,10 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
     let listeners = Listeners((0..nodes).map(|node| cluster.text(node, "redis").to_owned()).collect());
     let clients = [("native1", cluster.client().await), ("native2@n1", cluster.pinned(0).await)];
 
-    let mut seeds = StdRng::seed_from_u64(number_from_environment("LINEARIZABLE_SEED", 1));
+    let default_seed = nodes as u64 + u64::from(on_redis);
+    let mut seeds = StdRng::seed_from_u64(number_from_environment("LINEARIZABLE_SEED", default_seed));
     let mut rng = || StdRng::from_rng(&mut seeds);
-    let options = Options { hot_keys: 4, plain: true, tombstones_removable: false, timeout: Duration::from_secs(6) };
+    let options = options(Duration::from_secs(6));
     let workload = Workload::new(options, &mut rng());
     let mut redis: Vec<_> = (1..=REDIS_CLIENTS).map(|at| RedisClient::new(&workload, &listeners, at, rng())).collect();
     let mut native = clients.map(|(name, client)| NativeClient::new(&workload, client, name, rng()));

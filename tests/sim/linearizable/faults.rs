@@ -82,7 +82,7 @@ impl Fault {
         Self::Corrupt,
     ];
 
-    fn loses_data(self) -> bool {
+    pub(super) fn loses_data(self) -> bool {
         matches!(self, Self::LoseDisk | Self::Corrupt) || self.needs_witnesses()
     }
 

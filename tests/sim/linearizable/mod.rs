@@ -15,7 +15,7 @@ use dynamomini::client::Client;
 use dynamomini::layout::Change;
 use dynamomini::limits;
 use dynamomini::store::Durability;
-use dynamomini::types::{Namespace, NodeName, Partitions};
+use dynamomini::types::{Namespace, Partitions};
 use dynamomini::wire::layout::Despite;
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -23,24 +23,26 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::linearizability::history::Tally;
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workload};
 use crate::linearizable::faults::{Fault, Injector};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::network::Conditions;
-use crate::ownership::join;
+use crate::ownership::{join, node};
 use crate::world::{Simulation, asked_for, each, seeds, simulate};
 
 const REDIS_CLIENTS: usize = 5;
+/// The node that an ownership change removes. No client is pinned to it.
+const LEAVING_NODE: usize = 3;
 /// The time between the starts of two bursts.
 const BURST_PERIOD: Duration = Duration::from_millis(250);
 /// The number of bursts in a run.
-const BURSTS: u32 = 26;
+const BURSTS: u32 = 24;
 /// The number of bursts at the start of a phase during which no fault is injected.
 const HEALTHY_BURSTS: u32 = 2;
 /// The most bursts that a run adds while it waits for an ownership change to finish.
-const EXTRA_BURSTS_MAX: u32 = 24;
+const EXTRA_BURSTS_MAX: u32 = 16;
 /// Nodes look for removable tombstones at this interval.
 const REAP_INTERVAL: Duration = Duration::from_secs(limits::REAP_AFTER_MIN.as_secs() / 4);
 /// The lowest percentage of writes with a definite outcome under faults, in one run and over all runs.
@@ -53,10 +55,30 @@ enum Event {
     Nothing,
     RemoveTombstones,
     Join,
+    /// A join is cancelled, unless it is too far advanced.
+    CancelJoin,
     Leave,
+    /// A node is gone for good, and the others restore its copies.
+    Remove,
+    /// A node is gone for good, and a new node takes its place.
+    Replace,
     Reweigh,
     Split,
     AddCopies,
+}
+
+impl Event {
+    const CHANGES_OF_THREE_NODES: [Self; 3] = [Self::Join, Self::Join, Self::CancelJoin];
+    const CHANGES_OF_FIVE_NODES: [Self; 7] =
+        [Self::Join, Self::Leave, Self::Remove, Self::Replace, Self::Reweigh, Self::Split, Self::AddCopies];
+
+    fn adds_node(self) -> bool {
+        matches!(self, Self::Join | Self::CancelJoin | Self::Replace)
+    }
+
+    fn loses_node(self) -> bool {
+        matches!(self, Self::Remove | Self::Replace)
+    }
 }
 
 /// The parameters of one run.
@@ -75,10 +97,8 @@ impl Plan {
         let nodes = if rng.random_bool(0.6) { 3 } else { 5 };
         let event = match (rng.random_range(0..20), nodes) {
             (0..2, _) => Event::RemoveTombstones,
-            (2..7, 3) => Event::Join,
-            (2..7, _) => {
-                *[Event::Join, Event::Leave, Event::Reweigh, Event::Split, Event::AddCopies].choose(rng).unwrap()
-            }
+            (2..6, 3) => *Event::CHANGES_OF_THREE_NODES.choose(rng).unwrap(),
+            (2..10, 5) => *Event::CHANGES_OF_FIVE_NODES.choose(rng).unwrap(),
             _ => Event::Nothing,
         };
         let latency = Duration::from_micros(rng.random_range(200..6_000));
@@ -102,6 +122,8 @@ impl Plan {
             };
             faults = names.split_terminator(',').map(parse).collect();
         }
+        // Only one node at a time may lose its data.
+        faults.retain(|fault| !(fault.loses_data() && event.loses_node()));
         Self { nodes, sloppy, last_write_wins: rng.random_bool(0.5), event, faults, conditions }
     }
 
@@ -121,9 +143,12 @@ impl Plan {
 
     /// Returns the ownership change that an administrator orders.
     fn change(&self) -> Option<Change> {
-        let name = NodeName::new("n3").unwrap();
+        let name = node(LEAVING_NODE);
+        let added = self.nodes + 1;
         match self.event {
-            Event::Join => Some(join(self.nodes + 1)),
+            Event::Join | Event::CancelJoin => Some(join(added)),
+            Event::Remove => Some(Change::Remove { name }),
+            Event::Replace => Some(Change::Replace { old: name, new: node(added), quic: address(added).to_string() }),
             Event::Leave => Some(Change::Leave { name }),
             Event::Reweigh => Some(Change::Weight { name, weight: 20 }),
             Event::Split => Some(Change::Split { partitions: Partitions::new(128).unwrap() }),
@@ -191,21 +216,30 @@ impl Run<'_> {
         let order = async {
             let Some(change) = plan.change() else { return };
             let mut rng = rng("order", 0);
+            sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
             // The faults may defeat an order. The totals show how many changes were completed.
             while bursts.next(&mut rng).await && admin.change_layout(change.clone(), Despite::Danger).await.is_err() {
                 sleep(BURST_PERIOD).await;
             }
+            if plan.event == Event::CancelJoin {
+                sleep(BURST_PERIOD.mul_f64(rng.random_range(0.0..8.0))).await;
+                // Either outcome is a valid course of the run.
+                drop(admin.change_layout(Change::Cancel, Despite::Danger).await);
+            }
         };
         let faults = async {
             let mut rng = rng("faults", 0);
-            if plan.event == Event::Join {
+            if plan.event.adds_node() {
                 cluster.start_node(plan.nodes + 1).await;
             }
             let mut layout = String::new();
             for burst in 0..count + EXTRA_BURSTS_MAX {
                 bursts.next(&mut rng).await;
                 sleep(width.mul_f64(rng.random()) / 2 + Duration::from_millis(1)).await;
-                if burst >= HEALTHY_BURSTS {
+                if burst == HEALTHY_BURSTS && plan.event.loses_node() {
+                    injector.note(cluster, &format!("n{LEAVING_NODE} is gone for good"));
+                    cluster.crash(LEAVING_NODE);
+                } else if burst >= HEALTHY_BURSTS {
                     injector.step(cluster).await;
                 }
                 let latest = describe_layout(cluster);
@@ -269,6 +303,7 @@ async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, Strin
         hot_keys: rng.random_range(2..=3),
         plain: !sloppy,
         tombstones_removable: plan.event == Event::RemoveTombstones,
+        reconnect_probability: 0.05,
         timeout: COMMAND_TIMEOUT + Duration::from_millis(500),
     };
     let workload = Workload::new(options, &mut rng);
@@ -334,10 +369,12 @@ fn run_seeds(first: u64, sloppy: bool) {
         None => seeds(first, 10),
     };
     let results = each(seeds.clone(), |seed| {
-        run(seed, sloppy).map_err(|report| eprintln!("seed {seed}: {report}\n")).map_err(|()| seed)
+        run(seed, sloppy).map_err(|report| {
+            eprintln!("seed {seed}: {report}\n");
+            seed
+        })
     });
     let failed: Vec<u64> = results.iter().filter_map(|result| result.as_ref().err().copied()).collect();
-    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), results.len());
 
     let summaries: Vec<Summary> = results.into_iter().flatten().collect();
     let (mut reads, mut writes, mut faults) = (Tally::default(), Tally::default(), BTreeMap::<String, usize>::new());
@@ -349,9 +386,10 @@ fn run_seeds(first: u64, sloppy: bool) {
     let changes = summaries.iter().filter(|summary| summary.changed_owners).count();
     let removed: u64 = summaries.iter().map(|summary| summary.removed_tombstones).sum();
     let search = summaries.iter().map(|summary| summary.configurations).max().unwrap_or(0);
-    println!("seeds {seeds:?}\nreads: {reads}\nwrites: {writes}\nfaults: {faults:?}");
+    println!("totals of the passing seeds in {seeds:?}\nreads: {reads}\nwrites: {writes}\nfaults: {faults:?}");
     println!("ownership changes: {changes}; tombstones removed: {removed}; largest search: {search} configurations");
 
+    assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), seeds.count());
     if summaries.len() >= 10 {
         assert!(reads.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few reads succeeded");
         assert!(writes.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few writes have a definite outcome");

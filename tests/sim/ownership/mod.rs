@@ -37,7 +37,7 @@ const KEYS: usize = 48;
 /// Time in which a stage must come about when nothing is in its way.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn node(number: usize) -> NodeName {
+pub(crate) fn node(number: usize) -> NodeName {
     NodeName::new(format!("n{number}")).unwrap()
 }
 

@@ -144,6 +144,8 @@ pub(crate) struct Options {
     pub(crate) plain: bool,
     /// Whether the cluster may remove tombstones during the test.
     pub(crate) tombstones_removable: bool,
+    /// The probability that a Redis client connects to another node before a step.
+    pub(crate) reconnect_probability: f64,
     /// The time after which a client gives up on a request.
     pub(crate) timeout: Duration,
 }
@@ -342,7 +344,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
 
     /// Sends one random command or a short pipeline, and waits for the replies.
     pub(crate) async fn step(&mut self) {
-        if self.rng.random_bool(0.05) {
+        if self.rng.random_bool(self.workload.options.reconnect_probability) {
             self.connection = None;
         }
         let Some(name) = self.connect().await else { return };
