@@ -89,7 +89,7 @@ impl Counter {
             assert!(tokens.contains(&*increment.token), "{key}: {increment:?} was acknowledged and then lost");
             assert!(lengths.insert(increment.length), "{key}: {increment:?} did not see an acknowledged increment");
         }
-        println!("{key}: {} attempts, {} acknowledged, {} applied", self.attempts.get(), lengths.len(), tokens.len());
+        eprintln!("{key}: {} attempts, {} acknowledged, {} applied", self.attempts.get(), lengths.len(), tokens.len());
     }
 }
 
