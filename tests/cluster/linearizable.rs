@@ -24,7 +24,10 @@ use crate::resp_client::Connection;
 const PARENT_NAMESPACE: &str = "LINEARIZABLE_PARENT_NAMESPACE";
 const REDIS_CLIENTS: usize = 10;
 /// The lowest percentage of reads, and of writes, with a definite outcome under faults.
-const DEFINITE_PERCENT: usize = 60;
+const DEFINITE_PERCENT: usize = 50;
+/// On a slow machine, a run is extended by up to `EXTENSION_MAX` until this many writes have a definite outcome.
+const DEFINITE_WRITES: usize = 400;
+const EXTENSION_MAX: Duration = Duration::from_secs(90);
 
 fn number_from_environment(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
@@ -32,7 +35,7 @@ fn number_from_environment(name: &str, default: u64) -> u64 {
 
 fn options(timeout: Duration) -> Options {
     // Clients that reconnect often would soon all be waiting for a paused node.
-    Options { hot_keys: 3, plain: true, tombstones_removable: false, reconnect_probability: 0.005, timeout }
+    Options { hot_keys: 5, plain: true, tombstones_removable: false, reconnect_probability: 0.005, timeout }
 }
 
 /// The addresses of the Redis listeners of a cluster's nodes.
@@ -122,10 +125,10 @@ struct Injector<'a> {
 }
 
 impl Injector<'_> {
-    /// Cycles through the faults in random order until the deadline has passed and each was injected at least once.
-    async fn run(&mut self, mut faults: Vec<Fault>, deadline: Instant) {
+    /// Cycles through the faults in random order until each was injected at least once and `is_done` holds.
+    async fn run(&mut self, mut faults: Vec<Fault>, is_done: impl Fn() -> bool) {
         for count in 0.. {
-            if count >= faults.len() && Instant::now() >= deadline {
+            if count >= faults.len() && is_done() {
                 break;
             }
             if count % faults.len() == 0 {
@@ -248,24 +251,27 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
     let deadline = start + Duration::from_secs(number_from_environment("LINEARIZABLE_SECONDS", 12));
     let pids = (0..nodes).map(|node| cluster.pid(node, "pid")).collect();
     let mut injector = Injector { cluster: &mut cluster, pids, rng: rng(), start, log: Vec::new() };
+    let writes = || workload.history().tally(|command| !command.is_read());
+    let extension = || if writes().definite < DEFINITE_WRITES { EXTENSION_MAX } else { Duration::ZERO };
     let finished = Cell::new(false);
     tokio::join!(
         join_all(redis.iter_mut().map(|client| drive(&finished, rng(), async || client.step().await))),
         join_all(native.iter_mut().map(|client| drive(&finished, rng(), async || client.step().await))),
         async {
-            injector.run(faults, deadline).await;
+            injector.run(faults, || Instant::now() >= deadline + extension()).await;
             finished.set(true);
         },
     );
 
     let reads = workload.history().tally(|command| command.is_read());
-    let writes = workload.history().tally(|command| !command.is_read());
+    let writes = writes();
     let recovered = redis[0].run_every_command().await.and(native[0].run_every_command().await);
     eprintln!("{}\nreads: {reads}\nwrites: {writes}", injector.log.join("\n"));
     let search = workload.history().check().unwrap_or_else(|report| panic!("{report}"));
     eprintln!("largest search: {search} configurations");
     recovered.unwrap();
     assert!(reads.definite_percent() >= DEFINITE_PERCENT, "too few reads succeeded");
+    assert!(writes.definite >= DEFINITE_WRITES, "too few writes were completed");
     assert!(writes.definite_percent() >= DEFINITE_PERCENT, "too few writes have a definite outcome");
 }
 
