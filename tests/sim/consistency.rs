@@ -93,7 +93,6 @@ fn block(cluster: &Cluster, from: &[usize], to: &[usize], blocked: bool) {
 
 /// Client libraries resend a whole pipeline if its first reply is `TRYAGAIN`.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn resent_pipeline_applies_write_once() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
@@ -295,7 +294,6 @@ fn set_survives_concurrent_read_modify_write() {
 
 /// The responses to a write's coordinator are lost. Another client reads the value and then overwrites it.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn retried_mset_is_applied_once() {
     for command in ["SET", "MSET"] {
         simulate(1, 0.0, move |simulation| async move {
@@ -359,7 +357,6 @@ fn empty_fallback_nodes_do_not_prove_absence() {
 
 /// A command with several keys, one of them empty or too long, either succeeds or changes nothing.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn invalid_key_rejects_whole_command() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, three_nodes()).await;
@@ -408,7 +405,6 @@ fn replaced_value_stays_replaced_after_winner_expires() {
 
 /// A session reads a version that only one node holds, and then that node loses its disk.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn session_recovers_when_version_is_lost() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
