@@ -292,10 +292,18 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(300);
 /// Writes and repairs one node finishes in the background after their requests were answered. Beyond, requests wait for
 /// their slow replicas.
 pub const BACKGROUND_MAX: usize = 4 * 1024;
-/// Keys of one node that are reserved for conditional writes at the same time.
-pub const RESERVATIONS_MAX: usize = 16 * 1024;
-/// Longest time for which a key is reserved before its write begins.
-pub const RESERVATION_LEASE_MAX: Duration = Duration::from_secs(10);
+/// Open consensus promises that one node keeps. Beyond this it forgets them all, as it does in a restart.
+pub const PROMISES_MAX: usize = 64 * 1024;
+/// Operations that one consensus round applies to a key.
+pub const ROUND_OPERATIONS_MAX: usize = 256;
+/// Request IDs that one proposal lists as its own. The next proposal must have room to list them again.
+pub const PROPOSAL_REQUESTS_MAX: usize = SUPERSEDED_MAX / 2;
+/// Proposals in one message.
+pub const PROPOSALS_PER_MESSAGE_MAX: usize = 64;
+/// The timeout of a request that fences ballots at another node.
+pub const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The age that is assumed for a retry whose client does not report it.
+pub const RETRY_AGE_ASSUMED: Duration = Duration::from_secs(10);
 /// Shortest age at which a record without a live version may be dropped: whatever was asked for before has ended by
 /// then.
 pub const REAP_AFTER_MIN: Duration = Duration::from_secs(2 * DEADLINE_MAX.as_secs());

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hash::ClusterHash;
 use crate::types::Namespace;
-use crate::version::{Actor, Context, Dot, RequestId, Siblings, Stamp, Version};
+use crate::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
 
 /// The one format there is so far.
 const FORMAT: u8 = 1;
@@ -191,6 +191,19 @@ fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) 
 pub fn digest(record: &[u8]) -> Option<u64> {
     let bytes = record.get(1..PREFIX)?;
     bytes.try_into().ok().map(u64::from_le_bytes)
+}
+
+/// Returns the ballot of a verified record without decoding its versions.
+pub fn ballot(record: &[u8]) -> Ballot {
+    // The header starts with the context, and the register's actor sorts first.
+    let first_entry = |body: &[u8]| {
+        let (entries, rest) = postcard::take_from_bytes::<usize>(body).ok()?;
+        (entries > 0).then(|| postcard::from_bytes::<(Actor, u64)>(rest).ok())?
+    };
+    match record.get(PREFIX..).and_then(first_entry) {
+        Some((Actor::REGISTER, count)) => Ballot(count),
+        _ => Ballot::NONE,
+    }
 }
 
 fn parse(record: &Bytes, has_values: bool) -> Option<Siblings> {

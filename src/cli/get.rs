@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Choose one of several concurrent values, by its number in the list.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
-    /// Have the replicas that are read from hold what is returned, before it is.
+    /// Make the read linearizable: no later read returns an older value.
     #[arg(long)]
     strict: bool,
     /// Tell on standard error which nodes were asked, and who answered when; for administrators.

@@ -306,6 +306,7 @@ impl<'a> OperationDriver<'a> {
             self.call.deadline.saturating_duration_since(now),
             Traced { trace: self.call.trace, layout: None, request },
             lives,
+            self.asked,
         );
     }
 

@@ -13,10 +13,12 @@ use crate::client::error::ClientError;
 use crate::client::lives::Lives;
 use crate::client::route::{encode, encode_nothing};
 use crate::client::target::Target;
+use crate::env::millis;
 use crate::limits;
 use crate::net::NetError;
 use crate::wire::blob;
-use crate::wire::rpc::{Reply, Traced};
+use crate::wire::consensus;
+use crate::wire::rpc::{Reply, Request, Traced};
 
 /// The items of a batch that a request asks for, by place; all when absent.
 pub(crate) type Sent = Option<Vec<usize>>;
@@ -118,9 +120,16 @@ impl Race {
     }
 
     /// Sends a request. There must be room.
-    pub(crate) fn start(&mut self, attempt: Attempt, patience: Duration, request: Traced, lives: Option<Lives>) {
+    pub(crate) fn start(
+        &mut self,
+        attempt: Attempt,
+        patience: Duration,
+        request: Traced,
+        lives: Option<Lives>,
+        asked: Instant,
+    ) {
         let span = tracing::debug_span!("attempt", node = %attempt.target.label, reason = ?attempt.reason);
-        let answer = Box::pin(ask_once(attempt.target.clone(), patience, request, lives).instrument(span));
+        let answer = Box::pin(ask_once(attempt.target.clone(), patience, request, lives, asked).instrument(span));
         if let Some(free) = self.0.iter_mut().find(|place| place.is_none()) {
             *free = Some((attempt, answer));
         }
@@ -144,9 +153,14 @@ impl Race {
 }
 
 /// Asks one node once.
-async fn ask_once(target: Arc<Target>, patience: Duration, mut request: Traced, lives: Option<Lives>) -> Answer {
+async fn ask_once(
+    target: Arc<Target>,
+    patience: Duration,
+    mut request: Traced,
+    lives: Option<Lives>,
+    asked: Instant,
+) -> Answer {
     let _under_way = target.load.begin();
-    let protocol = request.request.protocol();
     let deadline = Instant::now() + patience;
 
     if let Some(lives) = lives {
@@ -157,6 +171,15 @@ async fn ask_once(target: Arc<Target>, patience: Duration, mut request: Traced, 
         lives.shorten(&mut request.request);
     }
 
+    if matches!(&request.request, Request::Put(put) | Request::Set(put) if put.retry) {
+        // The node's protocol version is known only once it is connected.
+        target.link.connection(deadline).await.map_err(Lost::Link)?;
+        if target.link.protocol() >= Some(consensus::PROTOCOL) {
+            request.request = request.request.into_retry(millis(asked.elapsed()));
+        }
+    }
+
+    let protocol = request.request.protocol();
     match target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await {
         Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {
             let text = format!("{} sent an unreadable reply ({error}): upgrade it or this client", target.label);

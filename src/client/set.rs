@@ -96,8 +96,8 @@ impl<K: Into<Bytes>, V: Into<Bytes>> From<(K, V)> for BatchSet {
 impl Client {
     /// Writes a key. The value takes the place of whatever there is: all that a quorum of the key's owners knows.
     ///
-    /// Two such writes at the same time, of which neither knows of the other, leave two values: see
-    /// [`Found::value`](crate::client::Found::value).
+    /// With a quorum write, which is the default, the write is linearizable, and concurrent writes leave one value. A
+    /// sloppy quorum can leave siblings: see [`Found::value`](crate::client::Found::value).
     ///
     /// # Errors
     /// [`ClientError`] says whether trying again can help and whether the write may have happened.

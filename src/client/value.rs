@@ -198,9 +198,9 @@ pub struct GetOptions {
     pub r: Option<Consistency>,
     /// Time for the operation with all its retries.
     pub timeout: Option<Duration>,
-    /// Whether those replicas must also hold what is returned, before it is: what one of them lacks is written to it
-    /// first, instead of afterwards. With R + W above N, no later read is then older than this one, also after a write
-    /// that failed half way.
+    /// Whether the read is linearizable: it returns only a value that no later read can precede, even if a write failed
+    /// halfway. This needs R to be a majority of the owners, as it is by default, and takes longer than a plain read only
+    /// if the replicas differ. With a lower R, the replicas that were read are merely repaired before the read returns.
     pub strict: bool,
 }
 

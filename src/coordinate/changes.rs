@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::base::Base;
 use crate::coordinate::Coordinator;
-use crate::coordinate::get::{self, Level};
+use crate::coordinate::get::{self, Level, Mode};
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{policy, records, ring};
 use crate::env::millis;
@@ -32,7 +32,7 @@ use crate::record;
 use crate::replica::journal::Since;
 use crate::replica::storage_error;
 use crate::store::StorageKey;
-use crate::types::Bucket;
+use crate::types::{Bucket, NodeId};
 use crate::version::Siblings;
 use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesDone, ChangesRequest, JournalOffset, Moment, NodeCursor, Onward, Reach, Reading};
@@ -147,17 +147,6 @@ fn now(base: &Base) -> NodeCursor {
     NodeCursor { node: base.id, reach: Some(reach), place, unread: false }
 }
 
-/// Whether somebody who knows this much knows this state. Versions that do not know of each other were perhaps told one
-/// by one.
-fn is_known(known: &Moment, state: &Siblings) -> bool {
-    match state.versions() {
-        // Nothing says when the last one went.
-        [] => state.is_empty(),
-        [one] => known.includes(one.dot, one.stamp),
-        _ => false,
-    }
-}
-
 /// One request, and what is needed to answer it.
 struct Teller<'a> {
     coordinator: &'a Arc<Coordinator>,
@@ -216,6 +205,26 @@ impl Teller<'_> {
         ChangesDone { items: Items::new(), onward: Onward::Read(Reading { then, cursor }), lacks_deletes: false }
     }
 
+    /// Checks whether the asker knows this state. Siblings may have been reported one by one, so they never count as
+    /// known.
+    fn is_known(&self, state: &Siblings) -> bool {
+        match state.versions() {
+            // Nothing says when the last one went.
+            [] => state.is_empty(),
+            [one] if one.is_proposal() => {
+                // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
+                // known once all nodes have reported well beyond its stamp.
+                let reported = |node: &NodeId| {
+                    let reach = self.known.of(*node).and_then(|cursor| cursor.reach);
+                    reach.is_some_and(|reach| one.stamp.wall_ms().saturating_add(AGAIN_MS) <= reach.stamp.wall_ms())
+                };
+                self.known.includes(one.dot, one.stamp) || self.coordinator.view().members().keys().all(reported)
+            }
+            [one] => self.known.includes(one.dot, one.stamp),
+            _ => false,
+        }
+    }
+
     /// Whether the asker knows a record that is read. What was written shortly before this node last told anything may
     /// have replaced here what it told then, so that is told again.
     fn knows(&self, state: &Siblings) -> bool {
@@ -226,7 +235,7 @@ impl Teller<'_> {
             .map_or(0, |reach| reach.stamp.wall_ms());
         let again = last.saturating_sub(AGAIN_MS).max(self.known.since.wall_ms());
         let latest = state.latest_stamp().unwrap_or_default().wall_ms();
-        is_known(self.known, state) && (latest < again || latest > last)
+        self.is_known(state) && (latest < again || latest > last)
     }
 
     /// What is news among the next records, and where to go on.
@@ -295,7 +304,7 @@ impl Teller<'_> {
         let namespace = &self.request.namespace;
         let ring = ring(&view, namespace)?;
         let policy = policy(&view, namespace)?;
-        let level = Level { needed: records::answering(&view, namespace, None)?, strict: false };
+        let level = Level { needed: records::answering(&view, namespace, None)?, mode: Mode::Plain };
 
         let stored = coordinator
             .replica
@@ -308,7 +317,7 @@ impl Teller<'_> {
             if !own.is_empty() {
                 match cause {
                     Cause::Replaced => return Ok(Some(own)),
-                    Cause::Made => return Ok(Some(own).filter(|own| !is_known(self.known, own))),
+                    Cause::Made => return Ok(Some(own).filter(|own| !self.is_known(own))),
                     Cause::Found if self.knows(&own) => return Ok(None),
                     Cause::Found => {}
                 }

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use tracing::Span;
 
 use crate::coordinate::scope::{OwnedScope, RequestScope, Stages};
-use crate::coordinate::{Coordinator, needed, needed_to_write, policy};
+use crate::coordinate::{Coordinator, Reader, needed, needed_to_write, policy};
 use crate::env::{Env, millis};
 use crate::limits;
 use crate::replica::Extent;
@@ -33,6 +33,10 @@ pub(crate) struct Put {
     pub(crate) mode: WriteMode,
     /// Whether another node sent the request here; it is not sent on again then.
     pub(crate) is_forwarded: bool,
+    /// The time since the first copy of a retry was sent, if the client reports it.
+    pub(crate) age: Option<Duration>,
+    /// The kind of client.
+    pub(crate) reader: Reader,
 }
 
 /// How the items of one request are to be written.
@@ -125,6 +129,9 @@ pub(super) struct Coordination {
     pub(super) is_forwarded: bool,
     /// Whether its sender says that there may be another copy of it.
     pub(super) is_repeated: bool,
+    /// The time between the first copy of the request and this one.
+    pub(super) age: Duration,
+    pub(super) reader: Reader,
     pub(super) mode: WriteMode,
     scope: OwnedScope,
     /// The request without its items.
@@ -164,6 +171,8 @@ impl Coordination {
             terms,
             is_forwarded: put.is_forwarded,
             is_repeated,
+            age: put.age.unwrap_or(if is_repeated { limits::RETRY_AGE_ASSUMED } else { Duration::ZERO }),
+            reader: put.reader,
             mode: put.mode,
             scope,
             head: put.request,

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::base::Base;
+use crate::coordinate::consensus::{OutgoingAccept, Queues};
 use crate::coordinate::digests::Question;
 use crate::coordinate::hedge::ReadHedge;
 use crate::coordinate::outbox::Outbox;
@@ -18,7 +19,6 @@ use crate::coordinate::spread::Spreader;
 use crate::limits;
 use crate::replica::grade;
 use crate::replica::in_flight::Work;
-use crate::replica::reservations::Reservations;
 use crate::stats::Stage;
 use crate::types::NodeId;
 
@@ -39,9 +39,13 @@ pub(crate) struct Coordinator {
     pub(super) read_hedge: ReadHedge,
     pub(super) spreader: Arc<Spreader>,
     /// What reads ask the peers.
-    pub(super) questions: Arc<Outbox<Question>>,
-    /// Keys that are promised to conditional writes.
-    pub(crate) reservations: Reservations,
+    questions: Arc<Outbox<Question>>,
+    /// The same for reads that need confirmed records.
+    confirmations: Arc<Outbox<Question>>,
+    /// Proposals on their way to the peers.
+    pub(super) accepts: Arc<Outbox<OutgoingAccept>>,
+    /// The operations that wait for consensus.
+    pub(crate) queues: Queues,
     /// Room for work in the background.
     pub(crate) background: Arc<Semaphore>,
 }
@@ -60,12 +64,19 @@ impl Coordinator {
         Arc::new(Self {
             spreader: Spreader::new(base.clone(), patience.replica, background.clone()),
             questions: Outbox::new(base.peers.clone(), base.env.clone()),
+            confirmations: Outbox::new(base.peers.clone(), base.env.clone()),
+            accepts: Outbox::new(base.peers.clone(), base.env.clone()),
+            queues: Queues::new(&base.env),
             base,
             patience,
             read_hedge: ReadHedge::new(patience.hedge),
-            reservations: Reservations::default(),
             background,
         })
+    }
+
+    /// Returns the outbox for digest requests. One message holds requests of one kind.
+    pub(super) fn digests(&self, confirmed: bool) -> &Arc<Outbox<Question>> {
+        if confirmed { &self.confirmations } else { &self.questions }
     }
 
     /// Finishes work in the background. It is handed back when too much is under way there.

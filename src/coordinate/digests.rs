@@ -64,6 +64,8 @@ impl Asker {
 /// What a read asks a peer.
 pub(crate) struct Question {
     storage_key: StorageKeyRef,
+    /// Whether the peer must confirm its record.
+    confirmed: bool,
     options: CallOptions,
     /// What it is a part of, for traces.
     span: Span,
@@ -77,10 +79,14 @@ impl Outbox<Question> {
         self: &Arc<Self>,
         node: NodeId,
         storage_key: StorageKeyRef,
+        confirmed: bool,
         options: CallOptions,
     ) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.post(node, Question { storage_key, options, span: Span::current(), asker: Some(Asker::Task(reply)) });
+        self.post(
+            node,
+            Question { storage_key, confirmed, options, span: Span::current(), asker: Some(Asker::Task(reply)) },
+        );
         Answering::Later(answer).answer().await
     }
 
@@ -89,10 +95,14 @@ impl Outbox<Question> {
         self: &Arc<Self>,
         node: NodeId,
         (storage_key, options, span): (StorageKeyRef, CallOptions, Span),
+        confirmed: bool,
         slow_at: Instant,
         callback: Callback,
     ) {
-        self.post(node, Question { storage_key, options, span, asker: Some(Asker::Entry(slow_at, callback)) });
+        self.post(
+            node,
+            Question { storage_key, confirmed, options, span, asker: Some(Asker::Entry(slow_at, callback)) },
+        );
     }
 }
 
@@ -130,7 +140,7 @@ impl Parcel for Question {
 
 /// One answer for each question.
 async fn ask(peers: &Peers, node: NodeId, message: &[Question]) -> Vec<Answer> {
-    if let [Question { storage_key, options, span, .. }] = message {
+    if let [Question { storage_key, confirmed: false, options, span, .. }] = message {
         let answer = async {
             let answer = peers.fetch(node, vec![storage_key.clone()], true, *options).await?.pop().ok_or_else(empty)?;
             answer.map_err(PeerError::from)
@@ -143,5 +153,9 @@ async fn ask(peers: &Peers, node: NodeId, message: &[Question]) -> Vec<Answer> {
         Reply::Fetch(digests) => Ok(digests),
         other => Err(unexpected(other)),
     };
-    ask_for_all(peers, node, "fetch", Request::Digests(storage_keys), message, digests).await
+    let request = match message.iter().any(|one| one.confirmed) {
+        true => Request::Confirm { keys: storage_keys, digest_only: true },
+        false => Request::Digests(storage_keys),
+    };
+    ask_for_all(peers, node, "fetch", request, message, digests).await
 }

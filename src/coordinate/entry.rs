@@ -9,19 +9,20 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, Span};
 
-use crate::coordinate::conditional::{self, Reserved};
+use crate::coordinate::consensus::{self, Availability, Key, Pending};
 use crate::coordinate::coordination::{Coordination, replaces_all};
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::spread::{Spread, StandIns, Terms};
-use crate::coordinate::{learn, of_both, quorum_error, replace, silent};
+use crate::coordinate::{Reader, learn, of_both, replace};
 use crate::env::millis;
-use crate::quorum::{Miss, PutQuorum, PutStep};
-use crate::replica::places::{Owners, Place, key_ref};
+use crate::quorum::PutQuorum;
+use crate::replica::places::{Owners, Place};
 use crate::replica::{Mint, Minted, Minting};
 use crate::stats::Stage;
-use crate::types::{Condition, NamespacePolicy, NodeId};
+use crate::types::NodeId;
 use crate::version::{Context, RequestId};
-use crate::wire::rpc::{self, KeyContext, PutDone, PutItem, ReserveRequest, ServeError, Verb};
+use crate::wire::consensus::{Applied, Operation, Submission, Write};
+use crate::wire::rpc::{self, KeyContext, PutDone, PutItem, ServeError};
 use crate::wire::sync::TreeId;
 
 pub(super) struct Entry {
@@ -32,7 +33,6 @@ pub(super) struct Entry {
     tree: TreeId,
     /// Whether it replaces all that a quorum holds.
     replaces: bool,
-    reserved: Option<Box<Reserved>>,
     /// What the writer knows afterwards: what it had read, and its own write; not what the coordinator has beside.
     known: KeyContext,
     /// When its present stage began.
@@ -63,7 +63,6 @@ impl Entry {
             tree: TreeId { partition: terms.view.partitions().of(place.position), copies: terms.copies },
             place,
             replaces: replaces_all(request.mode, item) || terms.last_wins() && item.condition.is_none(),
-            reserved: None,
             known: KeyContext::default(),
             began: request.scope().arrived,
         })
@@ -75,6 +74,79 @@ impl Entry {
 
     fn owners(&self) -> Owners<'_> {
         Owners::of(&self.request.terms.view, self.tree)
+    }
+
+    /// Checks whether the write is ordered by consensus. Otherwise it is replicated like a `put`.
+    pub(super) fn needs_consensus(&self, item: &PutItem) -> bool {
+        let is_conditional = item.condition.is_some();
+        if !self.replaces && !is_conditional {
+            return false;
+        }
+
+        let (terms, majority) = (&self.request.terms, self.majority());
+        let is_quorum_write = self.needed().into_iter().zip(majority).all(|(needed, majority)| needed >= majority);
+        match consensus::availability(&self.request.coordinator, self.owners(), majority) {
+            Availability::OldOwners => false,
+            _ if is_conditional => true,
+            Availability::Majority => is_quorum_write,
+            // If not even a sloppy quorum is possible, consensus fails the write without leaving a copy behind.
+            Availability::NoMajority => is_quorum_write && !(terms.sloppy && self.has_sloppy_quorum()),
+        }
+    }
+
+    fn majority(&self) -> [u8; 2] {
+        let terms = &self.request.terms;
+        consensus::majority(&terms.view, &self.request.head.namespace, &terms.policy, self.owners())
+    }
+
+    fn has_sloppy_quorum(&self) -> bool {
+        let coordinator = &self.request.coordinator;
+        let owners = self.owners().read.iter().filter(|owner| coordinator.peer(**owner).takes_writes());
+        owners.count() + self.stand_ins().reachable(coordinator).len() >= usize::from(self.needed()[0])
+    }
+
+    /// Submits the write to consensus, and ends the entry with the result.
+    pub(super) fn propose(mut self, item: PutItem) {
+        let request = self.request.clone();
+        let (id, mut context) = (item.request.plain(), item.context.clone());
+        let write = Write {
+            request: id,
+            retry: request.head.retry,
+            expires_at: request.expires_at(&item),
+            value: item.value,
+            condition: item.condition,
+            context: item.context,
+            sees_newest_only: request.reader == Reader::SingleValue,
+        };
+        let submission = Submission {
+            namespace: request.head.namespace.clone(),
+            key: item.key,
+            replicas: if self.needed()[0] > self.majority()[0] { self.needed()[0] } else { 0 },
+            sloppy: request.terms.sloppy && write.condition.is_none(),
+            age_ms: millis(request.age),
+            operation: Operation::Write(write),
+        };
+        let key = Key { namespace: request.head.namespace.clone(), place: self.place.clone() };
+
+        let respond = move |result| {
+            self.passed(Stage::PutQuorum);
+            let outcome = match result {
+                Ok(Applied::Written { ballot, is_current, acks }) => {
+                    context.position = self.place.position;
+                    context.note(id);
+                    // The ballot of a later write would let the client replace a value that it has not seen.
+                    if is_current {
+                        context.context.add(ballot.dot());
+                    }
+                    Ok(PutDone { context, dot: ballot.dot(), acks })
+                }
+                Ok(_) => Err(ServeError::Internal("a write has a result of the wrong kind".to_owned())),
+                Err(error) => Err(error),
+            };
+            self.end(outcome);
+        };
+        let _entered = request.span.enter();
+        consensus::submit(&request.coordinator, key, Pending::new(submission, request.scope(), Box::new(respond)));
     }
 
     /// Whether [`Entry::prepare`] would find nothing to do, so that the version can be named at once.
@@ -112,18 +184,10 @@ impl Entry {
         stand_in_for.retain(|node| *node != coordinator.id);
 
         let expires_at = request.expires_at(&item);
-        let seen = match &self.reserved {
-            // What the condition was checked against, as the tombstones of a key that has no value. Not all that is
-            // here by now: what came since is not superseded.
-            Some(reserved) if request.terms.last_wins() || item.condition == Some(Condition::IfAbsent) => {
-                reserved.seen.clone()
-            }
-            _ => item.context.context,
-        };
 
         Mint {
             storage_key: self.place.storage_key.clone(),
-            seen,
+            seen: item.context.context,
             replaces_all: self.replaces,
             request: name,
             after: item.context.wrote,
@@ -153,31 +217,30 @@ impl Entry {
         let request = &*self.request;
         let coordinator = &request.coordinator;
         let owners = self.owners();
-        let reserved = self.reserved.as_ref();
 
-        let stand_ins = StandIns {
-            view: request.terms.view.clone(),
-            copies: (request.terms.sloppy && reserved.is_none()).then_some(self.tree.copies),
-            partition: self.tree.partition,
-            coordinates: !owners.contains(coordinator.id),
-        };
-        let takes = |node: NodeId| match reserved {
-            Some(reserved) => reserved.granted.contains(&node),
-            None => coordinator.peer(node).takes_writes(),
-        };
+        let stand_ins = self.stand_ins();
+        let takes = |node: NodeId| coordinator.peer(node).takes_writes();
         let reachable = || stand_ins.reachable(coordinator);
         let begun = PutQuorum::start_in_both(self.needed(), owners.read, owners.other, takes, reachable);
 
-        let terms = Terms { reservation: reserved.map(|reserved| reserved.token), replaces: self.replaces };
+        let terms = Terms { holders: Vec::new(), replaces: self.replaces };
         let _entered = request.span.enter();
         Spread::start(&coordinator.spreader, request.scope(), &self.place, minted, terms, stand_ins, begun)
     }
 
+    fn stand_ins(&self) -> StandIns {
+        let terms = &self.request.terms;
+        StandIns {
+            view: terms.view.clone(),
+            copies: terms.sloppy.then_some(self.tree.copies),
+            partition: self.tree.partition,
+            coordinates: !self.owners().contains(self.request.coordinator.id),
+        }
+    }
+
     /// How many of those whom reads ask must have it, and of the other owners.
     fn needed(&self) -> [u8; 2] {
-        self.reserved
-            .as_ref()
-            .map_or_else(|| of_both(self.request.terms.needed, self.owners()), |reserved| reserved.needed)
+        of_both(self.request.terms.needed, self.owners())
     }
 
     /// The quorum is met, or cannot be.
@@ -194,23 +257,7 @@ impl Entry {
     /// What the client is told, by the answers that have come.
     fn outcome(&mut self, spread: &Spread) -> Result<PutDone, ServeError> {
         self.passed(Stage::PutQuorum);
-        let state = spread.state();
-        let quorum = &state.quorum;
-        let refuse = |misses: &[Miss], maybe| {
-            quorum_error(&self.request.coordinator, Verb::Write, self.needed()[0], quorum.acked(), misses, maybe)
-        };
-
-        match state.step {
-            PutStep::Answer => {}
-            PutStep::GiveUp => return Err(refuse(quorum.misses(), quorum.may_appear())),
-            PutStep::Wait => {
-                let mut misses = quorum.misses().to_vec();
-                misses.extend(quorum.waiting().map(|node| silent(node, true)));
-                return Err(refuse(&misses, true));
-            }
-        }
-
-        let acks = u8::try_from(quorum.acked().count()).unwrap_or(u8::MAX);
+        let acks = spread.acks(self.needed()[0])?;
         Ok(PutDone { context: std::mem::take(&mut self.known), dot: spread.minted.dot, acks })
     }
 
@@ -237,9 +284,12 @@ impl Entry {
     async fn alone(&mut self, step: Step) -> Result<PutDone, ServeError> {
         let mint = match step {
             Step::Prepare(mut item) => {
+                if item.condition.is_some() {
+                    return self.forward_to_old_owner(*item).await;
+                }
                 let replaces_all = self.read_first(&mut item).await;
                 let owners = self.owners().read;
-                if self.request.belongs_elsewhere(owners, item.condition.is_some()).await? {
+                if self.request.belongs_elsewhere(owners).await? {
                     return self.request.forward(*item, replaces_all, owners).await;
                 }
                 self.prepare(*item).await?
@@ -251,6 +301,14 @@ impl Entry {
         let minted = self.mint(mint).await?;
         let spread = self.stored(minted);
         self.finish(spread).await
+    }
+
+    /// Hands a conditional write to the owners that run an older release. They can still decide it among themselves
+    /// while they are a majority.
+    async fn forward_to_old_owner(&self, item: PutItem) -> Result<PutDone, ServeError> {
+        let mut owners = self.owners().read.to_vec();
+        owners.retain(|owner| self.request.coordinator.peer(*owner).predates_consensus());
+        self.request.forward(item, false, &owners).await
     }
 
     /// Among owners that cannot say what they hold, an overwrite names what it replaces. Returns whether it is still to
@@ -266,14 +324,10 @@ impl Entry {
         item.context.is_empty()
     }
 
-    /// Asks the other owners, and reserves the key, as far as this write needs it.
+    /// Reads from the other owners first, if this write needs that.
     async fn prepare(&mut self, item: PutItem) -> Result<Mint, ServeError> {
         let has_asked = self.must_ask_first();
         let was_replaced = has_asked && self.ask_others(item.request).await?;
-
-        if let Some(condition) = item.condition.filter(|_| !was_replaced) {
-            self.reserved = Some(Box::new(self.reserve(condition, &item).await?));
-        }
         Ok(Mint { was_replaced, has_asked, ..self.version(item) })
     }
 
@@ -302,39 +356,9 @@ impl Entry {
         .await)
     }
 
-    /// Reserves the key at a majority of its owners, which find the condition met.
-    async fn reserve(&self, condition: Condition, item: &PutItem) -> Result<Reserved, ServeError> {
-        let request = &*self.request;
-        let scope = request.scope();
-        let began = Instant::now();
-        let ask = ReserveRequest {
-            slot: key_ref(&self.place.storage_key),
-            condition,
-            seen: item.context.context.clone(),
-            after: item.context.wrote.clone(),
-            request: item.request,
-            token: 0,
-            lease_ms: millis(scope.deadline.saturating_duration_since(began)),
-        };
-
-        // Two majorities of owners share one.
-        let majority = |policy: &NamespacePolicy| policy.n / 2 + 1;
-        let terms = &request.terms;
-        let other = terms.view.other_policy(&request.head.namespace).as_ref().map_or(0, majority);
-        let needed = [terms.needed[0].max(majority(&terms.policy)), terms.needed[1].max(other)];
-
-        let owners = self.owners();
-        let reserved = conditional::reserve(&request.coordinator, owners, of_both(needed, owners), ask, scope).await;
-        request.coordinator.passed(scope.stages, Stage::PutReserve, began);
-        reserved
-    }
-
     /// Names and stores the version here. Where this replica is behind, the other owners are asked first.
     async fn mint(&self, mut mint: Mint) -> Result<Minted, ServeError> {
         let coordinator = &self.request.coordinator;
-        let begin = |reserved: &Reserved| coordinator.reservations.begin(mint.storage_key.clone(), reserved.token);
-        let _writing = self.reserved.as_deref().map(begin).transpose()?;
-
         loop {
             let minted = timeout_at(self.scope().deadline, coordinator.replica.mint(vec![mint])).await;
             let lost = || ServeError::Internal("a version has no outcome".to_owned());

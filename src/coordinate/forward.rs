@@ -13,7 +13,7 @@ use crate::wire::rpc::{PutDone, PutItem, PutRequest, Reply, ServeError, Verb, Wr
 
 impl Coordination {
     /// Whether another node is to coordinate a write. Otherwise this one is ready to.
-    pub(super) async fn belongs_elsewhere(&self, owners: &[NodeId], is_conditional: bool) -> Result<bool, ServeError> {
+    pub(super) async fn belongs_elsewhere(&self, owners: &[NodeId]) -> Result<bool, ServeError> {
         let coordinator = &self.coordinator;
         if owners.contains(&coordinator.id) {
             coordinator.replica.decided(self.scope().deadline).await?;
@@ -22,8 +22,7 @@ impl Coordination {
             return Ok(is_stale || self.is_better_elsewhere(owners));
         }
 
-        if owners.iter().any(|owner| coordinator.peer(*owner).is_connected()) || is_conditional || !self.may_stand_in()
-        {
+        if owners.iter().any(|owner| coordinator.peer(*owner).is_connected()) || !self.may_stand_in() {
             return Ok(true);
         }
 

@@ -1,5 +1,8 @@
 //! Coordinating a get: the record from the nearest replica and digests from as many others as R asks for; when they
 //! differ, records from all of them, merged, and written back to those that were behind.
+//!
+//! A linearizable read also needs each replica to confirm its record. If the replicas differ or do not confirm, the read
+//! is submitted to [`consensus`] instead.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use tracing::Span;
 
 use crate::base::Base;
 use crate::coordinate::Coordinator;
+use crate::coordinate::consensus::{self, Availability};
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{needed, policy, quorum_error, ring, silent};
 use crate::env::join_all;
@@ -23,14 +27,16 @@ use crate::members::peers::{CallOptions, PeerError, empty};
 use crate::quorum::{GetQuorum, GetStep, Miss, Role};
 use crate::record;
 use crate::replica::Apply;
-use crate::replica::places::{Place, key_ref};
+use crate::replica::places::{Owners, Place, key_ref};
 use crate::replica::stored::decode_one;
 use crate::ring::Ring;
 use crate::stats::Stage;
 use crate::store::{Held, StorageKey};
-use crate::types::{ConflictPolicy, NamespacePolicy, NodeId, TraceId};
+use crate::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, TraceId};
 use crate::version::{Siblings, Version, names};
+use crate::view::ClusterView;
 use crate::wire::blob::Blob;
+use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{self, Fetched, GetDone, GetRequest, KeyContext, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
 /// Keys of one request that are read at the same time.
@@ -44,8 +50,22 @@ pub(crate) fn span(request: &GetRequest) -> Span {
     tracing::debug_span!("coordinate_get", keys = request.keys.len())
 }
 
+/// The kind of client that a request comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// It sees siblings, and chooses whether a read is strict.
+    Native,
+    /// It sees one value per key, as a Redis client does. Its reads are linearizable unless they need a sloppy quorum.
+    SingleValue,
+}
+
 /// Reads each key.
-pub(crate) async fn get(coordinator: &Arc<Coordinator>, request: GetRequest, scope: RequestScope<'_>) -> Outcomes {
+pub(crate) async fn get(
+    coordinator: &Arc<Coordinator>,
+    request: GetRequest,
+    reader: Reader,
+    scope: RequestScope<'_>,
+) -> Outcomes {
     if request.keys.len() > limits::BATCH_KEYS_MAX {
         let text = format!("{} keys in one request, the limit is {}", request.keys.len(), limits::BATCH_KEYS_MAX);
         return Err(ServeError::Limit(text));
@@ -59,10 +79,17 @@ pub(crate) async fn get(coordinator: &Arc<Coordinator>, request: GetRequest, sco
     let read_one = async |key: &Blob| {
         rpc::check_key(key)?;
         let place = coordinator.places.of(&request.namespace, key);
-        let level = Level { needed, strict: request.strict };
+        let level = Level::choose(coordinator, &view, &request, reader, place.position, needed)?;
         let state =
             read(coordinator, ring(&view, &request.namespace)?, policy, &place.storage_key, level, scope).await?;
-        Ok(found(policy.conflict, &place, &state, coordinator.env.wall_ms()))
+
+        let wall_ms = coordinator.env.wall_ms();
+        if reader == Reader::Native {
+            return Ok(found(policy.conflict, &place, &state, wall_ms));
+        }
+        // The newest version counts even if it has expired, so that a value that it replaced does not return.
+        coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
+        Ok(found(ConflictPolicy::LastWriteWins, &place, &state, wall_ms))
     };
 
     if let [key] = &request.keys[..] {
@@ -123,8 +150,65 @@ pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, w
 pub(super) struct Level {
     /// Replicas that must answer.
     pub(super) needed: u8,
-    /// Whether so many must hold what is returned before it is.
-    pub(super) strict: bool,
+    pub(super) mode: Mode,
+}
+
+/// The guarantee of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Returns what the replicas hold together, and repairs them in the background.
+    Plain,
+    /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
+    Repairing,
+    /// Returns a record that consensus has chosen.
+    Linearizable,
+}
+
+impl Level {
+    /// Returns the level at which a request reads the key at `position`.
+    pub(super) fn choose(
+        base: &Base,
+        view: &ClusterView,
+        request: &GetRequest,
+        reader: Reader,
+        position: u64,
+        needed: u8,
+    ) -> Result<Self, ServeError> {
+        let otherwise = if request.strict { Mode::Repairing } else { Mode::Plain };
+        if !request.strict && reader == Reader::Native {
+            return Ok(Self { needed, mode: otherwise });
+        }
+
+        let policy = policy(view, &request.namespace)?;
+        let owners = Owners { other: &[], ..Owners::at(view, &request.namespace, position) };
+        let majority = policy.n / 2 + 1;
+        let is_linearizable = needed >= majority
+            && match consensus::availability(base, owners, [majority; 2]) {
+                Availability::Majority => true,
+                Availability::NoMajority => request.strict || !policy.sloppy,
+                Availability::OldOwners => false,
+            };
+        Ok(Self { needed, mode: if is_linearizable { Mode::Linearizable } else { otherwise } })
+    }
+
+    /// Checks whether replicas must confirm their records.
+    pub(super) fn is_confirmed(self) -> bool {
+        self.mode == Mode::Linearizable
+    }
+}
+
+/// What is requested from a replica.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Fetch {
+    /// Whether the digest is enough.
+    pub(crate) digest_only: bool,
+    /// Whether the replica must confirm its record.
+    pub(crate) confirmed: bool,
+}
+
+impl Fetch {
+    /// The record, whether confirmed or not.
+    pub(super) const RECORD: Self = Self { digest_only: false, confirmed: false };
 }
 
 /// Reads the state of a key, with what it has seen, as the replicas that must answer hold it together.
@@ -136,19 +220,19 @@ pub(super) async fn read(
     level: Level,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let (mut candidates, trip) = candidates(coordinator, ring, policy, storage_key, level.needed);
-    if level.strict && level.needed == policy.n {
+    let (mut candidates, trip) = candidates(coordinator, ring, policy, storage_key, level);
+    if level.mode == Mode::Repairing && level.needed == policy.n {
         // Sessions rely on this read to prove that no owner has a version.
         candidates.retain(|(_, role)| *role != Role::StandIn);
     }
     coordinator.read_hedge.began();
-    let mut fast = Asking::start(coordinator, storage_key, scope, level.needed, trip, &candidates, false);
+    let mut fast = Asking::start(coordinator, storage_key, scope, level, trip, &candidates, false);
     if coordinator.read_hedge.is_far(trip) {
         // This node's own record is not lost on the way, so others need not send theirs.
         let is_own = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         fast.ask_another(is_own, fast.began);
     }
-    conclude(fast, ring, level, candidates).await
+    conclude(fast, ring, candidates).await
 }
 
 /// A read whose first candidate, this node, has answered, and whose second is asked for its digest.
@@ -171,34 +255,35 @@ pub(super) async fn resume(
 ) -> Result<Siblings, ServeError> {
     let (quorum, asked) = GetQuorum::start(level.needed, candidates.iter().copied());
     let mut fast =
-        Asking { coordinator, storage_key, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
+        Asking { coordinator, storage_key, scope, level, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
     fast.on_answer(coordinator.id, Ok(own));
 
     if let Some(&node) = asked.get(1) {
         let coordinator = coordinator.clone();
         fast.asked.push(Box::pin(async move { (node, timed(&coordinator, began, second.await)) }));
     }
-    conclude(fast, ring, level, candidates).await
+    conclude(fast, ring, candidates).await
 }
 
 /// Waits for the answers, and goes on where they differ.
-async fn conclude(
-    mut fast: Asking<'_>,
-    ring: &Ring,
-    Level { needed, strict }: Level,
-    candidates: Vec<(NodeId, Role)>,
-) -> Result<Siblings, ServeError> {
-    let Asking { coordinator, storage_key, scope, trip, .. } = fast;
+async fn conclude(mut fast: Asking<'_>, ring: &Ring, candidates: Vec<(NodeId, Role)>) -> Result<Siblings, ServeError> {
+    let Asking { coordinator, storage_key, scope, trip, level, .. } = fast;
+    let owners = || ring.preference_list(coordinator.places.partition_in(ring, storage_key));
     let step = fast.decide().await;
     coordinator.passed(scope.stages, Stage::GetQuorum, fast.began);
     match step {
         GetStep::Agreed => {
             if let Some(state) = fast.state() {
-                return Ok(state);
+                return if state.is_empty() { fast.unless_only_fallbacks(owners(), state) } else { Ok(state) };
             }
         }
         GetStep::Differ(_) => coordinator.meters.digest_mismatches.one(),
-        GetStep::Wait | GetStep::GiveUp => return Err(fast.error(needed)),
+        GetStep::GiveUp if level.is_confirmed() => {}
+        GetStep::Wait | GetStep::GiveUp => return Err(fast.error(level.needed)),
+    }
+    if level.is_confirmed() {
+        drop(fast);
+        return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
     // Some replicas differ, or the one that had the record failed: take records from all, those that answered first.
@@ -206,10 +291,34 @@ async fn conclude(
     let (mut first, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(node, _)| answered.contains(node));
     first.extend(others);
 
-    let full = Asking::start(coordinator, storage_key, scope, needed, trip, &first, true);
-    let owners = ring.preference_list(coordinator.places.partition_in(ring, storage_key));
+    let full = Asking::start(coordinator, storage_key, scope, level, trip, &first, true);
     // Boxed, since most reads need no room for it.
-    Box::pin(full.bring_together(owners, Level { needed, strict })).await
+    Box::pin(full.bring_together(owners())).await
+}
+
+/// Reads a key through its proposer.
+async fn read_by_consensus(
+    coordinator: &Arc<Coordinator>,
+    storage_key: &StorageKey,
+    level: Level,
+    scope: RequestScope<'_>,
+) -> Result<Siblings, ServeError> {
+    let internal = |text: &str| ServeError::Internal(text.to_owned());
+    let (namespace, key): (Namespace, Bytes) =
+        record::split_namespaced_key(&storage_key.key).ok_or_else(|| internal("a key has no namespace"))?;
+    let majority = policy(&coordinator.view(), &namespace)?.n / 2 + 1;
+    let replicas = if level.needed > majority { level.needed } else { 0 };
+
+    let began = Instant::now();
+    let read = Submission { namespace, key: Blob(key), operation: Operation::Read, replicas, sloppy: false, age_ms: 0 };
+    let applied = consensus::run(coordinator, read, false, scope).await;
+    coordinator.passed(scope.stages, Stage::GetMerge, began);
+    match applied? {
+        Applied::Read(None) => Ok(Siblings::new()),
+        Applied::Read(Some(record)) => record::decode(coordinator.places.hash(), &storage_key.key, &record.0)
+            .map_err(|error| ServeError::Unavailable(format!("the chosen record is unreadable: {error}"))),
+        _ => Err(internal("a read has a result of the wrong kind")),
+    }
 }
 
 /// Whom to ask, best first: this node, near owners, owners that were silent of late, stand-ins for owners that are
@@ -219,16 +328,19 @@ pub(super) fn candidates(
     ring: &Ring,
     policy: &NamespacePolicy,
     storage_key: &StorageKey,
-    needed: u8,
+    level: Level,
 ) -> (Vec<(NodeId, Role)>, Duration) {
     let partition = coordinator.places.partition_in(ring, storage_key);
     let owners = ring.preference_list(partition);
-    let (up, down) = coordinator.ranked(owners);
-    let first = up.iter().take(usize::from(needed));
+    let (mut up, down) = coordinator.ranked(owners);
+    if level.is_confirmed() {
+        up.retain(|(_, node)| !coordinator.peer(*node).predates_consensus());
+    }
+    let first = up.iter().take(usize::from(level.needed));
     let trip = first.filter_map(|((.., trip), _)| *trip).max().unwrap_or_default();
 
     let mut candidates: Vec<(NodeId, Role)> = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
-    if policy.sloppy && !down.is_empty() {
+    if policy.sloppy && !level.is_confirmed() && !down.is_empty() {
         // For one that catches up nobody stands in: it takes its writes itself.
         let lost =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
@@ -285,6 +397,7 @@ struct Asking<'a> {
     coordinator: &'a Arc<Coordinator>,
     storage_key: &'a StorageKey,
     scope: RequestScope<'a>,
+    level: Level,
     quorum: GetQuorum,
     began: Instant,
     /// The longest round trip to those that were asked first.
@@ -300,15 +413,24 @@ impl<'a> Asking<'a> {
         coordinator: &'a Arc<Coordinator>,
         storage_key: &'a StorageKey,
         scope: RequestScope<'a>,
-        needed: u8,
+        level: Level,
         trip: Duration,
         candidates: &[(NodeId, Role)],
         full: bool,
     ) -> Self {
         let began = Instant::now();
-        let (quorum, first) = GetQuorum::start(needed, candidates.iter().copied());
-        let mut asking =
-            Self { coordinator, storage_key, scope, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
+        let (quorum, first) = GetQuorum::start(level.needed, candidates.iter().copied());
+        let mut asking = Self {
+            coordinator,
+            storage_key,
+            scope,
+            level,
+            quorum,
+            began,
+            trip,
+            asked: Vec::new(),
+            records: Vec::new(),
+        };
 
         for (place, node) in first.into_iter().enumerate() {
             asking.add_question(node, !full && place > 0, began);
@@ -322,13 +444,14 @@ impl<'a> Asking<'a> {
             self.coordinator.clone(),
             node,
             self.storage_key.clone(),
-            digest_only,
+            Fetch { digest_only, confirmed: self.level.is_confirmed() },
             options,
         )));
     }
 
     /// Merges what the replicas hold, and repairs those of the owners that were behind.
-    async fn bring_together(mut self, owners: &[NodeId], level: Level) -> Result<Siblings, ServeError> {
+    async fn bring_together(mut self, owners: &[NodeId]) -> Result<Siblings, ServeError> {
+        let level = self.level;
         let step = self.decide().await;
         self.coordinator.passed(self.scope.stages, Stage::GetMerge, self.began);
         match step {
@@ -336,13 +459,24 @@ impl<'a> Asking<'a> {
             GetStep::Wait | GetStep::GiveUp => return Err(self.error(level.needed)),
         }
 
-        let state = self.merged();
-        if level.strict {
+        let state = self.unless_only_fallbacks(owners, self.merged())?;
+        if level.mode == Mode::Repairing {
             self.repair_now(owners, &state, level.needed).await?;
         } else {
             self.repair_later(owners, &state);
         }
         Ok(state)
+    }
+
+    /// Returns the state, unless it is empty and no owner has responded. A fallback node holds only what it took for an
+    /// owner, so it cannot prove that a key is absent.
+    fn unless_only_fallbacks(&self, owners: &[NodeId], state: Siblings) -> Result<Siblings, ServeError> {
+        if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| owners.contains(node)) {
+            return Ok(state);
+        }
+        let miss = |node: &NodeId| Miss { node: *node, why: "is unreachable".to_owned(), maybe: false };
+        let misses: Vec<Miss> = owners.iter().map(miss).collect();
+        Err(quorum_error(self.coordinator, Verb::Read, self.level.needed, [], &misses, false))
     }
 
     /// Goes on until enough have answered or too few can, or until the deadline; asks one more whenever the patience
@@ -396,6 +530,9 @@ impl<'a> Asking<'a> {
         let digest = match answer {
             Ok(Found { fetched: Fetched::Missing, .. }) => None,
             Ok(Found { fetched: Fetched::Digest(digest), .. }) => Some(digest),
+            Ok(Found { fetched: Fetched::Unconfirmed, .. }) => {
+                return self.fail(node, "has a consensus round in progress".to_owned());
+            }
             // A replica whose record cannot be read has not answered: it must not pass for one that has nothing.
             Ok(Found { fetched: Fetched::Record(record), is_checked }) => {
                 match decode_one(self.coordinator.places.hash(), &self.storage_key.key, &record.0, is_checked) {
@@ -502,20 +639,24 @@ pub(super) async fn ask_replica(
     coordinator: Arc<Coordinator>,
     node: NodeId,
     storage_key: StorageKey,
-    digest_only: bool,
+    wanted: Fetch,
     options: CallOptions,
 ) -> (NodeId, Result<Found, PeerError>) {
     if node == coordinator.id {
-        return (node, own(&coordinator, storage_key, digest_only, options).await.map_err(PeerError::from));
+        return (node, own(&coordinator, storage_key, wanted, options).await.map_err(PeerError::from));
     }
 
     let began = Instant::now();
-    let storage_key = key_ref(&storage_key);
-    // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for.
-    let answer = match digest_only && options.trace != TraceId::NONE {
-        true => coordinator.questions.digest(node, storage_key, options).await,
-        // Boxed, since most reads need no room for it.
-        false => Box::pin(coordinator.peers.fetch(node, vec![storage_key], digest_only, options)).await.and_then(one),
+    let (key, peers) = (key_ref(&storage_key), &coordinator.peers);
+    let Fetch { digest_only, confirmed } = wanted;
+    // What nodes read for themselves goes alone, since a peer counts it as work that others need not rest for. The other
+    // futures are boxed, since most reads need no room for them.
+    let answer = match () {
+        () if digest_only && options.trace != TraceId::NONE => {
+            coordinator.digests(confirmed).digest(node, key, confirmed, options).await
+        }
+        () if confirmed => Box::pin(peers.confirm(node, key, digest_only, options)).await.and_then(one),
+        () => Box::pin(peers.fetch(node, vec![key], digest_only, options)).await.and_then(one),
     };
     (node, timed(&coordinator, began, answer.map(Found::from)))
 }
@@ -532,18 +673,17 @@ fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerErr
 
 /// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked
 /// where it is decoded.
-async fn own(
-    base: &Base,
-    storage_key: StorageKey,
-    digest_only: bool,
-    options: CallOptions,
-) -> Result<Found, ServeError> {
+async fn own(base: &Base, storage_key: StorageKey, wanted: Fetch, options: CallOptions) -> Result<Found, ServeError> {
     let epoch = base.replica.wait_until_readable(options.deadline).await?;
-    let found = if digest_only {
-        let fetched = Box::pin(fetch(base, vec![storage_key], digest_only, options.deadline)).await.pop();
+    let found = if wanted.digest_only {
+        let fetched = Box::pin(fetch(base, vec![storage_key], wanted, options.deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
-        base.replica.fetch_held(vec![storage_key], Some(options.deadline)).await?.pop().unwrap_or_default().into()
+        let ticket = wanted.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
+        let held = base.replica.fetch_held(vec![storage_key.clone()], Some(options.deadline)).await?;
+        let held = held.into_iter().next().unwrap_or_default();
+        let is_confirmed = ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, held.value.as_ref()));
+        if is_confirmed { held.into() } else { Fetched::Unconfirmed.into() }
     };
     base.replica.still_reads(epoch).map(|()| found)
 }
@@ -552,19 +692,25 @@ async fn own(
 pub(crate) async fn fetch(
     base: &Base,
     storage_keys: Vec<StorageKey>,
-    digest_only: bool,
+    Fetch { digest_only, confirmed }: Fetch,
     until: Instant,
 ) -> Vec<Result<Fetched, ServeError>> {
+    let tickets = storage_keys.iter().filter(|_| confirmed).map(|key| base.replica.acceptor().ticket(key));
+    let mut tickets = tickets.collect::<Vec<_>>().into_iter();
     let records = match base.replica.fetch_held(storage_keys.clone(), Some(until)).await {
         Ok(records) => records,
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
     let answer = |(storage_key, held): (&StorageKey, Held)| {
-        let Some(record) = held.value else { return Ok(Fetched::Missing) };
-        if !held.is_checked {
-            base.replica.verify(&storage_key.key, &record)?;
+        let ticket = tickets.next();
+        if let Some(record) = held.value.as_ref().filter(|_| !held.is_checked) {
+            base.replica.verify(&storage_key.key, record)?;
         }
+        if ticket.is_some_and(|ticket| !base.replica.confirms(storage_key, ticket, held.value.as_ref())) {
+            return Ok(Fetched::Unconfirmed);
+        }
+        let Some(record) = held.value else { return Ok(Fetched::Missing) };
         match record::digest(&record) {
             Some(digest) if digest_only => Ok(Fetched::Digest(digest)),
             _ => Ok(Fetched::Record(Blob(record))),

@@ -11,7 +11,7 @@ use tracing::{Instrument, Span};
 
 use crate::coordinate::Coordinator;
 use crate::coordinate::digests::Answering;
-use crate::coordinate::get::{self, Begun, Found, Level, Outcomes};
+use crate::coordinate::get::{self, Begun, Found, Level, Outcomes, Reader};
 use crate::coordinate::scope::{OwnedScope, Stages};
 use crate::coordinate::{needed, policy, ring};
 use crate::record;
@@ -33,7 +33,8 @@ pub(crate) fn begin_get(coordinator: &Arc<Coordinator>, request: GetRequest, sco
     let span = get::span(&request);
     let Some(look) = span.in_scope(|| Look::at(coordinator, &request)) else {
         let reader = coordinator.clone();
-        let get = async move { answer(get::get(&reader, request, scope.borrow()).await, &scope.stages) };
+        let get =
+            async move { answer(get::get(&reader, request, Reader::Native, scope.borrow()).await, &scope.stages) };
         return coordinator.env.spawn("get", get.instrument(span));
     };
 
@@ -65,13 +66,18 @@ impl Look {
         let began = Instant::now();
         let place = coordinator.places.of(&request.namespace, key);
         let ring = ring(&view, &request.namespace).ok()?;
-        let (candidates, trip) = get::candidates(coordinator, ring, policy, &place.storage_key, needed);
+        let level = Level::choose(coordinator, &view, request, Reader::Native, place.position, needed).ok()?;
+        let (candidates, trip) = get::candidates(coordinator, ring, policy, &place.storage_key, level);
         let is_first = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         if !is_first || !get::are_owners(&candidates, needed) || coordinator.read_hedge.is_far(trip) {
             return None;
         }
 
+        let ticket = level.is_confirmed().then(|| coordinator.replica.acceptor().ticket(&place.storage_key));
         let held = coordinator.replica.recall(&place.storage_key)?;
+        if ticket.is_some_and(|ticket| !coordinator.replica.confirms(&place.storage_key, ticket, held.value.as_ref())) {
+            return None;
+        }
         let (digest, state) = match &held.value {
             Some(record) => {
                 let state = decode_one(coordinator.places.hash(), &place.storage_key.key, record, held.is_checked);
@@ -80,7 +86,6 @@ impl Look {
             None => (None, Siblings::new()),
         };
         let begun = Begun { candidates, trip, began, own: held.into() };
-        let level = Level { needed, strict: request.strict };
         Some(Self { conflict: policy.conflict, view, place, level, begun, digest, state })
     }
 }
@@ -105,8 +110,9 @@ impl<A: Answer> Glance<A> {
         let slow_at = self.scope.deadline.min(began + coordinator.read_hedge.patience(trip));
         let question = (key_ref(&self.look.place.storage_key), options, self.span.clone());
 
-        let questions = coordinator.questions.clone();
-        questions.ask(node, question, slow_at, Box::new(move |answering| self.heard(answering)));
+        let confirmed = self.look.level.is_confirmed();
+        let questions = coordinator.digests(confirmed).clone();
+        questions.ask(node, question, confirmed, slow_at, Box::new(move |answering| self.heard(answering)));
     }
 
     fn heard(self, answering: Answering) {

@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{Coordinator, are_enough, get};
+use crate::coordinate::{Coordinator, Fetch, are_enough, get};
 use crate::members::peers::CallOptions;
 use crate::members::peers::Peers;
 use crate::replica::Apply;
@@ -46,7 +46,7 @@ pub(super) async fn learn(
 
     let is_asked = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let asked = owners.all().into_iter().filter(is_asked).map(async |node| {
-        let record = get::ask_replica(coordinator.clone(), node, storage_key.clone(), false, until);
+        let record = get::ask_replica(coordinator.clone(), node, storage_key.clone(), Fetch::RECORD, until);
         join(record, was_replaced(&coordinator.peers, node, storage_key, request, until)).await
     });
     let mut answers: FuturesUnordered<_> = asked.collect();

@@ -1,7 +1,7 @@
 //! The coordinator of one request: drives the decisions of [`crate::quorum`] against replicas.
 
 mod changes;
-mod conditional;
+pub(crate) mod consensus;
 mod coordination;
 mod coordinator;
 mod digests;
@@ -23,10 +23,9 @@ mod table;
 pub(crate) mod twins;
 
 pub(crate) use changes::changes;
-pub(crate) use conditional::grant;
 pub(crate) use coordination::{Outcomes, Put};
 pub(crate) use coordinator::{Coordinator, Patience};
-pub(crate) use get::{fetch, get, span as get_span};
+pub(crate) use get::{Fetch, Reader, fetch, get, span as get_span};
 pub(crate) use glance::begin_get;
 pub(crate) use put::{begin_put, put};
 pub(crate) use scan::{page, scan};

@@ -21,7 +21,7 @@ use crate::types::{NodeId, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// Parcels of one message.
-const PARCELS_MAX: usize = 64;
+const PARCELS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
 /// Bytes after which a message takes no further parcel: it is to fit on a lane.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 

@@ -1,5 +1,7 @@
-//! A put at its coordinator. Each key becomes an [`Entry`] of the [`Table`]: its version is named here, sent to the
-//! other owners, and acknowledged at W.
+//! A put at its coordinator. Each key becomes an [`Entry`].
+//!
+//! Overwrites and conditional writes go to [`consensus`](crate::coordinate::consensus). Other writes enter the [`Table`]:
+//! this node assigns the dot and stores the version, sends it to the other owners, and acknowledges at W.
 
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ pub(crate) fn begin_put(table: &Arc<Table>, put: Put, scope: OwnedScope, answer:
     let mut table = Entering::new(table);
     for (at, item) in items.into_iter().enumerate() {
         match Entry::new(&request, at, &item) {
+            Ok(entry) if entry.needs_consensus(&item) => entry.propose(item),
             Ok(mut entry) if entry.is_plain(&item) => {
                 let mint = entry.version(item);
                 table.add(entry, mint);

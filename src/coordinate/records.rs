@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use crate::coordinate::Coordinator;
-use crate::coordinate::get::{self, Level};
+use crate::coordinate::get::{self, Level, Mode};
 use crate::coordinate::scan::Scan;
 use crate::coordinate::scope::RequestScope;
 use crate::coordinate::{needed, policy, ring};
@@ -84,7 +84,7 @@ pub(crate) async fn read(
     // As work in the background, whose pace goes by what clients ask for.
     let scope = scope.in_background();
     let view = coordinator.view();
-    let level = Level { needed: answering(&view, &namespace, r)?, strict: false };
+    let level = Level { needed: answering(&view, &namespace, r)?, mode: Mode::Plain };
     let ring = ring(&view, &namespace)?;
     let policy = policy(&view, &namespace)?;
 

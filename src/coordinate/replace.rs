@@ -1,5 +1,5 @@
-//! Writes that replace: a plain overwrite, and a delete that names nothing, supersede all that a quorum of the owners
-//! holds.
+//! Overwrites without consensus: those with W below a majority, with a sloppy quorum, or among owners of an older
+//! release. They supersede all that a quorum of the replicas holds, and are eventually consistent.
 //!
 //! The coordinator supersedes what it holds itself and sends the record to the others as with any write. Each says in
 //! its answer which earlier versions it holds that the record does not know. Mostly there are none, and the write has
@@ -66,7 +66,7 @@ pub(super) async fn read_first(
     scope: RequestScope<'_>,
 ) {
     let request = GetRequest { namespace: namespace.clone(), keys: vec![item.key.clone()], r: None, strict: false };
-    let read = get::get(coordinator, request, scope).await.map(|mut found| found.pop());
+    let read = get::get(coordinator, request, get::Reader::Native, scope).await.map(|mut found| found.pop());
     if let Ok(Some(Ok(found))) = read {
         item.context.position = found.context.position;
         item.context.context.merge(&found.context.context);

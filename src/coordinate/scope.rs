@@ -24,6 +24,8 @@ impl Numbers {
         let of = match &message.request {
             Request::Together(writes) => writes.iter().map(|(trace, _)| *trace).collect(),
             Request::Digests(storage_keys) => storage_keys.iter().map(|(trace, _)| *trace).collect(),
+            Request::Accept(proposals) => proposals.iter().map(|(trace, _)| *trace).collect(),
+            Request::Confirm { keys, .. } => keys.iter().map(|(trace, _)| *trace).collect(),
             _ => Vec::new(),
         };
         Self(message.trace, of)

@@ -16,6 +16,7 @@ use tracing::{Id, Instrument, Span};
 use crate::base::Base;
 use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
 use crate::coordinate::scope::RequestScope;
+use crate::coordinate::{quorum_error, silent};
 use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
 use crate::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replica::Minted;
@@ -25,7 +26,7 @@ use crate::types::{Copies, NodeId, PartitionId};
 use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{ReplicaWrite, Reply, Request};
+use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
 /// What a peer answers to a record: the earlier versions there that the record does not know, if it tells them.
 type Answer = Result<Option<Context>, PeerError>;
@@ -70,10 +71,9 @@ impl StandIns {
 }
 
 /// What replicas are asked beside storing a version.
-#[derive(Clone, Copy)]
 pub(super) struct Terms {
-    /// The reservation under which a conditional write is stored.
-    pub(super) reservation: Option<u64>,
+    /// The other owners that have stored the record already.
+    pub(super) holders: Vec<NodeId>,
     /// Whether they are to say what they hold beside it.
     pub(super) replaces: bool,
 }
@@ -144,8 +144,8 @@ impl Spread {
 
     fn send(self: &Arc<Self>, state: &mut State, send: SendTo) {
         let base = &self.spreader.base;
-        if send.to == base.id {
-            // This node has the record already.
+        if send.to == base.id || self.terms.holders.contains(&send.to) {
+            // The node has the record already.
             let step = state.quorum.ack(send.to);
             state.decide(step);
             return;
@@ -182,6 +182,22 @@ impl Spread {
     pub(super) fn missed(&self) -> Option<Context> {
         let state = self.state();
         (state.step == PutStep::Answer && !state.missed.is_empty()).then(|| state.missed.clone())
+    }
+
+    /// Returns the number of replicas that have stored the version, or an error if the quorum is not met yet.
+    pub(super) fn acks(&self, needed: u8) -> Result<u8, ServeError> {
+        let state = self.state();
+        let quorum = &state.quorum;
+        if state.step == PutStep::Answer {
+            return Ok(u8::try_from(quorum.acked().count()).unwrap_or(u8::MAX));
+        }
+
+        let mut misses = quorum.misses().to_vec();
+        if state.step == PutStep::Wait {
+            misses.extend(quorum.waiting().map(|node| silent(node, true)));
+        }
+        let may_appear = state.step == PutStep::Wait || quorum.may_appear();
+        Err(quorum_error(&self.spreader.base, Verb::Write, needed, quorum.acked(), &misses, may_appear))
     }
 
     /// Leaves the slow replicas to the background; false where there is no room for it.
@@ -293,7 +309,7 @@ impl Outgoing {
             slot: key_ref(&self.spread.place.storage_key),
             record: Blob(self.spread.minted.record.clone()),
             hints: self.hint.into_iter().collect(),
-            reservation: self.spread.terms.reservation,
+            reservation: None,
         }
     }
 

@@ -8,6 +8,7 @@ use crate::members::lately::Lately;
 use crate::net::FIRST_PROTOCOL;
 use crate::net::link::{Link, LinkState};
 use crate::swim::{Standing, StorageHealth};
+use crate::wire::consensus;
 
 /// After a request to a node timed out, how long others are preferred to it.
 const AVOIDED: Duration = Duration::from_secs(1);
@@ -118,6 +119,16 @@ impl PeerState {
     /// Whether it speaks the first protocol only.
     pub(crate) fn is_old(&self) -> bool {
         self.protocol() == Some(FIRST_PROTOCOL)
+    }
+
+    /// Checks whether the member is connected with a release that does not take part in consensus.
+    pub(crate) fn predates_consensus(&self) -> bool {
+        self.protocol().is_some_and(|protocol| protocol < consensus::PROTOCOL)
+    }
+
+    /// Checks whether the member can vote now, as far as this node knows.
+    pub(crate) fn can_vote(&self) -> bool {
+        self.takes_reads() && !self.predates_consensus()
     }
 
     /// Whether what several requests have for it may go to it as one message.

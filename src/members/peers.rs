@@ -19,8 +19,10 @@ use crate::members::peer::{MemberHealth, Peer, PeerState};
 use crate::net::link::{Link, LinkSettings, LinkState};
 use crate::net::{Endpoint, NetError};
 use crate::types::{NodeId, NodeName, TraceId};
+use crate::version::Ballot;
 use crate::view::ClusterView;
 use crate::wire::blob;
+use crate::wire::consensus::Fenced;
 use crate::wire::examine::Unreached;
 use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
 use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
@@ -305,6 +307,31 @@ impl Peers {
     ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
         match self.request(node, Request::Fetch { slots: storage_keys, digest_only }, options).await? {
             Reply::Fetch(outcomes) => Ok(outcomes),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Like [`Self::fetch`] for one key, but the peer returns its record only if it confirms it.
+    pub(crate) async fn confirm(
+        &self,
+        node: NodeId,
+        key: StorageKeyRef,
+        digest_only: bool,
+        options: CallOptions,
+    ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
+        match self.request(node, Request::Confirm { keys: vec![(options.trace, key)], digest_only }, options).await? {
+            Reply::Fetch(outcomes) => Ok(outcomes),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Makes a peer reject all ballots up to this one. A release without consensus has no ballots to reject.
+    pub(crate) async fn fence(&self, node: NodeId, ballot: Ballot, options: CallOptions) -> Result<Fenced, PeerError> {
+        if self.state(node).predates_consensus() {
+            return Ok(Fenced { highest: Ballot::NONE, open: Some(Vec::new()) });
+        }
+        match self.request(node, Request::Fence(ballot), options).await? {
+            Reply::Fenced(fenced) => Ok(fenced),
             other => Err(unexpected(other)),
         }
     }

@@ -132,7 +132,7 @@ impl<'a> QuicSource<'a> {
         let clock = Arc::new(WallClock(self.env.clone()));
         let setup = |error: &dyn fmt::Display| TlsError::Setup(error.to_string());
 
-        let with_duplex = [&[DUPLEX], self.alpn].concat();
+        let with_duplex = [DUPLEX, self.alpn].concat();
         let tls = self.material.server(self.provider, clock.clone(), &with_duplex)?;
         let crypto = QuicServerConfig::try_from(tls).map_err(|error| setup(&error))?;
         let mut token_key = [0; 64];

@@ -45,9 +45,10 @@ use crate::net::record_key;
 use crate::types::NodeName;
 
 /// The protocol versions this build speaks, newest first; both sides settle on the newest they share.
-pub const ALPN: &[&[u8]] = &[b"dynamomini/2", b"dynamomini/1"];
-/// The newest version, with both sides asking. Only a node's link to another proposes it, and servers prefer it.
-pub(crate) const DUPLEX: &[u8] = b"dynamomini-duplex/2";
+pub const ALPN: &[&[u8]] = &[b"dynamomini/3", b"dynamomini/2", b"dynamomini/1"];
+/// The versions in which both sides send requests on one connection, newest first. Only a node's link to another node
+/// proposes them, and servers prefer them.
+pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/3", b"dynamomini-duplex/2"];
 /// The first version, which every build speaks.
 pub const FIRST_PROTOCOL: u8 = 1;
 
@@ -287,7 +288,7 @@ pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
     let handshake = quic.handshake_data();
     let handshake = handshake.as_ref().and_then(|any| any.downcast_ref::<quinn::crypto::rustls::HandshakeData>());
     let name = handshake.and_then(|data| data.protocol.as_deref()).unwrap_or_default();
-    (number_of(name), name == DUPLEX)
+    (number_of(name), DUPLEX.contains(&name))
 }
 
 /// The newest protocol version that this build speaks.

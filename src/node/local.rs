@@ -3,16 +3,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rand::Rng;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
+use crate::coordinate::consensus;
+use crate::env::millis;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::serve::Serve;
@@ -22,6 +22,7 @@ use crate::version::RequestId;
 use crate::view::ClusterView;
 use crate::wire::blob::Blob;
 use crate::wire::command::{Change, CommandRequest, Effect, Entry, Expiry, Inputs, Interpreter};
+use crate::wire::consensus::Applied;
 use crate::wire::rpc::{
     GetDone, GetRequest, PutDone, PutItem, PutRequest, Reply, Request, ScanDone, ScanRequest, ServeError, Traced,
     WriteMode,
@@ -52,9 +53,6 @@ struct Inner {
     serve: Serve,
     session: u64,
     sequence: AtomicU64,
-    interpreter: OnceLock<Interpreter>,
-    /// Serializes the commands on the keys of a bucket, so that they do not conflict with each other.
-    locks: Vec<Mutex<()>>,
 }
 
 impl std::fmt::Debug for Local {
@@ -66,14 +64,7 @@ impl std::fmt::Debug for Local {
 impl Local {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let session = core.env.rng("local").next_u64();
-        let locks = (0..1024).map(|_| Mutex::new(())).collect();
-        Self(Arc::new(Inner {
-            serve: Serve(core),
-            session,
-            sequence: AtomicU64::new(0),
-            interpreter: OnceLock::new(),
-            locks,
-        }))
+        Self(Arc::new(Inner { serve: Serve(core), session, sequence: AtomicU64::new(0) }))
     }
 
     fn core(&self) -> &Arc<Core> {
@@ -98,16 +89,12 @@ impl Local {
         deadline: Instant,
     ) -> Result<Vec<Result<GetDone, ServeError>>, ServeError> {
         match self.serve(party, Request::Get(request), 0, deadline).await {
-            Reply::Get(outcomes) => {
-                let several = outcomes.iter().flatten().filter(|found| found.siblings.len() > 1).count();
-                self.core().meters.siblings_left_out.count(several);
-                Ok(outcomes)
-            }
+            Reply::Get(outcomes) => Ok(outcomes),
             other => Err(refused(other)),
         }
     }
 
-    /// Writes keys; one outcome each, in order. Each stands and fails alone.
+    /// Writes keys; one outcome each, in order. Each stands and fails alone. `first_sent` is the time of the first attempt.
     ///
     /// # Errors
     /// As [`Local::get`].
@@ -116,11 +103,14 @@ impl Local {
         party: &Party,
         put: PutRequest,
         mode: WriteMode,
+        first_sent: Instant,
         deadline: Instant,
     ) -> Result<Vec<Result<PutDone, ServeError>>, ServeError> {
         let size = put.items.iter().map(|item| item.key.len() + item.value.as_ref().map_or(0, |value| value.len()));
         let bytes = size.sum();
-        match self.serve(party, mode.request(put), bytes, deadline).await {
+        let request =
+            if put.retry { mode.request(put).into_retry(millis(first_sent.elapsed())) } else { mode.request(put) };
+        match self.serve(party, request, bytes, deadline).await {
             Reply::Put(outcomes) => Ok(outcomes),
             other => Err(refused(other)),
         }
@@ -128,7 +118,7 @@ impl Local {
 
     /// Registers the function that runs commands. Only the first call has an effect.
     pub fn set_interpreter(&self, interpreter: Interpreter) {
-        self.0.interpreter.get_or_init(|| interpreter);
+        self.core().coordinator.queues.interpreter.get_or_init(|| interpreter);
     }
 
     /// Runs a read-modify-write command atomically and returns its reply.
@@ -142,14 +132,29 @@ impl Local {
         request: CommandRequest,
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
+        let Some(submission) = consensus::command(self.core(), &request)? else {
+            return Box::pin(self.execute_on_old_owners(party, request, deadline)).await;
+        };
+        let bytes = request.key.len() + request.command.len();
+        match self.serve(party, Request::Submit(submission), bytes, deadline).await {
+            Reply::Applied(Applied::Replied(reply)) => Ok(reply.0),
+            other => Err(refused(other)),
+        }
+    }
+
+    /// Runs a command as a read and a conditional write, which the owners of an older release can decide during a rolling
+    /// upgrade.
+    async fn execute_on_old_owners(
+        &self,
+        party: &Party,
+        request: CommandRequest,
+        deadline: Instant,
+    ) -> Result<Bytes, ServeError> {
         let CommandRequest { namespace, key, command, w } = request;
         let missing = || ServeError::Internal("the response has no outcome".to_owned());
         let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
-        let interpret = self.0.interpreter.get();
+        let interpret = self.core().coordinator.queues.interpreter.get();
         let interpret = interpret.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))?;
-
-        let lock = &self.0.locks[self.bucket(&namespace, &key).0 as usize % self.0.locks.len()];
-        let _guard = timeout_at(deadline, lock.lock()).await.map_err(|_| contended())?;
 
         let r = Some(Consistency::Quorum);
         let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
@@ -179,7 +184,7 @@ impl Local {
         let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
         let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
 
-        let outcomes = self.put(party, put, WriteMode { replaces: false, until }, deadline).await;
+        let outcomes = self.put(party, put, WriteMode { replaces: false, until }, Instant::now(), deadline).await;
         match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
             Ok(_) => Ok(reply),
             Err(ServeError::Condition(_)) => Err(contended()),

@@ -6,7 +6,8 @@ use crate::hash::ClusterHash;
 use crate::net::{Identity, Permission};
 use crate::types::{Namespace, NodeName};
 use crate::wire::about::Askers;
-use crate::wire::rpc::{PutRequest, Request, ServeError, UntilRequest};
+use crate::wire::consensus::Submission;
+use crate::wire::rpc::{PutRequest, Request, RetryRequest, ServeError, UntilRequest};
 
 /// Refuses what the certificate does not allow.
 pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(), ServeError> {
@@ -41,7 +42,13 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
 
     match (request.about().askers, request) {
         (Askers::All, _) => Ok(()),
-        (Askers::Granted, Request::Put(put) | Request::Set(put) | Request::Until(UntilRequest { put, .. })) => {
+        (
+            Askers::Granted,
+            Request::Put(put)
+            | Request::Set(put)
+            | Request::Until(UntilRequest { put, .. })
+            | Request::Retry(RetryRequest { put, .. }),
+        ) => {
             let PutRequest { namespace, items, .. } = put;
             items.iter().try_for_each(|item| {
                 let verb = if item.value.is_some() { Permission::Put } else { Permission::Delete };
@@ -56,6 +63,19 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
         (Askers::Granted | Askers::Admins, _) if grants.is_none() => Ok(()),
         (Askers::Granted | Askers::Admins, _) => refused("an administrator"),
         (Askers::Members, _) => refused("a node of the cluster"),
+    }
+}
+
+/// Refuses a command of a listener's client that may not read the key. The interpreter checks the grants that depend on
+/// the command's effect, which is why clients cannot submit commands over the network.
+pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<(), ServeError> {
+    match from {
+        Identity::Client { name, grants }
+            if !grants.allows(Permission::Get, &submission.namespace, &submission.key) =>
+        {
+            Err(ServeError::Forbidden(grants.refusal(name, Permission::Get, &submission.namespace)))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The door for requests: decode, check who asks, dispatch, encode.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -8,7 +9,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::coordinate::scope::{RequestScope, Stages};
-use crate::coordinate::{self, Outcomes, Put};
+use crate::coordinate::{self, Fetch, Outcomes, Put, Reader, consensus};
 use crate::limits;
 use crate::members::gossip;
 use crate::members::peers::encode;
@@ -29,8 +30,8 @@ use crate::wire::about::Kind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::rpc::{
-    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
-    UntilRequest, WriteMode,
+    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, RetryRequest, ScanRequest, ServeError, StorageKeyRef,
+    Traced, UntilRequest, WriteMode,
 };
 
 /// Serves every connection of a node.
@@ -88,7 +89,8 @@ impl Serve {
         let replaces = matches!(traced.request, Request::Set(_));
         match traced.request {
             Request::Put(request) | Request::Set(request) => {
-                let put = Put { request, mode: WriteMode { replaces, until: None }, is_forwarded: false };
+                let mode = WriteMode { replaces, until: None };
+                let put = Put { request, mode, is_forwarded: false, age: None, reader: Reader::Native };
                 let answer = move |outcomes: Outcomes, stages: &Stages| answer(outcomes.map(Reply::Put), stages);
                 coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
             }
@@ -152,7 +154,10 @@ impl Serve {
             work => Some(door.enter(work, asker.bytes, scope.deadline).await?),
         };
 
-        rights::check(core, asker.identity, &request)?;
+        match &request {
+            Request::Submit(submission) if asker.peer.is_none() => rights::check_command(asker.identity, submission)?,
+            request => rights::check(core, asker.identity, request)?,
+        }
         self.reply(asker, request, scope).await
     }
 
@@ -164,12 +169,15 @@ impl Serve {
         let plain = |outcome: Result<_, _>| outcome.map(drop);
 
         match request {
-            Request::Put(put) => self.put(from, put, WriteMode::default(), scope).await,
-            Request::Set(put) => self.put(from, put, WriteMode { replaces: true, until: None }, scope).await,
+            Request::Put(put) => self.put(asker, put, WriteMode::default(), None, scope).await,
+            Request::Set(put) => self.put(asker, put, WriteMode { replaces: true, until: None }, None, scope).await,
             Request::Until(UntilRequest { put, replaces, expires_at }) => {
-                self.put(from, put, WriteMode { replaces, until: Some(expires_at) }, scope).await
+                self.put(asker, put, WriteMode { replaces, until: Some(expires_at) }, None, scope).await
             }
-            Request::Get(get) => self.get(get, scope).await,
+            Request::Retry(RetryRequest { put, replaces, until, age_ms }) => {
+                self.put(asker, put, WriteMode { replaces, until }, Some(Duration::from_millis(age_ms)), scope).await
+            }
+            Request::Get(get) => self.get(get, asker.reader(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::View => Ok(Reply::View(core.view().info().clone())),
             Request::Watch { known } => match asker.peer {
@@ -184,18 +192,33 @@ impl Serve {
                 let _spans = merge::spans(asker.label, &writes);
                 Ok(Reply::Replaced(merge(writes.into_iter().map(|(_, write)| write).collect()).await))
             }
-            Request::Fetch { slots, digest_only } => self.fetch(slots.into_iter(), digest_only, scope.deadline).await,
-            Request::Digests(keys) => self.fetch(keys.into_iter().map(|(_, key)| key), true, scope.deadline).await,
+            Request::Fetch { slots, digest_only } => {
+                self.fetch(slots.into_iter(), Fetch { digest_only, confirmed: false }, scope.deadline).await
+            }
+            Request::Digests(keys) => {
+                let wanted = Fetch { digest_only: true, confirmed: false };
+                self.fetch(keys.into_iter().map(|(_, key)| key), wanted, scope.deadline).await
+            }
+            Request::Confirm { keys, digest_only } => {
+                let wanted = Fetch { digest_only, confirmed: true };
+                self.fetch(keys.into_iter().map(|(_, key)| key), wanted, scope.deadline).await
+            }
             Request::WasReplaced { slot: storage_key, request } => {
                 core.replica.was_replaced(&core.places.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
-            Request::Reserve(wanted) => {
-                Box::pin(coordinate::grant(&core.coordinator, &wanted, scope.deadline)).await.map(Reply::Reserved)
+            Request::Submit(submission) => {
+                let is_forwarded = asker.peer.is_some();
+                Box::pin(consensus::run(&core.coordinator, submission, is_forwarded, scope)).await.map(Reply::Applied)
             }
-            Request::Release { slot: storage_key, token } => {
-                core.coordinator.reservations.release(&core.places.storage_key_of(storage_key)?, token);
-                Ok(Reply::Done)
+            Request::Prepare(prepare) => {
+                Box::pin(core.replica.prepare(prepare, scope.deadline)).await.map(Reply::Prepared)
             }
+            Request::Accept(proposals) => {
+                Box::pin(merge::accept(core, asker, proposals, scope)).await.map(Reply::Votes)
+            }
+            Request::Fence(ballot) => Box::pin(core.replica.fence(ballot)).await.map(Reply::Fenced),
+            Request::Reserve(_) => Err(merge::no_reservations()),
+            Request::Release { .. } => Ok(Reply::Done),
             Request::FetchPage(page) => Box::pin(self.page(page, scope.deadline)).await,
             Request::Gossip(request) => match from {
                 Identity::Node(name) => Box::pin(gossip::serve(&core.gossip, name, request)).await.map(Reply::Gossip),
@@ -232,18 +255,20 @@ impl Serve {
 
     async fn put(
         &self,
-        from: &Identity,
-        put: PutRequest,
+        asker: Asker<'_>,
+        request: PutRequest,
         mode: WriteMode,
+        age: Option<Duration>,
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
-        let put = Put { request: put, mode, is_forwarded: matches!(from, Identity::Node(_)) };
+        let is_forwarded = matches!(asker.identity, Identity::Node(_));
+        let put = Put { request, mode, is_forwarded, age, reader: asker.reader() };
         Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 
-    async fn get(&self, get: GetRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    async fn get(&self, get: GetRequest, reader: Reader, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let span = coordinate::get_span(&get);
-        Box::pin(coordinate::get(&self.0.coordinator, get, scope).instrument(span)).await.map(Reply::Get)
+        Box::pin(coordinate::get(&self.0.coordinator, get, reader, scope).instrument(span)).await.map(Reply::Get)
     }
 
     async fn scan(&self, scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
@@ -267,7 +292,7 @@ impl Serve {
     async fn fetch(
         &self,
         storage_keys: impl ExactSizeIterator<Item = StorageKeyRef>,
-        digest_only: bool,
+        wanted: Fetch,
         until: Instant,
     ) -> Result<Reply, ServeError> {
         let core = &self.0;
@@ -278,7 +303,7 @@ impl Serve {
         let storage_keys =
             storage_keys.map(|storage_key| core.places.storage_key_of(storage_key)).collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
-        let fetched = coordinate::fetch(&core.coordinator, storage_keys, digest_only, until).await;
+        let fetched = coordinate::fetch(&core.coordinator, storage_keys, wanted, until).await;
         core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))
     }
 

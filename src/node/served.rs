@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::coordinate::Reader;
 use crate::coordinate::scope::{Numbers, OwnedScope, Stages};
 use crate::env::millis;
 use crate::net::{Identity, Incoming, Peer};
@@ -48,6 +49,11 @@ impl<'a> Asker<'a> {
             deadline: *deadline,
             bytes: body.len(),
         }
+    }
+
+    /// Returns the kind of client. Clients of a listener have no QUIC connection.
+    pub(super) fn reader(&self) -> Reader {
+        if self.peer.is_some() { Reader::Native } else { Reader::SingleValue }
     }
 
     /// When to answer with whatever there is: an error that says who did not answer must arrive while it is waited for.

@@ -13,4 +13,5 @@ pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("names", names::run(repairer.base.clone(), repairer.sync.clone()));
     repairer.env.job("recovery", recovery::decide::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
+    repairer.env.job("settle", recovery::settle::run(repairer.clone()));
 }

@@ -8,15 +8,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::env::millis;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record::{self, RecordError};
+use crate::replica::acceptor::Acceptor;
 use crate::replica::asked::Asked;
 use crate::replica::forgotten::Forgotten;
 use crate::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replica::op::Minting;
-use crate::replica::op::{Apply, Extent, Forget, Merged, Mint, Minted, Op, Reap, RemoveHint, Step};
+use crate::replica::op::{
+    Apply, Extent, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Reap, RemoveHint, Step,
+};
 use crate::replica::replaced::{Replaced, Storing};
 use crate::replica::sent_twice::{self, Name};
 use crate::replica::stored::{Before, Stored, Unread};
@@ -24,7 +28,8 @@ use crate::replica::system;
 use crate::stats::crowds;
 use crate::store::{Mutation, StorageKey};
 use crate::types::{Bucket, Epoch, NodeId};
-use crate::version::{Actor, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
+use crate::version::{Actor, Ballot, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
+use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
 /// Who names versions here, and when.
@@ -49,6 +54,8 @@ pub(crate) struct Minter<'a> {
     pub(crate) forgotten: &'a mut Forgotten,
     /// What it remembers of requests that were replaced.
     pub(crate) replaced: &'a Replaced,
+    /// Its promises.
+    pub(crate) acceptor: &'a Acceptor,
 }
 
 /// What became of a version that was to be named.
@@ -74,6 +81,9 @@ pub(crate) enum Outcome {
     Done,
     /// Whether a step towards dropping a record was taken, or something was forgotten.
     Reaped(bool),
+    Prepared(Result<PrepareVote, ServeError>),
+    /// The vote on each proposal.
+    Voted(Vec<Result<Vote, ServeError>>),
 }
 
 /// What a batch does to one record, for the hash trees.
@@ -104,14 +114,17 @@ pub(crate) struct Plan {
     pub(crate) names: Storing,
     /// A key that has many siblings by now, and how many.
     pub(crate) crowded: Option<(StorageKey, usize)>,
+    /// The new ceiling, if the batch stores one.
+    pub(crate) ceiling: Option<Ballot>,
     cells: BTreeMap<StorageKey, Cell>,
 }
 
 impl Plan {
-    /// Where it writes, and whether anything was there before. What it only drops is not among them.
+    /// Returns the keys that the batch writes, without those that it drops. The flag is set if watchers must be notified
+    /// in any case: the record replaces another one, or is a new proposal.
     pub(crate) fn written(&self) -> impl Iterator<Item = (&StorageKey, bool)> {
         let written = self.cells.iter().filter(|(_, cell)| cell.dirty && !cell.drop);
-        written.map(|(storage_key, cell)| (storage_key, cell.before != Before::Nothing))
+        written.map(|(storage_key, cell)| (storage_key, cell.before != Before::Nothing || cell.is_accepted))
     }
 
     /// What the coordinator gets for a version it minted.
@@ -134,6 +147,8 @@ struct Cell {
     dirty: bool,
     /// Whether it has to be deleted.
     drop: bool,
+    /// Whether the batch accepts a proposal for the key.
+    is_accepted: bool,
     /// What is stored, as it was read.
     before: Before,
 }
@@ -142,6 +157,15 @@ impl Cell {
     /// Whether anything will be there after the batch, as far as it is decided.
     fn is_there(&self) -> bool {
         self.record.is_some() && !self.drop
+    }
+
+    fn ballot(&self) -> Ballot {
+        self.state.as_ref().map_or(Ballot::NONE, Siblings::ballot)
+    }
+
+    /// Checks whether the stored record is corrupt and the batch has not replaced it yet.
+    fn is_corrupt(&self) -> bool {
+        self.before == Before::Unreadable && self.state.is_none()
     }
 
     fn new(stored: Stored) -> Self {
@@ -172,10 +196,11 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
         replaced: Vec::new(),
         sent_twice: Vec::new(),
         crowded: None,
+        promised: Ballot::NONE,
     };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded } = batch;
+    let Batch { mut cells, minter, forgets, replaced, mut sent_twice, crowded, promised } = batch;
     let lacks_values = unread.needed(|storage_key| cells.get(storage_key).filter(|cell| cell.dirty)?.state.as_ref());
     for (storage_key, cell) in &mut cells {
         if let (None, Some(state)) = (&cell.record, &cell.state) {
@@ -192,6 +217,12 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
     if forgets {
         let value = system::encode_floor(minter.hash, minter.forgotten.floor);
         mutations.push(Mutation::Put { slot: system::floor_key(minter.node), value });
+    }
+
+    let ceiling = minter.acceptor.ceiling_for(promised, minter.epoch);
+    if let Some(ceiling) = ceiling {
+        let value = system::encode(minter.hash, &ceiling);
+        mutations.push(Mutation::Put { slot: system::ceiling_key(minter.node), value });
     }
 
     // A batch that only removes must stay one: a full disk takes no other.
@@ -219,7 +250,7 @@ pub(crate) fn plan(ops: &[Op], storage_keys: Vec<StorageKey>, stored: Vec<Stored
         }
     }
 
-    Plan { mutations, headers, lacks_values, outcomes, changed, names, crowded, cells }
+    Plan { mutations, headers, lacks_values, outcomes, changed, names, crowded, ceiling, cells }
 }
 
 /// Makes and renews the hints and bucket hints of this batch, now that their records have their final form.
@@ -256,6 +287,8 @@ struct Batch<'a, 'b> {
     sent_twice: Vec<Name>,
     /// The last key with many siblings.
     crowded: Option<(StorageKey, usize)>,
+    /// The highest ballot that the stored ceiling must cover after this batch.
+    promised: Ballot,
 }
 
 /// What has gone from a record with a change.
@@ -285,6 +318,14 @@ impl Batch<'_, '_> {
             }
             Op::Reap(reap, _) => Outcome::Reaped(self.reap(reap)),
             Op::Forget(forget, _) => Outcome::Reaped(self.forget(forget)),
+            Op::Prepare(storage_key, ballot, _) => Outcome::Prepared(self.prepare(storage_key, *ballot)),
+            Op::Accept(proposals, _) => {
+                Outcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
+            }
+            Op::CoverBallot(ballot, _) => {
+                self.promised = self.promised.max(*ballot);
+                Outcome::Done
+            }
         }
     }
 
@@ -313,6 +354,7 @@ impl Batch<'_, '_> {
         let stamp = self.minter.clock.tick(self.minter.wall_ms);
         let is_named = self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, mint.request);
         let (cell, dropped) = self.cell(&mint.storage_key)?;
+        let is_corrupt = cell.is_corrupt();
         let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
         let mut state = cell.state.clone().or(dropped).unwrap_or_default();
 
@@ -333,6 +375,11 @@ impl Batch<'_, '_> {
         }
 
         let mut seen = Cow::Borrowed(&mint.seen);
+        if Ballot::of(&seen) > state.ballot() {
+            // Only consensus may raise a key's ballot; a client could send any number. The proposal that the writer has
+            // read is still replaced wherever it is, because `after` lists its request.
+            seen.to_mut().limit(Actor::REGISTER, state.ballot().0);
+        }
         if is_late {
             let Extent { until_ms, came_late } = mint.extent;
             let waited_ahead = |version: &Version| {
@@ -369,6 +416,9 @@ impl Batch<'_, '_> {
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
             check_limits(&state)?;
+            if is_corrupt {
+                self.minter.acceptor.mark_corrupt(&mint.storage_key);
+            }
             let cell = self.cells.entry(mint.storage_key.clone()).or_default();
             let gone = Gone::since(cell.state.as_ref(), &state);
             let siblings = state.versions().len();
@@ -414,10 +464,87 @@ impl Batch<'_, '_> {
     }
 
     fn merge(&mut self, apply: &Apply) -> Result<Merged, ServeError> {
+        let incoming = record::decode(self.minter.hash, &apply.storage_key.key, &apply.record)
+            .map_err(|error| ServeError::Invalid(format!("the record sent by a peer is not valid: {error}")))?;
+        let acceptor = self.minter.acceptor;
+        let (cell, _) = self.cell(&apply.storage_key)?;
+        let (accepted, is_corrupt, ballot) = (cell.ballot(), cell.is_corrupt(), incoming.ballot());
+
+        let merged = self.merge_decoded(apply, incoming)?;
+        if ballot > accepted {
+            acceptor.merging(&apply.storage_key, ballot);
+        }
+        if is_corrupt {
+            acceptor.mark_corrupt(&apply.storage_key);
+        }
+        Ok(merged)
+    }
+
+    /// Returns the cell of a key that this replica may vote on.
+    fn voting_cell(&mut self, storage_key: &StorageKey) -> Result<&mut Cell, ServeError> {
+        if !self.minter.is_whole {
+            return Err(ServeError::Unavailable("this node does not vote until it has caught up".to_owned()));
+        }
+        Ok(self.cell(storage_key)?.0)
+    }
+
+    fn prepare(&mut self, storage_key: &StorageKey, ballot: Ballot) -> Result<PrepareVote, ServeError> {
+        let (hash, acceptor) = (self.minter.hash, self.minter.acceptor);
+        let cell = self.voting_cell(storage_key)?;
+        if cell.is_corrupt() || acceptor.is_corrupt(storage_key) {
+            return Err(ServeError::Unavailable("this node's record of the key is corrupt".to_owned()));
+        }
+
+        let confirmed = match acceptor.prepare(storage_key, cell.ballot(), ballot) {
+            Ok(confirmed) => confirmed,
+            Err(floor) => return Ok(PrepareVote::Rejected(floor)),
+        };
+        let encode = |state| cell.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
+        let record = cell.state.as_ref().map(encode);
+        self.promised = self.promised.max(ballot);
+        Ok(PrepareVote::Promised { record, confirmed })
+    }
+
+    fn accept(&mut self, proposal: &Proposal) -> Result<Vote, ServeError> {
+        let Proposal { apply, state, base, unprepared } = proposal;
+        let Minter { hash, acceptor, replaced, .. } = *self.minter;
+        let key = &apply.storage_key;
+        let cell = self.voting_cell(key)?;
+        let (accepted, ballot) = (cell.ballot(), state.ballot());
+
+        let vote = match unprepared {
+            None => acceptor.accept(key, accepted, *base, ballot),
+            Some(Unprepared { age_ms, .. }) => {
+                // The proposer has not asked this replica. So reject if its reply would have changed the proposal: it
+                // has versions that the proposer lacks, or cannot rule out that a request was applied before.
+                let is_covered = cell.state.as_ref().is_none_or(|here| state.context().includes(here.context()));
+                let requests = state.proposal().map_or(&[][..], Version::own_requests);
+                let is_new = *age_ms <= millis(replaced.history())
+                    && !requests.iter().any(|id| replaced.vouches(hash, key, *id));
+                if is_covered && is_new && !cell.is_corrupt() {
+                    acceptor.accept_unprepared(key, accepted, *base, ballot)
+                } else {
+                    Err(acceptor.floor(key, accepted))
+                }
+            }
+        };
+        match vote {
+            // If the merge fails, the batch stores what was accepted before, and fulfils no further promise.
+            Ok(()) => {
+                let merged = self.merge_decoded(apply, state.clone());
+                merged.inspect_err(|_| acceptor.merging(key, accepted))?;
+                self.cell(key)?.0.is_accepted = true;
+                let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
+                self.replaced.extend(displaced.map(|request| sent_twice::name(hash, key, *request)));
+                Ok(Vote::Accepted)
+            }
+            Err(floor) => Ok(Vote::Rejected(floor)),
+        }
+    }
+
+    fn merge_decoded(&mut self, apply: &Apply, incoming: Siblings) -> Result<Merged, ServeError> {
         let hash = self.minter.hash;
         let replaced = self.minter.replaced;
-        let incoming = record::decode(hash, &apply.storage_key.key, &apply.record)
-            .map_err(|error| ServeError::Invalid(format!("the record sent by a peer is not valid: {error}")))?;
         if let Some(stamp) = incoming.latest_stamp() {
             self.minter.clock.observe(stamp, self.minter.wall_ms);
         }
@@ -449,7 +576,7 @@ impl Batch<'_, '_> {
         let unseen = sent.filter(|_| !is_as_sent).and_then(|sent| state.unseen_by(&sent));
 
         let gone = Gone::since(cell.state.as_ref(), &state);
-        *cell = Cell { record, state: Some(state), dirty: true, before: cell.before, ..Cell::default() };
+        *cell = Cell { record, state: Some(state), dirty: true, drop: false, newer: None, ..*cell };
         self.note_replaced(&apply.storage_key, gone);
         Ok(Merged { unseen, corrected })
     }
@@ -542,8 +669,11 @@ impl Batch<'_, '_> {
             if !self.minter.forgotten.remember_dropped(&reap.storage_key, &reap.seen) {
                 return false;
             }
-            let latest = state.latest_stamp().unwrap_or_default();
+            let (latest, ballot) = (state.latest_stamp().unwrap_or_default(), state.ballot());
             (cell.drop, cell.state, cell.record) = (true, None, None);
+            // Another owner may still hold the tombstone, which would win over a proposal with a lower ballot.
+            self.minter.acceptor.fence(ballot);
+            self.promised = self.promised.max(ballot);
             self.raise_floor(count);
             self.advance_frontier(reap.frontier(self.minter.node), latest);
         }

@@ -19,7 +19,7 @@ use crate::replica::errors::storage_error;
 use crate::replica::places::Owners;
 use crate::store::StorageKey;
 use crate::types::{PartitionId, Partitions};
-use crate::version::{Dot, Siblings, Stamp};
+use crate::version::{Actor, Ballot, Dot, Siblings, Stamp};
 use crate::view::ClusterView;
 use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
 use crate::wire::rpc::ServeError;
@@ -94,7 +94,10 @@ fn lineage(partition: PartitionId, founded: Partitions) -> impl Iterator<Item = 
 /// Which of these versions were dropped, by an owner that holds this; nothing is known of what cannot be read.
 fn dropped(versions: &[(Dot, Stamp)], held: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
     let Some(held) = held else { return Vec::new() };
-    let gone = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !held.context().covers(*dot);
+    // A value that is proposed again keeps its stamp. So any ballot here shows that the key's proposals were not dropped.
+    let is_known =
+        |dot: Dot| held.context().covers(dot) || dot.actor == Actor::REGISTER && held.ballot() > Ballot::NONE;
+    let gone = |(dot, stamp): &&(Dot, Stamp)| *stamp <= frontier && !is_known(*dot);
     versions.iter().filter(gone).map(|(dot, _)| *dot).collect()
 }
 
@@ -102,7 +105,7 @@ fn dropped(versions: &[(Dot, Stamp)], held: Option<&Siblings>, frontier: Stamp) 
 mod tests {
     use super::*;
     use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Context};
+    use crate::version::Context;
 
     #[test]
     fn what_was_dropped_before_a_partition_was_cut_was_dropped_from_its_parts() {

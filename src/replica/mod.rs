@@ -4,6 +4,7 @@
 //! result as one atomic batch. So the read-merge-write of a key is never interleaved with another, storage is asked in
 //! batches, and no lock is needed. Coordinated puts, replicated puts, read repair and hints all come through here.
 
+pub(crate) mod acceptor;
 mod asked;
 pub(crate) mod batch;
 mod dropped;
@@ -22,7 +23,6 @@ pub(crate) mod places;
 pub(crate) mod read_gate;
 mod reads;
 pub(crate) mod replaced;
-pub(crate) mod reservations;
 mod sent_twice;
 mod storage;
 pub(crate) mod stored;
@@ -31,6 +31,7 @@ mod system_records;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod trees;
+pub(crate) mod voting;
 pub(crate) mod walk;
 mod writes;
 
@@ -51,6 +52,7 @@ use crate::env::join_all;
 use crate::env::{Env, millis};
 use crate::limits;
 use crate::record::{self, RecordError};
+use crate::replica::acceptor::Acceptor;
 use crate::replica::asked::Asked;
 pub(crate) use crate::replica::errors::stopped_midway;
 use crate::replica::errors::stopping;
@@ -60,7 +62,7 @@ use crate::replica::hints::HintBudget;
 use crate::replica::journal::{Journal, Since};
 use crate::replica::last_seen_writes::LastSeenWrites;
 pub(crate) use crate::replica::op::{
-    Apply, Extent, Forget, Merged, Mint, Minted, Minting, Reap, RemoveHint, Room, Step,
+    Apply, Extent, Forget, Merged, Mint, Minted, Minting, Proposal, Reap, RemoveHint, Room, Step,
 };
 use crate::replica::op::{Op, ReplyTo};
 use crate::replica::places::Places;
@@ -92,6 +94,7 @@ pub(crate) struct Replica {
     journal: Arc<Journal>,
     size: Arc<SizeGauge>,
     replaced: Shared,
+    acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
 }
@@ -111,6 +114,7 @@ impl Replica {
         let journal = Arc::new(Journal::new(env.rng("journal").next_u64()));
         let clock = Clock::new(millis(drift));
         let replaced = Shared::new(engine.epoch());
+        let acceptor = Arc::new(Acceptor::new(env.wall_ms()));
         let hint_budget = Arc::new(HintBudget::new(hints_max));
         let (writes, inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
         let (reads, reading) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
@@ -129,6 +133,7 @@ impl Replica {
             asked: Asked::default(),
             forgotten: Forgotten::default(),
             replaced: replaced.clone(),
+            acceptor: acceptor.clone(),
             floor_known: false,
             names_read: None,
             unsynced: false,
@@ -150,6 +155,7 @@ impl Replica {
             journal,
             size: Arc::default(),
             replaced,
+            acceptor,
             hint_budget,
             last_seen_writes: Arc::default(),
         }

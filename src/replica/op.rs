@@ -10,7 +10,8 @@ use crate::replica::hint_record;
 use crate::replica::system;
 use crate::store::StorageKey;
 use crate::types::{NodeId, PartitionId};
-use crate::version::{Context, Dot, RequestId};
+use crate::version::{Ballot, Context, Dot, RequestId, Siblings};
+use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
 /// Places that one operation touches at most.
@@ -18,6 +19,7 @@ pub(crate) const KEYS_MAX: usize = 128;
 /// Bytes that records which came together hold at most to be one operation.
 const TOGETHER_BYTES: usize = 1024 * 1024;
 const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with hints for all must fit");
+const _: () = assert!(limits::PROPOSALS_PER_MESSAGE_MAX <= KEYS_MAX, "the proposals of a message must fit");
 
 /// Where an outcome goes. The receiver may have given up; the work was done all the same.
 pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
@@ -37,6 +39,35 @@ pub(crate) enum Op {
     Reap(Reap, ReplyTo<bool>),
     /// Remove versions that the other owners have dropped.
     Forget(Forget, ReplyTo<bool>),
+    /// Vote on a prepare.
+    Prepare(StorageKey, Ballot, ReplyTo<Result<PrepareVote, ServeError>>),
+    /// Vote on proposals, and store those that are accepted; one vote each, in order.
+    Accept(Vec<Proposal>, ReplyTo<Vec<Result<Vote, ServeError>>>),
+    /// Raise the stored ceiling above this ballot, if necessary.
+    CoverBallot(Ballot, ReplyTo<()>),
+}
+
+/// A proposal to vote on.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    pub(crate) apply: Apply,
+    /// The decoded record.
+    pub(crate) state: Siblings,
+    /// The ballot of the record that it was built on.
+    pub(crate) base: Ballot,
+    /// Set if phase 1 was skipped. Its age includes the time in transit.
+    pub(crate) unprepared: Option<Unprepared>,
+}
+
+/// The write loop's vote on a prepare.
+#[derive(Debug)]
+pub(crate) enum PrepareVote {
+    Promised {
+        record: Option<Bytes>,
+        confirmed: bool,
+    },
+    /// Only ballots above this one are promised.
+    Rejected(Ballot),
 }
 
 /// Versions that the other owners have dropped.
@@ -243,6 +274,9 @@ impl Op {
             Self::RemoveHint(..) => "remove_hint",
             Self::Reap(..) => "reap",
             Self::Forget(..) => "forget",
+            Self::Prepare(..) => "prepare",
+            Self::Accept(..) => "accept",
+            Self::CoverBallot(..) => "cover_ballot",
         }
     }
 
@@ -250,10 +284,12 @@ impl Op {
     pub(crate) fn kept(&self) -> impl Iterator<Item = (&StorageKey, &[StorageKey])> {
         let mints = if let Self::Mint(mints, _) = self { &mints[..] } else { &[] };
         let applies = if let Self::Apply(applies, _) = self { &applies[..] } else { &[] };
+        let proposals = if let Self::Accept(proposals, _) = self { &proposals[..] } else { &[] };
         let hinted = if let Self::Hint(storage_key, hints, _) = self { Some((storage_key, &hints[..])) } else { None };
 
         let mints = mints.iter().map(|mint| (&mint.storage_key, &*mint.hints));
-        mints.chain(applies.iter().map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
+        let applies = applies.iter().chain(proposals.iter().map(|proposal| &proposal.apply));
+        mints.chain(applies.map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
     }
 
     /// How many operations it counts as.
@@ -261,7 +297,8 @@ impl Op {
         match self {
             Self::Mint(mints, _) => mints.len(),
             Self::Apply(applies, _) => applies.len(),
-            Self::Hint(..) | Self::RemoveHint(..) | Self::Reap(..) | Self::Forget(..) => 1,
+            Self::Accept(proposals, _) => proposals.len(),
+            _ => 1,
         }
     }
 
@@ -276,7 +313,7 @@ impl Op {
         match self {
             Self::Apply(applies, _) => applies.iter().all(|apply| apply.unsynced),
             Self::Reap(reap, _) => matches!(reap.step, Step::Cleanup { .. }),
-            Self::Mint(..) | Self::Hint(..) | Self::RemoveHint(..) | Self::Forget(..) => false,
+            _ => false,
         }
     }
 
@@ -287,7 +324,7 @@ impl Op {
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
             Self::Reap(reap, _) => 1 + reap.owners.len(),
-            Self::Forget(..) => 0,
+            Self::Forget(..) | Self::Prepare(..) | Self::Accept(..) | Self::CoverBallot(..) => 0,
             Self::RemoveHint(done, _) => 2 + done.drop_with.as_ref().map_or(0, |owners| 2 * owners.len()),
         };
         self.count() + beside
@@ -298,7 +335,9 @@ impl Op {
         match self {
             Self::Mint(mints, _) => mints.iter().map(Mint::weight).sum(),
             Self::Apply(applies, _) => applies.iter().map(Apply::weight).sum(),
-            Self::Hint(storage_key, ..) => storage_key.key.len(),
+            Self::Accept(proposals, _) => proposals.iter().map(|proposal| proposal.apply.weight()).sum(),
+            Self::CoverBallot(..) => 0,
+            Self::Hint(storage_key, ..) | Self::Prepare(storage_key, ..) => storage_key.key.len(),
             Self::RemoveHint(done, _) => done.storage_key.key.len(),
             Self::Reap(reap, _) => reap.storage_key.key.len() + reap.seen.len() * size_of::<(Dot, u64)>(),
             Self::Forget(forget, _) => forget.storage_key.key.len() + forget.dots.len() * size_of::<Dot>(),

@@ -36,6 +36,12 @@ impl<'a> Owners<'a> {
         Self { read, other: view.other_owners(tree.copies, tree.partition) }
     }
 
+    /// Returns the owners of a position in a namespace. There are none if the namespace does not exist.
+    pub(crate) fn at(view: &'a ClusterView, namespace: &Namespace, position: u64) -> Self {
+        let tree = view.copies(namespace).map(|copies| TreeId { partition: view.partitions().of(position), copies });
+        tree.map_or(Self { read: &[], other: &[] }, |tree| Self::of(view, tree))
+    }
+
     /// Each of them once.
     pub(crate) fn all(self) -> Vec<NodeId> {
         let mut all = [self.read, self.other].concat();

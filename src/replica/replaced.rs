@@ -31,6 +31,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -65,8 +66,10 @@ pub(crate) struct Replaced {
     epoch: Epoch,
     /// The latest first.
     generations: VecDeque<Names>,
-    /// When the latest generation began.
-    since: Instant,
+    /// When each generation began, the latest first.
+    began: VecDeque<Instant>,
+    /// The memory is incomplete for requests that were applied before this moment.
+    complete_since: Instant,
     /// Most names of a generation.
     most: usize,
     /// Those that are remembered for longer.
@@ -90,7 +93,8 @@ impl Replaced {
         Self {
             epoch,
             generations: VecDeque::from([Names::default()]),
-            since: Instant::now(),
+            began: VecDeque::from([Instant::now()]),
+            complete_since: Instant::now(),
             most,
             sent_twice: SentTwice::default(),
             notices: Vec::new(),
@@ -118,6 +122,16 @@ impl Replaced {
     /// Whether all this is known of a storage in this epoch: one that has begun another may have lost something.
     pub(crate) fn is_of(&self, epoch: Epoch) -> bool {
         epoch == self.epoch
+    }
+
+    /// Returns how far back the memory is complete.
+    pub(crate) fn history(&self) -> Duration {
+        self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
+    }
+
+    /// Notes that requests up to now may have been applied without this replica.
+    pub(crate) fn restart_history(&mut self) {
+        self.complete_since = Instant::now();
     }
 
     /// Has the next batch store that this request was sent twice.
@@ -169,10 +183,11 @@ impl Replaced {
         }
 
         let is_full = self.generations.front().is_none_or(|latest| latest.len() >= self.most);
-        if is_full || self.since.elapsed() >= limits::REPLACED_LASTS / (GENERATIONS - 1) {
+        if is_full || self.began[0].elapsed() >= limits::REPLACED_LASTS / (GENERATIONS - 1) {
             self.generations.push_front(Names::default());
             self.generations.truncate(GENERATIONS as usize);
-            self.since = Instant::now();
+            self.began.push_front(Instant::now());
+            self.began.truncate(GENERATIONS as usize);
         }
 
         if let Some(latest) = self.generations.front_mut() {

@@ -39,7 +39,7 @@ impl Unread {
     /// Whether a batch may be decided by headers. It must be possible to decide it once more, so nothing may be
     /// remembered of the first time.
     pub(crate) fn is_allowed(ops: &[Op]) -> bool {
-        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..)))
+        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..) | Op::Accept(..)))
     }
 
     pub(crate) fn among(storage_keys: &[StorageKey], stored: &[Stored]) -> Self {
@@ -64,13 +64,15 @@ pub(crate) fn storage_keys(ops: &[Op], node: NodeId) -> Vec<StorageKey> {
     let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_keys).sum());
     for op in ops {
         let storage_key = match op {
-            Op::Mint(..) | Op::Apply(..) | Op::Hint(..) => {
+            Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Hint(..) => {
                 for (storage_key, hints) in op.kept() {
                     storage_keys.extend_from_slice(hints);
                     storage_keys.extend((!hint_record::is_all(storage_key)).then(|| storage_key.clone()));
                 }
                 continue;
             }
+            Op::CoverBallot(..) => continue,
+            Op::Prepare(storage_key, ..) => storage_key,
             Op::Forget(forget, _) => &forget.storage_key,
             Op::Reap(reap, _) => {
                 storage_keys.push(reap.frontier(node));

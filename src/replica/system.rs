@@ -75,6 +75,11 @@ pub(crate) fn floor_key(own: NodeId) -> StorageKey {
     storage_key(own, b"floor", b"")
 }
 
+/// Returns the key of the ceiling: a ballot at least as high as any that this node has promised.
+pub(crate) fn ceiling_key(own: NodeId) -> StorageKey {
+    storage_key(own, b"ceiling", b"")
+}
+
 /// Where the name of a request that was sent twice is kept: see [`sent_twice`](crate::replica::sent_twice).
 pub(crate) fn sent_twice_key(own: NodeId, number: u64) -> StorageKey {
     storage_key(own, SENT_TWICE, &number.to_be_bytes())
@@ -210,6 +215,7 @@ mod tests {
             frontier_key(own, PartitionId(17), "default"),
             lineage_key(own),
             floor_key(own),
+            ceiling_key(own),
             check_storage_key(own),
         ];
         let distinct: std::collections::BTreeSet<_> = places.iter().collect();

@@ -125,6 +125,7 @@ impl Bench {
             asked: &mut self.asked,
             forgotten: &mut self.forgotten,
             replaced: &self.replaced,
+            acceptor: &crate::replica::acceptor::Acceptor::new(0),
         };
         let plan = plan(ops, storage_keys, stored, &mut minter);
         if plan.lacks_values.is_empty() {

@@ -11,6 +11,7 @@ use crate::env::Env;
 use crate::hash::ClusterHash;
 use crate::limits;
 use crate::record;
+use crate::replica::acceptor::{Acceptor, BatchResult, CEILING_MARGIN};
 use crate::replica::asked::Asked;
 use crate::replica::batch::{self, Minter, Named, Outcome, Plan};
 use crate::replica::errors::{storage_error, write_error};
@@ -27,7 +28,7 @@ use crate::replica::{hint_record, stored, system};
 use crate::stats::{Call, Meters, Stage};
 use crate::store::{Engine, StorageKey, StoreError};
 use crate::types::{Epoch, NodeId};
-use crate::version::Clock;
+use crate::version::{Ballot, Clock};
 use crate::wire::rpc::ServeError;
 
 /// Bytes one storage batch may hold beyond its first operation.
@@ -60,7 +61,8 @@ pub(super) struct Writer {
     pub(super) asked: Asked,
     pub(super) forgotten: Forgotten,
     pub(super) replaced: Shared,
-    /// Whether the floor was read.
+    pub(super) acceptor: Arc<Acceptor>,
+    /// Whether the floor and the ceiling were read.
     pub(super) floor_known: bool,
     /// The epoch in which the names of requests that were sent twice were read.
     pub(super) names_read: Option<Epoch>,
@@ -74,6 +76,11 @@ impl Writer {
         // Others may ask for them before anything is written here.
         if let Err(error) = self.read_sent_twice(self.engine.epoch()).await {
             tracing::debug!(%error, "what was sent twice cannot be read yet: the first batch tries again");
+        }
+
+        // Reads need the ceiling, too.
+        if let Err(error) = self.read_floor().await {
+            tracing::debug!(%error, "failed to read the ballot ceiling; the first batch will retry");
         }
 
         while let Some(first) = next(&env, &mut inbox).await {
@@ -105,6 +112,12 @@ impl Writer {
             self.meters.epoch_retries.one();
         }
 
+        self.acceptor.end_batch(match &result {
+            Ok(Some(_)) => BatchResult::Stored,
+            Err(ServeError::Uncertain(_)) => BatchResult::Unknown,
+            Ok(None) | Err(_) => BatchResult::NotStored,
+        });
+
         // Also after a failure, which may have left them stored.
         let hints = ops.iter().flat_map(Op::kept).flat_map(|(_, hints)| hints);
         let targets: Vec<NodeId> = hints.filter_map(|hint| hint_record::target(&hint.key)).collect();
@@ -127,12 +140,14 @@ impl Writer {
     /// kept here: in a storage that went back it may be less, but there the epoch is another.
     async fn read_floor(&mut self) -> Result<bool, ServeError> {
         let epoch = self.engine.epoch();
-        let read = match self.engine.get_many(&[system::floor_key(self.node)]).await {
+        let mut read = match self.engine.get_many(&[system::floor_key(self.node), system::ceiling_key(self.node)]).await
+        {
             Err(StoreError::EpochChanged) => return Ok(false),
             read => read.map_err(|error| storage_error(&error))?,
         };
 
-        if let Some(stored) = read.into_iter().flatten().next() {
+        let ceiling = read.pop().flatten();
+        if let Some(stored) = read.pop().flatten() {
             match system::decode_floor(&self.hash, &stored) {
                 Some(floor) => self.forgotten.raise(floor),
                 None => {
@@ -144,6 +159,11 @@ impl Writer {
             }
         }
 
+        // Ballots start at the wall clock, so a ballot well ahead of it is the best substitute for a corrupt ceiling.
+        let substitute = || self.acceptor.highest().plus(1024 * CEILING_MARGIN);
+        let ceiling =
+            ceiling.map_or(Ballot::NONE, |stored| system::decode(&self.hash, &stored).unwrap_or_else(substitute));
+        self.acceptor.load(ceiling, epoch);
         self.floor_known = true;
         Ok(true)
     }
@@ -187,6 +207,9 @@ impl Writer {
             return Ok(None);
         }
 
+        // An earlier try of this batch was not stored.
+        self.acceptor.end_batch(BatchResult::NotStored);
+
         let storage_keys = stored::storage_keys(ops, self.node);
         let mut epoch = self.engine.epoch();
         let by_headers = Unread::is_allowed(ops);
@@ -226,6 +249,7 @@ impl Writer {
                 asked: &mut self.asked,
                 forgotten: &mut self.forgotten,
                 replaced: &replaced,
+                acceptor: &self.acceptor,
             };
             batch::plan(ops, storage_keys, stored, &mut minter)
         };
@@ -258,6 +282,9 @@ impl Writer {
             }
         }
 
+        if let Some(ceiling) = plan.ceiling {
+            self.acceptor.ceiling_stored(ceiling, epoch);
+        }
         self.remember(&mut plan);
         Ok(Some(plan))
     }
@@ -362,7 +389,11 @@ fn answer(ops: Vec<Op>, mut plan: Plan) {
                 drop(reply.send(Ok(mintings.collect())));
             }
             (Op::Apply(_, reply), Outcome::Merged(merged)) => drop(reply.send(Ok(merged))),
-            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply), Outcome::Done) => drop(reply.send(Ok(()))),
+            (Op::Prepare(_, _, reply), Outcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
+            (Op::Accept(_, reply), Outcome::Voted(votes)) => drop(reply.send(Ok(votes))),
+            (Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply), Outcome::Done) => {
+                drop(reply.send(Ok(())))
+            }
             (Op::Reap(_, reply) | Op::Forget(_, reply), Outcome::Reaped(done)) => drop(reply.send(Ok(done))),
             (op, _) => refuse(op, &ServeError::Internal("an operation has no outcome".to_owned())),
         }
@@ -380,6 +411,10 @@ fn refuse(op: Op, error: &ServeError) {
         Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Reap(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),
-        Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Prepare(_, _, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Accept(_, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Hint(_, _, reply) | Op::RemoveHint(_, reply) | Op::CoverBallot(_, reply) => {
+            drop(reply.send(Err(error.clone())))
+        }
     }
 }

@@ -304,6 +304,7 @@ impl CommandScope {
         let mut any_written = false;
         // Whether a failed attempt may have been applied.
         let mut retry = false;
+        let first_sent = Instant::now();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
         loop {
@@ -313,7 +314,7 @@ impl CommandScope {
             let put = PutRequest { namespace: namespace.clone(), items, w: self.standing.w, sloppy: None, retry };
 
             let mut errors = Vec::new();
-            match self.server.local.put(party, put, mode, deadline).await {
+            match self.server.local.put(party, put, mode, first_sent, deadline).await {
                 Ok(outcomes) => {
                     let mut outcomes = outcomes.into_iter();
                     pending.retain(|_| {

@@ -89,6 +89,10 @@ pub(crate) struct Meters {
     pub(crate) digest_mismatches: Counter,
     /// Writes that replace, and were written again since replicas held more than the coordinator.
     pub(crate) replaced_again: Counter,
+    pub(crate) consensus_operations: Counter,
+    pub(crate) consensus_fast_rounds: Counter,
+    pub(crate) consensus_full_rounds: Counter,
+    pub(crate) consensus_conflicts: Counter,
     pub(crate) read_repairs: Counter,
     pub(crate) hedges: Counter,
     pub(crate) stand_ins: Counter,
@@ -193,7 +197,7 @@ impl Meters {
     }
 
     /// The plain counters, each with the name it has in the status report and what it means.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 35] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 39] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -205,6 +209,10 @@ impl Meters {
                 "Overwrites written twice, since the coordinator had missed versions.",
                 &self.replaced_again,
             ),
+            ("consensus_operations", "Operations decided by this node's proposer.", &self.consensus_operations),
+            ("consensus_fast_rounds", "Proposals sent without a prepare phase.", &self.consensus_fast_rounds),
+            ("consensus_full_rounds", "Consensus rounds that needed a prepare phase.", &self.consensus_full_rounds),
+            ("consensus_conflicts", "Rounds lost to another proposer or a stale replica.", &self.consensus_conflicts),
             ("digest_mismatches", "Reads that met replicas in different states.", &self.digest_mismatches),
             ("read_repairs", "Replicas that reads brought up to date.", &self.read_repairs),
             ("hedges", "Reads sent to one more replica because another was slow.", &self.hedges),

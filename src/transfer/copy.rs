@@ -14,12 +14,15 @@ use crate::env::{at_once, pause};
 use crate::hash::ClusterHash;
 use crate::layout::Stage;
 use crate::limits;
+use crate::members::peers::CallOptions;
 use crate::repair::sync;
 use crate::transfer::Mover;
 use crate::transfer::ask_by_name;
 use crate::transfer::{idle_pause, news};
 use crate::types::{Copies, NodeId};
+use crate::version::Ballot;
 use crate::view::ClusterView;
+use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::sync::TreeId;
 
@@ -63,7 +66,15 @@ async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
     let left = gained.iter().filter(|want| !mover.ownership.copying.is_done(version, want.tree)).count();
     mover.ownership.copying.expect(left);
 
-    let ready = confirmed_owners(mover, view, &gained).await;
+    let mut ready = confirmed_owners(mover, view, &gained).await;
+    let promises = open_promises(mover, &mut ready).await;
+    for promises in promises {
+        if let Err(error) = mover.replica.inherit(promises).await {
+            tracing::warn!(%error, "failed to take over the promises of a previous owner; will retry");
+            return false;
+        }
+    }
+
     let one = async |want: Gained| {
         let done = fetch(mover, view, &want, &ready).await;
         if done {
@@ -182,6 +193,22 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) ->
         }
     }
     ready
+}
+
+/// Returns the open consensus promises of the owners, and removes the owners that do not report them. Every round from
+/// now on includes the next owners, so these are the only promises that they could miss.
+async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
+    let mut promises = Vec::new();
+    for owner in owners.clone() {
+        match base.peers.fence(owner, Ballot::NONE, CallOptions::itself(limits::FENCE_TIMEOUT)).await {
+            Ok(fenced) => promises.push(fenced),
+            Err(error) => {
+                tracing::debug!(node = %owner, error = error.why, "an owner did not report its promises");
+                owners.remove(&owner);
+            }
+        }
+    }
+    promises
 }
 
 /// Brings a tree together with enough of its owners.

@@ -77,6 +77,15 @@ impl Context {
         }
     }
 
+    /// Lowers the count of an actor to at most `count`.
+    pub(crate) fn limit(&mut self, actor: Actor, count: u64) {
+        match self.0.binary_search_by_key(&actor, |entry| entry.0) {
+            Ok(at) if count == 0 => drop(self.0.remove(at)),
+            Ok(at) => self.0[at].1 = self.0[at].1.min(count),
+            Err(_) => {}
+        }
+    }
+
     /// Marks as seen what `other` has seen.
     pub fn merge(&mut self, other: &Self) {
         for &(actor, counter) in &other.0 {

@@ -16,6 +16,11 @@ pub struct Actor {
     pub epoch: Epoch,
 }
 
+impl Actor {
+    /// The actor of all writes that are ordered by consensus. Its counters are ballots, and it sorts first.
+    pub const REGISTER: Self = Self { node: NodeId(0), epoch: Epoch(0) };
+}
+
 impl fmt::Display for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.node, self.epoch)

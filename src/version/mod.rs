@@ -10,6 +10,7 @@ mod context;
 mod dot;
 mod hlc;
 pub mod names;
+mod register;
 mod siblings;
 #[cfg(test)]
 mod tests;
@@ -17,4 +18,5 @@ mod tests;
 pub use context::{Causality, Context};
 pub use dot::{Actor, Dot, RequestId};
 pub use hlc::{Clock, Stamp};
+pub use register::{Ballot, NewValue};
 pub use siblings::{NewVersion, Put, Siblings, Version};

@@ -35,21 +35,43 @@ impl Version {
         self.value.is_some() && self.expires_at.is_none_or(|at| wall_ms < at)
     }
 
+    /// Checks whether the version was written through consensus. `version::register` describes its fields.
+    pub fn is_proposal(&self) -> bool {
+        self.dot.actor == Actor::REGISTER
+    }
+
+    /// Returns the requests that a proposal applies. An ordinary version has none.
+    pub fn own_requests(&self) -> &[RequestId] {
+        let count = if self.is_proposal() { usize::try_from(self.request.client).unwrap_or(usize::MAX) } else { 0 };
+        &self.supersedes[self.supersedes.len().saturating_sub(count)..]
+    }
+
+    /// Returns the requests that were certainly applied before this version.
+    fn earlier_requests(&self) -> &[RequestId] {
+        &self.supersedes[..self.supersedes.len() - self.own_requests().len()]
+    }
+
+    /// Returns the request that wrote the value. It stays the same when the value is proposed again.
+    pub fn origin(&self) -> RequestId {
+        self.own_requests().last().copied().unwrap_or(self.request)
+    }
+
     /// The later is the greater. Ties between stamps of two coordinators are broken by the dot, the same on every
     /// replica.
     fn age(&self) -> (Stamp, Dot) {
         (self.stamp, self.dot)
     }
 
-    /// Whether this one says that a request was superseded.
+    /// Checks whether this version lists a request as superseded. A proposal's own requests do not count: the proposal
+    /// may still lose, and must not take an acknowledged duplicate with it.
     fn replaced(&self, request: RequestId) -> bool {
-        self.request != request && names::include(&self.supersedes, request)
+        self.request != request && names::include(self.earlier_requests(), request)
     }
 
     /// Its request, with the note that it was sent twice where that is known.
     fn name(&self) -> RequestId {
         let name = self.request.sent_twice();
-        if self.supersedes.contains(&name) { name } else { self.request }
+        if self.supersedes.contains(&name) { name } else { self.origin() }
     }
 }
 
@@ -116,6 +138,11 @@ impl Siblings {
         valid.then_some(Self { context, versions })
     }
 
+    /// Like [`Self::from_parts`], for parts that are valid by construction.
+    pub(super) fn assemble(context: Context, versions: Vec<Version>) -> Self {
+        Self { context, versions }
+    }
+
     /// All writes that were seen, including those since superseded.
     pub fn context(&self) -> &Context {
         &self.context
@@ -148,9 +175,14 @@ impl Siblings {
     fn current(&self) -> impl Iterator<Item = &Version> {
         let rank = |version: &Version| (version.expires_at.unwrap_or(u64::MAX), version.dot);
         let is_first = move |version: &Version| {
-            !self.versions.iter().any(|twin| twin.request == version.request && rank(twin) < rank(version))
+            !self.versions.iter().any(|twin| twin.origin() == version.origin() && rank(twin) < rank(version))
         };
-        self.versions.iter().filter(move |version| self.successor(version.request).is_none() && is_first(version))
+        self.versions.iter().filter(move |version| !self.is_replaced(version) && is_first(version))
+    }
+
+    /// Checks whether another version lists this version's request as replaced.
+    fn is_replaced(&self, version: &Version) -> bool {
+        self.versions.iter().any(|other| other.dot != version.dot && other.replaced(version.origin()))
     }
 
     /// What a writer with this context has not seen, tombstones among it. A write that was coordinated twice has been
@@ -160,10 +192,10 @@ impl Siblings {
             .versions
             .iter()
             .filter(|version| seen.covers(version.dot))
-            .map(|version| version.request)
+            .map(Version::origin)
             .chain(after.iter().map(|name| name.plain()))
             .collect();
-        self.current().filter(move |version| !seen.covers(version.dot) && !known.contains(&version.request))
+        self.current().filter(move |version| !seen.covers(version.dot) && !known.contains(&version.origin()))
     }
 
     /// The writes that whoever reads this has seen: first what was superseded lately, then what is here, the latest
@@ -253,7 +285,7 @@ impl Siblings {
         loop {
             let (mut gone, kept): (Vec<Version>, Vec<Version>) = std::mem::take(&mut self.versions)
                 .into_iter()
-                .partition(|version| seen.covers(version.dot) || names::include(&requests, version.request));
+                .partition(|version| seen.covers(version.dot) || names::include(&requests, version.origin()));
             self.versions = kept;
 
             if gone.is_empty() {
@@ -347,11 +379,14 @@ impl Siblings {
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
         // A write that replaces all there is may have replaced its own twin.
         let gone = old.iter().filter(|version| !is_in(&self.versions, version.dot) && !self.holds(version.request));
+        // A proposal that is gone may have lost to a competitor. Only a later proposal can tell that it was applied.
+        let gone = gone.filter(|version| !version.is_proposal());
         let mut replaced: Vec<RequestId> = gone.map(|version| version.request).collect();
 
         for version in self.versions.iter().filter(|version| !is_in(old, version.dot)) {
-            for name in version.supersedes.iter().map(|name| name.plain()).filter(|name| *name != version.request) {
-                let was_known = old.iter().any(|old| names::include(&old.supersedes, name));
+            let earlier = version.earlier_requests().iter().map(|name| name.plain());
+            for name in earlier.filter(|name| *name != version.request) {
+                let was_known = old.iter().any(|old| names::include(old.earlier_requests(), name));
                 if !was_known && !replaced.contains(&name) {
                     replaced.push(name);
                 }
@@ -372,7 +407,8 @@ impl Siblings {
     /// Removes the versions whose requests were superseded under another of their dots: by what the others say, or as
     /// `replaced` knows. They stay seen, so that they go everywhere. Returns whether there were any.
     pub fn forget_replaced(&mut self, replaced: impl Fn(RequestId) -> bool) -> bool {
-        let is_replaced = |version: &&Version| self.successor(version.request).is_some() || replaced(version.request);
+        let is_replaced =
+            |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version.request);
         let gone: Vec<Dot> = self.versions.iter().filter(is_replaced).map(|version| version.dot).collect();
         !gone.is_empty() && self.forget(&gone)
     }
@@ -396,7 +432,9 @@ fn cover<'a>(versions: impl Iterator<Item = &'a Version>, these: impl Fn(&Versio
 /// The writes of these versions, without repetition: first those that they superseded, which matter less when there is
 /// no room for all, then their own.
 fn writes_of(versions: &[&Version]) -> Vec<RequestId> {
-    let before = versions.iter().flat_map(|version| version.supersedes.iter().copied());
+    // A proposal is represented by its origin alone, so that a context identifies exactly the value that was read.
+    let ordinary = versions.iter().filter(|version| !version.is_proposal());
+    let before = ordinary.flat_map(|version| version.supersedes.iter().copied());
     let mut writes = Vec::with_capacity(limits::SUPERSEDED_MAX + 1);
     before.chain(versions.iter().map(|version| version.name())).for_each(|name| names::add(&mut writes, name));
     writes

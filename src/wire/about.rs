@@ -2,6 +2,7 @@
 
 use crate::meter::labels;
 use crate::types::{Namespace, TraceId};
+use crate::wire::consensus::{Operation, Submission};
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};
 use crate::wire::tasks::TaskOrder;
@@ -24,6 +25,8 @@ labels! {
         FetchPage => "fetch_page",
         Reserve => "reserve",
         Release => "release",
+        Prepare => "prepare",
+        Fence => "fence",
         Log => "log",
         Gossip => "gossip",
         Members => "members",
@@ -118,6 +121,13 @@ impl Request {
             Self::FetchPage(_) => (1, Kind::FetchPage, ByReaping, Members, PAGE),
             Self::Reserve(_) => (1, Kind::Reserve, ByChanges, Members, 1),
             Self::Release { .. } => (1, Kind::Release, ByReaping, Members, 0),
+            Self::Retry(retry) => (3, Kind::Put, ByChanges, Granted, retry.put.items.len().max(1)),
+            Self::Submit(Submission { operation: Operation::Read, .. }) => (3, Kind::Get, ByChanges, Members, 1),
+            Self::Submit(_) => (3, Kind::Put, ByChanges, Members, 1),
+            Self::Prepare(_) => (3, Kind::Prepare, ByChanges, Members, 1),
+            Self::Accept(proposals) => (3, Kind::Apply, ByChanges, Members, proposals.len().max(1)),
+            Self::Confirm { keys, .. } => (3, Kind::Fetch, ByReaping, Members, keys.len().max(1)),
+            Self::Fence(_) => (3, Kind::Fence, ByReaping, Members, 0),
             Self::Gossip(_) => (1, Kind::Gossip, ByReaping, Members, 0),
             Self::SyncRoots(_) => (1, Kind::SyncRoots, ByReaping, Members, 0),
             Self::SyncSums(_) => (1, Kind::SyncSums, ByReaping, Members, 0),
@@ -144,6 +154,8 @@ impl Request {
     pub fn namespace(&self) -> Option<&Namespace> {
         match self {
             Self::Put(put) | Self::Set(put) | Self::Until(UntilRequest { put, .. }) => Some(&put.namespace),
+            Self::Retry(retry) => Some(&retry.put.namespace),
+            Self::Submit(submission) => Some(&submission.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
@@ -177,6 +189,7 @@ impl Reply {
             Self::Apply(outcomes) => first(outcomes),
             Self::Fetch(outcomes) => first(outcomes),
             Self::Replaced(outcomes) => first(outcomes),
+            Self::Votes(votes) => first(votes),
             // Named, so that a new reply with an outcome for each key is not taken for a success.
             Self::Scan(_)
             | Self::View(_)
@@ -199,6 +212,9 @@ impl Reply {
             | Self::Examined(_)
             | Self::Backup(_)
             | Self::Changes(_)
+            | Self::Prepared(_)
+            | Self::Applied(_)
+            | Self::Fenced(_)
             | Self::FetchPage { .. }
             | Self::Done
             | Self::Unchanged => None,

@@ -5,6 +5,7 @@ pub mod backup;
 pub mod blob;
 pub mod changes;
 pub mod command;
+pub mod consensus;
 pub mod examine;
 #[cfg(test)]
 mod golden;

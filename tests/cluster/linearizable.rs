@@ -284,25 +284,21 @@ async fn drive(finished: &Cell<bool>, mut rng: StdRng, mut step: impl AsyncFnMut
 }
 
 #[tokio::test]
-#[ignore = "conditional writes are not linearizable yet"]
 async fn three_embedded_nodes() {
     check_cluster("three_embedded_nodes", 3, "embedded", "siblings").await;
 }
 
 #[tokio::test]
-#[ignore = "conditional writes are not linearizable yet"]
 async fn five_embedded_nodes() {
     check_cluster("five_embedded_nodes", 5, "embedded", "last-write-wins").await;
 }
 
 #[tokio::test]
-#[ignore = "conditional writes are not linearizable yet"]
 async fn three_nodes_on_redis() {
     check_cluster("three_nodes_on_redis", 3, "redis", "last-write-wins").await;
 }
 
 #[tokio::test]
-#[ignore = "conditional writes are not linearizable yet"]
 async fn five_nodes_on_redis() {
     check_cluster("five_nodes_on_redis", 5, "redis", "siblings").await;
 }

@@ -118,7 +118,6 @@ fn resent_pipeline_applies_write_once() {
 
 /// A node is paused during an `INCR`, and the key is deleted through another node meanwhile.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn paused_increment_does_not_resurrect_deleted_key() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = &start(simulation, three_nodes()).await;
@@ -150,7 +149,6 @@ fn paused_increment_does_not_resurrect_deleted_key() {
 
 /// A node's disk stalls during an `INCR`, and the key is incremented through another node meanwhile.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn stalled_increment_does_not_undo_later_increments() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = &start(simulation, three_nodes()).await;
@@ -233,7 +231,6 @@ async fn race_conditional_puts(simulation: Simulation, last_wins: bool, if_curre
 }
 
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn only_one_conditional_put_succeeds() {
     for (last_wins, if_current) in [(false, false), (false, true), (true, false), (true, true)] {
         simulate(1, 0.0, move |simulation| race_conditional_puts(simulation, last_wins, if_current));
@@ -242,7 +239,6 @@ fn only_one_conditional_put_succeeds() {
 
 /// One owner misses the `DEL` of a lock and another goes down, so the remaining majority includes the stale owner.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn stale_owner_does_not_deny_free_lock() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, three_nodes()).await;
@@ -263,7 +259,6 @@ fn stale_owner_does_not_deny_free_lock() {
 
 /// A `SET` arrives at every step of an `EXPIRE` or `INCR` on another node. All nodes are healthy.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn set_survives_concurrent_read_modify_write() {
     for (template, last_wins) in
         [("EXPIRE $k 1000", false), ("INCR $k", false), ("EXPIRE $k 1000", true), ("INCR $k", true)]
@@ -329,7 +324,6 @@ fn retried_mset_is_applied_once() {
 
 /// Two of five nodes are cut off. For some keys, both are fallback nodes that have never held the key.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn empty_fallback_nodes_do_not_prove_absence() {
     const KEYS: u64 = 100;
     simulate(1, 0.0, |simulation| async move {
@@ -376,7 +370,6 @@ fn invalid_key_rejects_whole_command() {
 
 /// Two `SET` commands race, and the one that wins has a TTL.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn replaced_value_stays_replaced_after_winner_expires() {
     for last_wins in [false, true] {
         simulate(1, 0.0, move |simulation| async move {

@@ -199,7 +199,7 @@ async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, u
         }
         holders
     };
-    let options = GetOptions { r: Some(Consistency::Count(2)), strict, ..GetOptions::default() };
+    let options = GetOptions { r: Some(Consistency::All), strict, ..GetOptions::default() };
     let found = client.get_with("key", options).await.unwrap();
     assert_eq!(found.siblings.len(), 1);
     let at_once = holders().await;
@@ -211,5 +211,5 @@ async fn holders_after_a_read(simulation: Simulation, strict: bool) -> (usize, u
 fn a_strict_read_is_answered_once_those_it_read_from_hold_what_it_returns() {
     let (strict, _) = simulate(1, 0.0, |simulation| holders_after_a_read(simulation, true));
     let (at_once, afterwards) = simulate(1, 0.0, |simulation| holders_after_a_read(simulation, false));
-    assert!(strict == 2 && at_once == 1 && afterwards > 1, "{strict} {at_once} {afterwards}");
+    assert!(strict == 3 && at_once == 1 && afterwards > 1, "{strict} {at_once} {afterwards}");
 }

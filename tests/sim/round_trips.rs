@@ -40,7 +40,6 @@ async fn measure(cluster: &Cluster, template: &str, expected: &Reply) -> f64 {
 }
 
 #[test]
-#[ignore = "read-modify-write commands still take three round trips"]
 fn commands_take_few_round_trips() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;
@@ -66,7 +65,6 @@ fn commands_take_few_round_trips() {
 }
 
 #[test]
-#[ignore = "increments of one key are not batched yet"]
 fn hot_counter_is_fast() {
     const CONNECTIONS: usize = 20;
     simulate(1, 0.0, |simulation| async move {

@@ -36,7 +36,7 @@ fn a_put_keeps_its_own_deadline_whether_the_disk_or_the_replicas_are_slow() {
 
             let began = Instant::now();
             let set = async |key: &'static str, timeout| {
-                (client.set_with(key, "value", SetOptions::default().timeout(timeout)).await, began.elapsed())
+                (client.put(key, "value", SetOptions::default().timeout(timeout).into()).await, began.elapsed())
             };
             let (hurried, patient) = join(set("hurried", SHORT), set("patient", 20 * HELD)).await;
 

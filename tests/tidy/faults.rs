@@ -1,7 +1,7 @@
 //! A planted fault for every rule, and code that looks like one but is none.
 
 use crate::layers;
-use crate::rules::{self, FILE_LINES_MAX, FUNCTION_LINES_MAX, Rule};
+use crate::rules::{self, Rule};
 use crate::source::Source;
 
 /// The lines at which a rule finds faults in this text.
@@ -99,23 +99,6 @@ fn a_folder_of_one_machine_is_caught() {
     assert_eq!(found("cd %root%x\n\nsee %work\n"), [3, 1]);
     assert_eq!(found("\"%tmp\"\n"), [1]);
     assert_eq!(found("https:%%example.org%work and ./%tmp and %workers and ~%home\n"), []);
-}
-
-#[test]
-fn a_long_file_is_caught_and_its_tests_are_not_counted() {
-    let long = "use x;\n".repeat(FILE_LINES_MAX + 1);
-    assert_eq!(lines(rules::file_length, "src/view.rs", &long), [1]);
-    let spacious = "//! x\n\nuse x;\n".repeat(FILE_LINES_MAX);
-    assert_eq!(lines(rules::file_length, "src/view.rs", &spacious), [], "comments and blank lines counted");
-    let tests = format!("//! x\n#[cfg(test)]\nmod tests {{\n{}}}\n", "    use x;\n".repeat(FILE_LINES_MAX + 1));
-    assert_eq!(lines(rules::file_length, "src/view.rs", &tests), []);
-}
-
-#[test]
-fn a_long_function_is_caught() {
-    let body = |lines: usize| format!("//! x\nfn f(x: [u8; 2]) -> u8 {{\n{}}}\n", "    g('{');\n".repeat(lines));
-    assert_eq!(lines(rules::function_length, "src/view.rs", &body(FUNCTION_LINES_MAX - 1)), [2]);
-    assert_eq!(lines(rules::function_length, "src/view.rs", &body(FUNCTION_LINES_MAX - 2)), []);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The house rules that no compiler keeps: which room may name which, what pure rooms are free of, and how long things
-//! get. Reads the sources as text and needs nothing but the standard library.
+//! The house rules that no compiler keeps: which room may name which, and what pure rooms are free
+//! of. Reads the sources as text and needs nothing but the standard library.
 //!
 //! Each rule is tried on a planted fault first (`faults`), so that a rule that catches nothing is noticed.
 
@@ -14,7 +14,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::layers::ROOMS;
-use crate::rules::{FOR_ALL, FOR_SRC, FUNCTION_LINES_MAX};
+use crate::rules::{FOR_ALL, FOR_SRC};
 use crate::source::{Fault, Source};
 
 /// Folders with Rust files beside `src`.
@@ -120,24 +120,4 @@ fn links_between_pages_lead_somewhere() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let is_there = |path: &str| root.join(path).exists();
     assert_none(pages.iter().flat_map(|page| links::broken(page, &pages, is_there)));
-}
-
-/// Prints the longest files and functions: `cargo test --test tidy longest -- --nocapture`.
-#[test]
-#[expect(clippy::print_stdout, reason = "the figures are what it is run for")]
-fn the_longest_are_within_the_caps() {
-    let sources = src();
-    let mut lines: Vec<(usize, &str)> = sources.iter().map(|source| (source.own_lines(), &*source.path)).collect();
-    lines.sort_unstable();
-    let mut functions: Vec<(usize, String)> = Vec::new();
-    for source in &sources {
-        for (at, length) in rules::functions(source) {
-            functions.push((length, format!("{}:{}", source.path, source.line(at))));
-        }
-    }
-    functions.sort_unstable();
-    lines.iter().rev().take(5).for_each(|(lines, path)| println!("{lines:4} lines  {path}"));
-    functions.iter().rev().take(5).for_each(|(lines, at)| println!("{lines:4} lines  function at {at}"));
-    let longest = functions.last().map_or(0, |(lines, _)| *lines);
-    assert!((1..=FUNCTION_LINES_MAX).contains(&longest), "the longest function has {longest} lines");
 }

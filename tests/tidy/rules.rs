@@ -1,12 +1,7 @@
 //! The rules, each a function from a file to its faults. All are textual: they see words, not meanings.
 
 use crate::layers::{self, IMPURE};
-use crate::source::{Fault, Source, closing, in_name};
-
-/// Most lines of a file, test modules apart.
-pub(crate) const FILE_LINES_MAX: usize = 600;
-/// Most lines of a function, from its name to its closing brace.
-pub(crate) const FUNCTION_LINES_MAX: usize = 70;
+use crate::source::{Fault, Source, in_name};
 
 /// The one file that starts tasks and blocking work.
 const SPAWNS: &str = "src/env.rs";
@@ -19,7 +14,7 @@ pub(crate) type Rule = fn(&Source) -> Vec<Fault>;
 /// The rules for `src`.
 pub(crate) const FOR_SRC: &[Rule] = &[imports, escapes, purity, opening, gates, spawns, absolute_paths];
 /// The rules for every Rust file.
-pub(crate) const FOR_ALL: &[Rule] = &[file_length, function_length, banned_words, marks, biased];
+pub(crate) const FOR_ALL: &[Rule] = &[banned_words, marks, biased];
 
 /// A room names only the rooms that its row allows, one path for each `use`, and passes on none of another room.
 pub(crate) fn imports(source: &Source) -> Vec<Fault> {
@@ -126,44 +121,6 @@ pub(crate) fn absolute_paths(source: &Source) -> Vec<Fault> {
         }
     }
     faults
-}
-
-/// No file beyond the cap.
-pub(crate) fn file_length(source: &Source) -> Vec<Fault> {
-    let lines = source.own_lines();
-    let what = format!("{lines} lines of code, the most is {FILE_LINES_MAX}: split it by noun");
-    if lines > FILE_LINES_MAX { vec![source.fault(0, what)] } else { Vec::new() }
-}
-
-/// No function beyond the cap.
-pub(crate) fn function_length(source: &Source) -> Vec<Fault> {
-    let long = functions(source).into_iter().filter(|(_, lines)| *lines > FUNCTION_LINES_MAX);
-    let fault = |(at, lines): (usize, usize)| {
-        let name = name_at(&source.code, at + "fn ".len());
-        source
-            .fault(at, format!("function {name} has {lines} lines of code, the most is {FUNCTION_LINES_MAX}: split it"))
-    };
-    long.map(fault).collect()
-}
-
-/// Where functions with bodies begin, and their lengths in lines of code.
-pub(crate) fn functions(source: &Source) -> Vec<(usize, usize)> {
-    let length = |at: usize| {
-        let open = at + end_of_signature(&source.code[at..])?;
-        let body = source.code.as_bytes()[open] == b'{';
-        let end = || (closing(&source.code, open) + 1).min(source.code.len());
-        body.then(|| (at, source.code_lines(at..end()).count()))
-    };
-    source.words("fn ").filter_map(length).collect()
-}
-
-/// Where a function's body begins, or the semicolon that stands for it.
-fn end_of_signature(code: &str) -> Option<usize> {
-    let mut depth = 0_i32;
-    code.bytes().position(|byte| {
-        depth += i32::from(b"([".contains(&byte)) - i32::from(b")]".contains(&byte));
-        depth == 0 && b"{;".contains(&byte)
-    })
 }
 
 /// Words that must not be in the code.

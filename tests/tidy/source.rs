@@ -74,23 +74,6 @@ impl Source {
         self.all_test || self.tests.iter().any(|range| range.contains(&at))
     }
 
-    /// Lines of code outside of test modules.
-    pub(crate) fn own_lines(&self) -> usize {
-        let is_own = |at| self.all_test || !self.is_test(at);
-        self.code_lines(0..self.code.len()).filter(|at| is_own(*at)).count()
-    }
-
-    /// Where lines begin that hold code. Blank lines and comments cost nothing: they are there for whoever reads.
-    pub(crate) fn code_lines(&self, range: Range<usize>) -> impl Iterator<Item = usize> + '_ {
-        let mut next = range.start;
-        let lines = self.code[range].split_inclusive('\n').map(move |line| {
-            let at = next;
-            next += line.len();
-            (at, line)
-        });
-        lines.filter(|(_, line)| !line.trim().is_empty()).map(|(at, _)| at)
-    }
-
     /// Where this appears in the code as words of their own: not inside a longer name or path.
     pub(crate) fn words<'a>(&'a self, word: &'a str) -> impl Iterator<Item = usize> + 'a {
         let code = self.code.as_bytes();

@@ -126,7 +126,7 @@ impl Asker<'_> {
             keys.drain(..found.len());
             records.extend(found.into_iter().map(|fetched| match fetched {
                 Fetched::Record(record) => Some(record),
-                Fetched::Missing | Fetched::Digest(_) => None,
+                Fetched::Missing | Fetched::Digest(_) | Fetched::Unconfirmed => None,
             }));
         }
         Ok(records)

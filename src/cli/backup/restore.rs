@@ -32,6 +32,7 @@ use crate::record;
 use crate::store;
 use crate::types::Consistency;
 use crate::types::Namespace;
+use crate::version::Ballot;
 use crate::wire::backup::BackupReply;
 use crate::wire::backup::BackupRequest;
 use crate::wire::backup::MergeRequest;
@@ -217,7 +218,7 @@ impl Bringing<'_> {
         let to = self.to;
         let wanted = self.wanted.clone();
         let mut waiting = None;
-        let batches = std::iter::from_fn(|| next(source, &wanted, &to, &mut waiting).transpose());
+        let batches = std::iter::from_fn(|| next(source, &wanted, &to, returns, &mut waiting).transpose());
         let sent = stream::iter(batches.enumerate()).map(|(turn, batch)| async move {
             let Batch { namespace, items, last, bytes } = batch?;
             let keys = u64::try_from(items.len())?;
@@ -285,6 +286,7 @@ fn next(
     source: &mut Source,
     wanted: &Wanted,
     to: &ClusterHash,
+    returns: bool,
     waiting: &mut Option<(Position, Bytes)>,
 ) -> anyhow::Result<Option<Batch>> {
     let mut batch: Option<Batch> = None;
@@ -294,7 +296,13 @@ fn next(
             None => {
                 let Some(saved) = source.next_record(|position| wanted.has(position))? else { return Ok(batch) };
                 let Saved { position, stored, record, state } = saved;
-                (position, if source.hash == *to { record } else { record::encode(to, &stored, &state) })
+                if !returns && state.ballot() > Ballot::NONE {
+                    let lineage = source.about.lineages.first().map_or("", String::as_str);
+                    let origin = source.hash.checksum(lineage.as_bytes(), &[]);
+                    (position, record::encode(to, &stored, &state.imported_from(origin)))
+                } else {
+                    (position, if source.hash == *to { record } else { record::encode(to, &stored, &state) })
+                }
             }
         };
         let fits = batch.as_ref().is_none_or(|batch| {

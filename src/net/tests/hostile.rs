@@ -154,7 +154,7 @@ async fn peers_that_share_no_protocol_version_refuse_each_other() {
 
 #[test]
 fn nodes_that_share_a_connection_speak_the_newest_protocol() {
-    assert!(crate::net::tls::DUPLEX.ends_with(format!("/{}", crate::net::newest_protocol()).as_bytes()));
+    assert!(crate::net::tls::DUPLEX[0].ends_with(format!("/{}", crate::net::newest_protocol()).as_bytes()));
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@
 //! since comes by itself, as to every owner. That both sides are found equal is not waited for; beside many writes they
 //! hardly ever are at the same moment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::base::Base;
-use crate::env::join_all;
 use crate::env::{at_once, pause, resting};
 use crate::limits;
 use crate::members::peers::CallOptions;
@@ -25,9 +24,10 @@ use crate::members::peers::Peers;
 use crate::merkle::Leaves;
 use crate::record;
 use crate::repair::Repairer;
-use crate::repair::recovery::{TICK, decide, lost_hints};
+use crate::repair::recovery::pairs::{FILLED_AT_ONCE, Pair, co_owners, equal, pairs};
+use crate::repair::recovery::{TICK, decide, lost_hints, settle};
 use crate::repair::sync::records::{Found, Range, walk};
-use crate::repair::sync::{self, Descended, descend, fill};
+use crate::repair::sync::{Descended, descend, fill};
 use crate::replica::Replica;
 use crate::replica::places::Owners;
 use crate::types::NodeId;
@@ -44,11 +44,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const CHECKED_AT_ONCE: usize = 128;
 /// Trees that are walked at the same time, since something of them was dropped.
 const WALKED_AT_ONCE: usize = 16;
-/// Trees that are brought together at the same time.
-const FILLED_AT_ONCE: usize = 16;
-
-/// A tree and another owner of it.
-type Pair = (TreeId, NodeId);
 
 /// Catches up, whenever there is a reason to.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -67,6 +62,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
         check_all(repairer, began, start_id).await?;
+        fence(repairer, began, start_id).await?;
         fill_all(repairer, began, start_id).await?;
         // Owners may have changed meanwhile.
         if unchecked(repairer, start_id).await?.is_empty() {
@@ -79,6 +75,20 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         tracing::info!(took = ?began.elapsed(), "this node has caught up and answers reads");
     }
     Ok(())
+}
+
+/// Ends the consensus rounds in which this node may have cast a vote that it has lost.
+async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String> {
+    loop {
+        check_same_start(&base.replica, start_id)?;
+        let is_awaited = |owner: &NodeId| base.peer(*owner).is_connected() || began.elapsed() < GRACE;
+        let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
+        match settle::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
+            Ok(()) => return Ok(()),
+            Err(reason) => tracing::debug!(reason, "failed to fence ballots at the other owners; will retry"),
+        }
+        pause(TICK / 5).await;
+    }
 }
 
 /// Refuses to go on with what was begun before the storage was lost once more.
@@ -182,36 +192,6 @@ async fn fill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         }
         pause(TICK / 5).await;
     }
-}
-
-/// The pairs that are equal already.
-async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
-    let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
-    pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));
-    let asked = by_peer.iter().map(|(peer, trees)| async {
-        let equal = sync::equal(repairer, *peer, trees).await;
-        equal.into_iter().map(|tree| (tree, *peer)).collect::<Vec<Pair>>()
-    });
-    join_all(asked).await.into_iter().flatten().collect()
-}
-
-/// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of
-/// them share the work.
-fn pairs(base: &Base) -> Vec<Pair> {
-    let view = base.view();
-    let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
-    let trees = rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies }));
-
-    let pairs = trees.flat_map(|tree| co_owners(base, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
-    let mut pairs: Vec<((usize, NodeId), TreeId)> = pairs.collect();
-    pairs.sort_unstable_by_key(|((rank, _), tree)| (*rank, *tree));
-    pairs.into_iter().map(|((_, peer), tree)| (tree, peer)).collect()
-}
-
-/// The owners of a tree beside this node.
-fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
-    let view = base.view();
-    Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
 }
 
 /// The trees that are not checked yet: those that this node owns, and those it holds something of for others.

@@ -12,6 +12,8 @@ pub(super) mod catch_up;
 pub(super) mod decide;
 mod last_seen_writes;
 mod lost_hints;
+mod pairs;
+pub(super) mod settle;
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

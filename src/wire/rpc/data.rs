@@ -37,6 +37,19 @@ pub struct UntilRequest {
     pub expires_at: Option<u64>,
 }
 
+/// A write that its client sends again.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RetryRequest {
+    /// The write.
+    pub put: PutRequest,
+    /// Whether it is a [`Request::Set`] rather than a [`Request::Put`].
+    pub replaces: bool,
+    /// The expiry as in [`WriteMode::until`].
+    pub until: Option<Option<u64>>,
+    /// The time since the first copy was sent. Owners must remember that far back to rule out that it was applied.
+    pub age_ms: u64,
+}
+
 /// In which way keys are written: which of three requests it takes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteMode {
@@ -54,6 +67,20 @@ impl WriteMode {
             Self { replaces: true, until: None } => Request::Set(put),
             Self { replaces: false, until: None } => Request::Put(put),
         }
+    }
+}
+
+impl Request {
+    /// Adds the time since its first copy was sent to a write. Other requests are returned unchanged.
+    #[must_use]
+    pub fn into_retry(self, age_ms: u64) -> Self {
+        let (put, replaces, until) = match self {
+            Self::Put(put) => (put, false, None),
+            Self::Set(put) => (put, true, None),
+            Self::Until(UntilRequest { put, replaces, expires_at }) => (put, replaces, Some(expires_at)),
+            other => return other,
+        };
+        Self::Retry(RetryRequest { put, replaces, until, age_ms })
     }
 }
 

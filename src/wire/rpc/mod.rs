@@ -12,10 +12,11 @@ mod replica;
 use serde::{Deserialize, Serialize};
 
 use crate::types::TraceId;
-use crate::version::{Context, RequestId};
+use crate::version::{Ballot, Context, RequestId};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesDone, ChangesRequest};
+use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 use crate::wire::examine::{ExamineRequest, Examined};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -28,8 +29,8 @@ use crate::wire::tasks::{TasksReport, TasksRequest};
 
 pub use cluster::{ClusterInfo, MemberInfo};
 pub use data::{
-    GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, ScanCursor, ScanDone, ScanRequest, SiblingInfo,
-    UntilRequest, WriteMode,
+    GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, RetryRequest, ScanCursor, ScanDone, ScanRequest,
+    SiblingInfo, UntilRequest, WriteMode,
 };
 pub use error::{QuorumError, ServeError, Verb, check_key, check_value};
 pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
@@ -80,9 +81,9 @@ pub enum Request {
     },
     /// Peers only: a page of one partition as this replica holds it.
     FetchPage(PageRequest),
-    /// Peers only: reserve a key for a conditional write, if its condition holds here.
+    /// Peers only: how releases before protocol 3 began a conditional write. It is always refused.
     Reserve(ReserveRequest),
-    /// Peers only: a reservation is not needed any more.
+    /// Peers only: how those releases cancelled a reservation. It is ignored.
     Release {
         /// The key.
         slot: StorageKeyRef,
@@ -150,6 +151,24 @@ pub enum Request {
     /// Protocol 2, peers only: digests of records that are asked for at the same time for several requests, each with
     /// the number of its own. [`Reply::Fetch`] answers it.
     Digests(Vec<(TraceId, StorageKeyRef)>),
+    /// Protocol 3, peers only: phase 1 of a consensus round.
+    Prepare(Prepare),
+    /// Protocol 3, peers only: phase 2, for several keys at once, each with the trace ID of its request.
+    Accept(Vec<(TraceId, Accept)>),
+    /// Protocol 3, peers only: like [`Request::Fetch`], but a record that the replica does not confirm is reported as
+    /// [`Fetched::Unconfirmed`].
+    Confirm {
+        /// The keys, each with the trace ID of its request.
+        keys: Vec<(TraceId, StorageKeyRef)>,
+        /// Whether only the digests are wanted.
+        digest_only: bool,
+    },
+    /// Protocol 3, peers only: run an operation on this node's proposer.
+    Submit(Submission),
+    /// Protocol 3, peers only: reject all ballots up to this one.
+    Fence(Ballot),
+    /// Protocol 3: a [`Request::Put`] or [`Request::Set`] that is sent again.
+    Retry(RetryRequest),
 }
 
 /// What a node answers.
@@ -219,6 +238,14 @@ pub enum Reply {
     Backup(BackupReply),
     /// What has changed.
     Changes(Box<ChangesDone>),
+    /// The vote on a prepare.
+    Prepared(Prepared),
+    /// One vote for each proposal, in order.
+    Votes(Vec<Result<Vote, ServeError>>),
+    /// The result of a submitted operation.
+    Applied(Applied),
+    /// The fence is in place.
+    Fenced(Fenced),
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What coordinators ask of replicas: to keep, reserve and hand out records. Knows nothing of what records mean.
+//! What coordinators ask of replicas: to store and return records. Knows nothing of what records mean.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,11 +24,11 @@ pub struct ReplicaWrite {
     pub record: Blob,
     /// The owners for whom the receiver stands in; it keeps a hint for each.
     pub hints: Vec<NodeId>,
-    /// The reservation without which it must not be written.
+    /// Set by releases before protocol 3 for a conditional write. Such a write is refused.
     pub reservation: Option<u64>,
 }
 
-/// A key that is to be reserved for a conditional write.
+/// The reservation request of releases before protocol 3. It is decoded only to be refused.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The key.
@@ -67,4 +67,6 @@ pub enum Fetched {
     Record(Blob),
     /// The record's digest.
     Digest(u64),
+    /// The replica does not confirm its record. Sent only in reply to `Request::Confirm`.
+    Unconfirmed,
 }

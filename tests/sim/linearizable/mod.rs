@@ -400,14 +400,12 @@ fn run_seeds(first: u64, sloppy: bool) {
 }
 
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn all_commands_with_strict_quorums() {
     run_seeds(1, false);
 }
 
 /// Plain reads and writes may use fallback nodes here, so only read-modify-write commands and strict reads are sent.
 #[test]
-#[ignore = "conditional writes are not linearizable yet"]
 fn conditional_commands_with_sloppy_quorums() {
     run_seeds(1, true);
 }

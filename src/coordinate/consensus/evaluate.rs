@@ -1,0 +1,313 @@
+//! Applies a batch of operations to the state of a key. This is a pure function, which a proposer may run several times.
+
+use bytes::Bytes;
+
+use crate::env::millis;
+use crate::limits;
+use crate::types::{Condition, ConflictPolicy, NamespacePolicy};
+use crate::version::{Ballot, Context, NewValue, RequestId, Siblings, names};
+use crate::wire::command::{Change, Effect, Entry, Expiry, Inputs, Interpreter};
+use crate::wire::consensus::{Operation, Write};
+use crate::wire::rpc::{self, KeyContext, ServeError};
+
+/// The inputs besides the state and the operations.
+#[derive(Clone, Copy)]
+pub(super) struct Environment<'a> {
+    pub(super) policy: &'a NamespacePolicy,
+    pub(super) interpreter: Option<Interpreter>,
+    pub(super) now_ms: u64,
+    /// A new ID for the proposal. It also seeds commands that choose at random.
+    pub(super) id: RequestId,
+}
+
+/// Whether a write was applied before this batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum History {
+    New,
+    Applied,
+    /// The owners do not remember far enough back.
+    Unknown,
+}
+
+/// The result of one operation, which holds once the evaluation is chosen.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Outcome {
+    /// Reads are ordered after all writes of their batch, so they return the chosen record.
+    Read,
+    Written(RequestId),
+    Replied(Bytes),
+    Failed(ServeError),
+}
+
+/// The result of a batch.
+#[derive(Debug)]
+pub(super) struct Evaluation {
+    /// The outcomes of the first operations, at least one. The others did not fit into the proposal.
+    pub(super) outcomes: Vec<Outcome>,
+    /// The new value, unless the batch changes nothing.
+    pub(super) new: Option<NewValue>,
+    /// The ID that shows later whether this evaluation was applied.
+    pub(super) id: RequestId,
+}
+
+/// Applies the operations to `base` in order.
+pub(super) fn evaluate<'a>(
+    base: &Siblings,
+    operations: impl Iterator<Item = (&'a Operation, History)>,
+    environment: Environment<'_>,
+) -> Evaluation {
+    let mut batch = Batch { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
+    let mut outcomes = Vec::with_capacity(operations.size_hint().0);
+    // Whether the previous operation was an overwrite that nobody can have observed yet.
+    let mut follows_overwrite = false;
+
+    for (operation, history) in operations {
+        let outcome = match operation {
+            Operation::Read => Outcome::Read,
+            Operation::Command(command) => {
+                follows_overwrite = false;
+                batch.command(&command.0, outcomes.len())
+            }
+            Operation::Write(write) => match batch.without_effect(write, history) {
+                Some(outcome) => {
+                    follows_overwrite = false;
+                    outcome
+                }
+                None => {
+                    if follows_overwrite && write.condition.is_none() {
+                        // A value that is overwritten unseen needs no ID: applying a copy of it later is the first time
+                        // that it has an effect. This lets any number of overwrites share a round.
+                        batch.requests.pop();
+                    } else if batch.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
+                        break;
+                    }
+                    follows_overwrite = write.condition.is_none() && !write.retry;
+                    batch.write(write)
+                }
+            },
+        };
+        outcomes.push(outcome);
+    }
+    batch.finish(outcomes)
+}
+
+struct Batch<'a> {
+    base: &'a Siblings,
+    environment: Environment<'a>,
+    /// The latest change of the batch.
+    written: Option<Written>,
+    /// The IDs of the writes that the batch applies.
+    requests: Vec<RequestId>,
+    seen: Context,
+}
+
+struct Written {
+    /// `None` if the key is deleted.
+    entry: Option<Entry>,
+    is_by_command: bool,
+}
+
+impl Batch<'_> {
+    /// Returns the key's live value. Of several siblings the newest counts, even if it is deleted or expired.
+    fn current(&self) -> Option<Entry> {
+        let now_ms = self.environment.now_ms;
+        match &self.written {
+            Some(written) => written.entry.clone().filter(|entry| entry.expires_at.is_none_or(|at| now_ms < at)),
+            None => {
+                let version = self.base.latest(now_ms)?;
+                Some(Entry { value: version.value.clone()?, expires_at: version.expires_at })
+            }
+        }
+    }
+
+    /// Returns the outcome of a write that must not be applied now.
+    fn without_effect(&self, write: &Write, history: History) -> Option<Outcome> {
+        if history == History::Applied || self.requests.contains(&write.request) {
+            return Some(Outcome::Written(write.request));
+        }
+        if history == History::Unknown {
+            let text = "the owners have restarted and cannot tell whether an earlier copy of the write was applied";
+            return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
+        }
+
+        let text = match write.condition? {
+            Condition::IfAbsent if self.exists(write) => "the key exists: the write was to be done only if it does not",
+            Condition::IfCurrent if !self.is_current(&write.context) => {
+                "the key was written since it was read: read it again"
+            }
+            Condition::IfAbsent | Condition::IfCurrent => return None,
+        };
+        Some(Outcome::Failed(ServeError::Condition(text.to_owned())))
+    }
+
+    fn exists(&self, write: &Write) -> bool {
+        let last_wins = self.environment.policy.conflict == ConflictPolicy::LastWriteWins;
+        if self.written.is_some() || write.sees_newest_only || last_wins {
+            return self.current().is_some();
+        }
+        self.base.live(self.environment.now_ms).next().is_some()
+    }
+
+    /// Checks whether the key is unchanged since the read that returned this context.
+    fn is_current(&self, read: &KeyContext) -> bool {
+        if self.written.is_some() {
+            return false;
+        }
+        if self.base.versions().is_empty() {
+            // If the reader saw any write, the key may have been deleted since and its tombstone dropped.
+            return read.wrote.is_empty();
+        }
+
+        // A ballot covers all lower ones, but the reader may have seen a proposal that lost. So a proposal must match
+        // exactly: by its ballot, or by its origin if it was proposed again since.
+        let ballot = Ballot::of(&read.context);
+        let has_proposal = self.base.proposal().is_none_or(|proposal| {
+            proposal.dot == ballot.dot()
+                || ballot < self.base.ballot() && names::include(&read.wrote, proposal.origin())
+        });
+        has_proposal && self.base.unseen(&read.context, &read.wrote).all(|version| version.is_proposal())
+    }
+
+    fn write(&mut self, write: &Write) -> Outcome {
+        let entry = write.value.as_ref().map(|value| Entry { value: value.0.clone(), expires_at: write.expires_at });
+        self.written = Some(Written { entry, is_by_command: false });
+        self.requests.push(write.request);
+        self.seen.merge(&write.context.context);
+        Outcome::Written(write.request)
+    }
+
+    fn command(&mut self, command: &Bytes, index: usize) -> Outcome {
+        let Environment { policy, interpreter, now_ms, id } = self.environment;
+        let Some(interpret) = interpreter else {
+            return Outcome::Failed(ServeError::Unavailable("this node cannot run commands yet".to_owned()));
+        };
+
+        let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
+        let Effect { change, reply } = interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed });
+        let entry = match change {
+            Change::Keep => return Outcome::Replied(reply),
+            Change::Delete => None,
+            Change::Put { value, expiry } => {
+                if let Err(error) = rpc::check_value(value.len()) {
+                    return Outcome::Failed(error);
+                }
+                let expires_at = match expiry {
+                    Expiry::NamespaceDefault => policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl))),
+                    Expiry::At(at) => Some(at),
+                    Expiry::Never => None,
+                };
+                Some(Entry { value, expires_at })
+            }
+        };
+        self.written = Some(Written { entry, is_by_command: true });
+        Outcome::Replied(reply)
+    }
+
+    fn finish(self, outcomes: Vec<Outcome>) -> Evaluation {
+        let Self { environment, written, mut requests, seen, .. } = self;
+        let mut id = environment.id;
+        let Some(Written { entry, is_by_command }) = written else { return Evaluation { outcomes, new: None, id } };
+
+        // The last ID must be that of the operation that wrote the value.
+        match requests[..] {
+            _ if is_by_command => requests.push(id),
+            // It does not matter which copy of a single write was applied.
+            [only] if outcomes.len() == 1 => id = only,
+            _ => requests.insert(0, id),
+        }
+        let expires_at = entry.as_ref().and_then(|entry| entry.expires_at);
+        let new = NewValue { value: entry.map(|entry| entry.value), expires_at, requests, seen };
+        Evaluation { outcomes, new: Some(new), id }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::blob::Blob;
+
+    const ID: RequestId = RequestId { client: 9, sequence: 0 };
+
+    fn id(sequence: u64) -> RequestId {
+        RequestId { client: 1, sequence }
+    }
+
+    fn write(sequence: u64, condition: Option<Condition>, context: KeyContext) -> Operation {
+        let value = Some(Blob(Bytes::from(sequence.to_string())));
+        let (request, retry, sees_newest_only) = (id(sequence), false, false);
+        Operation::Write(Write { request, retry, value, expires_at: None, condition, context, sees_newest_only })
+    }
+
+    fn set(sequence: u64) -> Operation {
+        write(sequence, None, KeyContext::default())
+    }
+
+    /// Appends the command to the value and replies with the result.
+    fn append(inputs: Inputs<'_>) -> Effect {
+        let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
+        Effect { change: Change::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
+    }
+
+    fn command() -> Operation {
+        Operation::Command(Blob::copy(b"+"))
+    }
+
+    fn run(base: &Siblings, operations: &[Operation], history: History) -> Evaluation {
+        let policy = &NamespacePolicy::default();
+        let environment = Environment { policy, interpreter: Some(append), now_ms: 1, id: ID };
+        evaluate(base, operations.iter().map(|operation| (operation, history)), environment)
+    }
+
+    fn after(base: &Siblings, ballot: u64, operation: Operation) -> Siblings {
+        base.propose(Ballot(ballot), run(base, &[operation], History::New).new.unwrap(), 1)
+    }
+
+    fn is_current(state: &Siblings, read: &Siblings) -> bool {
+        let context = KeyContext { position: 0, context: read.context().clone(), wrote: read.writes_seen() };
+        run(state, &[write(99, Some(Condition::IfCurrent), context)], History::New).new.is_some()
+    }
+
+    #[test]
+    fn operations_see_each_other_in_order() {
+        let absent = write(2, Some(Condition::IfAbsent), KeyContext::default());
+        let evaluation = run(&Siblings::new(), &[set(1), command(), absent, command()], History::New);
+        assert!(matches!(evaluation.outcomes[2], Outcome::Failed(ServeError::Condition(_))));
+        assert_eq!(evaluation.outcomes[3], Outcome::Replied("1++".into()));
+        assert_eq!(evaluation.new.unwrap().requests, [id(1), ID]);
+    }
+
+    #[test]
+    fn consecutive_overwrites_share_one_id() {
+        let evaluation = run(&Siblings::new(), &(1..=50).map(set).collect::<Vec<_>>(), History::New);
+        assert_eq!(evaluation.outcomes.len(), 50);
+        assert_eq!(evaluation.new.unwrap().requests, [ID, id(50)]);
+    }
+
+    #[test]
+    fn batch_ends_when_ids_run_out() {
+        let operations: Vec<Operation> = (1..=10).flat_map(|sequence| [set(sequence), command()]).collect();
+        let evaluation = run(&Siblings::new(), &operations, History::New);
+        assert_eq!(evaluation.outcomes.len(), 6);
+        assert_eq!(evaluation.new.unwrap().requests.len(), limits::PROPOSAL_REQUESTS_MAX);
+    }
+
+    #[test]
+    fn write_is_not_applied_twice() {
+        let evaluation = run(&Siblings::new(), &[set(1), command(), set(1)], History::New);
+        assert_eq!(evaluation.new.unwrap().value.unwrap(), "1+");
+        assert!(run(&Siblings::new(), &[set(1)], History::Applied).new.is_none());
+
+        let unknown = run(&Siblings::new(), &[set(1)], History::Unknown);
+        assert!(unknown.new.is_none() && matches!(unknown.outcomes[0], Outcome::Failed(ServeError::Uncertain(_))));
+    }
+
+    #[test]
+    fn if_current_needs_exactly_the_value_that_was_read() {
+        let first = after(&Siblings::new(), 1, set(1));
+        let lost = after(&first, 2, set(2));
+        assert!(is_current(&first, &first) && is_current(&first.propose_again(Ballot(3)), &first));
+        assert!(!is_current(&lost, &first) && !is_current(&first, &Siblings::new()));
+        assert!(!is_current(&first, &lost) && !is_current(&first.propose_again(Ballot(3)), &lost));
+        assert!(!is_current(&Siblings::new(), &first));
+    }
+}

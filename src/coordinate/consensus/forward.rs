@@ -1,0 +1,70 @@
+//! Forwards an operation to the first healthy owner of its key, so that one proposer batches the key's operations.
+
+use tokio::time::Instant;
+
+use crate::coordinate::consensus::owners::{can_vote, is_healthy};
+use crate::coordinate::consensus::queue::{Key, Pending};
+use crate::coordinate::{Coordinator, policy, quorum_error};
+use crate::env::millis;
+use crate::members::peers::{CallOptions, PeerError, unexpected};
+use crate::quorum::Miss;
+use crate::replica::places::Owners;
+use crate::stats::Stage;
+use crate::types::NodeId;
+use crate::wire::consensus::{Applied, Operation, Submission};
+use crate::wire::rpc::{Reply, Request, ServeError, Verb};
+
+pub(super) enum Forwarded {
+    Done(Result<Applied, ServeError>),
+    /// This node is the best owner that is left.
+    RunHere,
+}
+
+/// Tries the owners in order. It moves on only while the operation has certainly had no effect.
+pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
+    let view = coordinator.view();
+    let owners = Owners::at(&view, &key.namespace, key.place.position).read;
+    let (healthy, others): (Vec<NodeId>, Vec<NodeId>) = owners.iter().partition(|node| is_healthy(coordinator, **node));
+    let is_read = *pending.operation() == Operation::Read;
+    coordinator.meters.forwarded.count(usize::from(!is_read));
+
+    let mut misses = Vec::new();
+    for node in healthy.into_iter().chain(others) {
+        if node == coordinator.id {
+            if can_vote(coordinator, node) {
+                return Forwarded::RunHere;
+            }
+            continue;
+        }
+
+        let began = Instant::now();
+        // A read or write can be tried elsewhere if this owner is silent, so half of the time is kept for that.
+        let deadline = match pending.operation() {
+            Operation::Command(_) => pending.deadline,
+            Operation::Read | Operation::Write(_) => began + pending.deadline.saturating_duration_since(began) / 2,
+        };
+        let options = CallOptions { trace: pending.trace, deadline, layout: Some(view.version()) };
+        let submission = Submission { age_ms: millis(pending.age()), ..pending.submission.clone() };
+        let reply = coordinator.peers.request(node, Request::Submit(submission), options).await;
+        coordinator.meters.passed(Stage::PutForward, began.elapsed());
+
+        let PeerError { why, maybe } = match reply {
+            Ok(Reply::Applied(applied)) => return Forwarded::Done(Ok(applied)),
+            Ok(Reply::Error(ServeError::Unavailable(why) | ServeError::Overloaded(why))) => {
+                PeerError { why, maybe: false }
+            }
+            Ok(Reply::Error(error)) => return Forwarded::Done(Err(error)),
+            Ok(other) => unexpected(other),
+            Err(error) => error,
+        };
+        misses.push(Miss { node, why, maybe: maybe && !is_read });
+        if maybe && !is_read {
+            break;
+        }
+    }
+
+    let verb = if is_read { Verb::Read } else { Verb::Write };
+    let may_appear = misses.iter().any(|miss| miss.maybe);
+    let error = |n: u8| quorum_error(coordinator, verb, n / 2 + 1, [], &misses, may_appear);
+    Forwarded::Done(Err(policy(&view, &key.namespace).map_or_else(|error| error, |policy| error(policy.n))))
+}

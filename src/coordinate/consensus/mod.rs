@@ -1,0 +1,68 @@
+//! The proposer of per-key consensus. `docs/design/consensus.md` describes the protocol.
+//!
+//! An operation takes this path:
+//!
+//! 1. [`submit`] puts it into the queue of its key, or [`forward`]s it to another owner.
+//! 2. One task per key, the [`proposer`], takes the waiting operations as a batch.
+//! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] gets the result chosen.
+//! 4. The proposer calls each operation's responder.
+
+mod evaluate;
+mod forward;
+mod owners;
+mod proposer;
+mod queue;
+mod round;
+mod votes;
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+pub(super) use owners::{Availability, availability, majority};
+pub(crate) use proposer::submit;
+pub(crate) use queue::Queues;
+pub(super) use queue::{Key, Pending};
+pub(super) use votes::OutgoingAccept;
+
+use crate::base::Base;
+use crate::coordinate::scope::RequestScope;
+use crate::coordinate::{Coordinator, needed, policy};
+use crate::replica::places::Owners;
+use crate::replica::stopped_midway;
+use crate::wire::command::CommandRequest;
+use crate::wire::consensus::{Applied, Operation, Submission};
+use crate::wire::rpc::{self, ServeError, Verb};
+
+/// Returns the submission for a command, or `None` if too many owners run a release without consensus.
+pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
+    let CommandRequest { namespace, key, command, w } = request.clone();
+    let view = base.view();
+    let policy = policy(&view, &namespace)?;
+    let owners = Owners::at(&view, &namespace, base.places.hash().position(&namespace, &key));
+    let majority = majority(&view, &namespace, policy, owners);
+    if availability(base, owners, majority) == Availability::OldOwners {
+        return Ok(None);
+    }
+
+    let needed = needed(&view, policy, Verb::Write, w)?;
+    let replicas = if needed > majority[0] { needed } else { 0 };
+    Ok(Some(Submission { namespace, key, operation: Operation::Command(command), replicas, sloppy: false, age_ms: 0 }))
+}
+
+/// Runs an operation and waits for its result. An operation that `is_forwarded` is not forwarded again.
+pub(crate) async fn run(
+    coordinator: &Arc<Coordinator>,
+    submission: Submission,
+    is_forwarded: bool,
+    scope: RequestScope<'_>,
+) -> Result<Applied, ServeError> {
+    rpc::check_key(&submission.key)?;
+    let place = coordinator.places.of(&submission.namespace, &submission.key);
+    let key = Key { namespace: submission.namespace.clone(), place };
+
+    let (sender, result) = oneshot::channel();
+    let respond = Box::new(move |result| drop(sender.send(result)));
+    submit(coordinator, key, Pending { is_forwarded, ..Pending::new(submission, scope, respond) });
+    result.await.map_err(|_| stopped_midway())?
+}

@@ -1,0 +1,63 @@
+//! Which owners of a key can vote, and which of them should propose.
+
+use crate::base::Base;
+use crate::coordinate::{are_enough, of_both};
+use crate::replica::places::Owners;
+use crate::store::Health;
+use crate::types::{Namespace, NamespacePolicy, NodeId};
+use crate::view::ClusterView;
+
+/// Whether consensus can decide on a key, as far as this node knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::coordinate) enum Availability {
+    /// A majority of the owners can vote.
+    Majority,
+    /// No majority can vote, and some owners run a release without consensus.
+    OldOwners,
+    /// Too many owners are down or catching up.
+    NoMajority,
+}
+
+/// Returns the size of a majority among the current owners, and among the other owners during an ownership change.
+pub(in crate::coordinate) fn majority(
+    view: &ClusterView,
+    namespace: &Namespace,
+    policy: &NamespacePolicy,
+    owners: Owners<'_>,
+) -> [u8; 2] {
+    let other = view.other_policy(namespace).map_or(policy.n, |other| other.n);
+    of_both([policy.n / 2 + 1, other / 2 + 1], owners)
+}
+
+pub(in crate::coordinate) fn availability(base: &Base, owners: Owners<'_>, majority: [u8; 2]) -> Availability {
+    if are_enough(owners, majority, |node| can_vote(base, *node)) {
+        Availability::Majority
+    } else if owners.all().into_iter().any(|node| base.peer(node).predates_consensus()) {
+        Availability::OldOwners
+    } else {
+        Availability::NoMajority
+    }
+}
+
+pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
+    if node == base.id {
+        // A node that has just started finds out within seconds whether it is up to date, and requests wait for that.
+        return base.replica.is_whole() || base.replica.gate().is_asking();
+    }
+    base.peer(node).can_vote()
+}
+
+/// Checks whether a node is a good choice as proposer: it votes, stores writes and responds promptly.
+pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
+    if node == base.id {
+        let stores = matches!(base.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
+        return stores && can_vote(base, node);
+    }
+    let peer = base.peer(node);
+    peer.can_vote() && peer.takes_writes() && peer.is_prompt()
+}
+
+/// Checks whether another node is the first healthy owner, which proposes for a contended key.
+pub(super) fn prefers_another(base: &Base, owners: &[NodeId]) -> bool {
+    owners.iter().find(|node| is_healthy(base, **node)).is_some_and(|first| *first != base.id)
+}

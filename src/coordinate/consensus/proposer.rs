@@ -1,0 +1,521 @@
+//! The task that decides the operations of one key, one batch at a time.
+//!
+//! A batch first tries the [fast round](Batch::fast_round), which trusts the local record. If that fails, the batch is
+//! forwarded to the key's preferred owner, or runs [full rounds](Batch::full_round) here until it is decided.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use rand::RngExt;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
+
+use crate::coordinate::Coordinator;
+use crate::coordinate::consensus::evaluate::{Environment, Evaluation, History, Outcome, evaluate};
+use crate::coordinate::consensus::forward::{Forwarded, forward};
+use crate::coordinate::consensus::owners::{is_healthy, prefers_another};
+use crate::coordinate::consensus::queue::{Key, Pending};
+use crate::coordinate::consensus::round::{Failure, Promises, Proposed, Round};
+use crate::env::millis;
+use crate::replica::acceptor::Unconfirmed;
+use crate::replica::places::Owners;
+use crate::version::{Ballot, NewValue, RequestId, Siblings};
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
+use crate::wire::rpc::ServeError;
+
+/// How often a fast round is repeated if it met a write in progress and has sent no proposal.
+const FAST_RETRIES: u32 = 2;
+/// The range of the longest pause before another round. Within it, the pause follows the duration of a round.
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The most steps by which a prepare raises the ballot. A random step overtakes a proposer that runs one fast round after
+/// another, and breaks ties.
+const BALLOT_STEPS_MAX: u64 = 1024;
+
+/// Submits an operation, and calls its responder when it is decided.
+pub(crate) fn submit(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
+    if !pending.is_forwarded {
+        let view = coordinator.view();
+        let owners = Owners::at(&view, &key.namespace, key.place.position).read;
+        let is_contended = coordinator.queues.is_contended(&key) && prefers_another(coordinator, owners);
+        if is_contended || !owners.contains(&coordinator.id) {
+            return spawn_forward(coordinator, key, pending);
+        }
+    }
+
+    if let Some(first) = coordinator.queues.push(&key, pending) {
+        let proposer = Proposer { coordinator: coordinator.clone(), key: Arc::new(key), has_queue: true };
+        coordinator.env.spawn("propose", proposer.run(first));
+    }
+}
+
+fn spawn_forward(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
+    let (span, forwarder) = (pending.span.clone(), coordinator.clone());
+    let forward = async move {
+        match forward(&forwarder, &key, &pending).await {
+            Forwarded::Done(result) => (pending.respond)(result),
+            Forwarded::RunHere => submit(&forwarder, key, Pending { is_forwarded: true, ..pending }),
+        }
+    };
+    // Boxed, because the task can start another task of its own kind.
+    let forward: BoxFuture<'static, ()> = Box::pin(forward.instrument(span));
+    coordinator.env.spawn("forward", forward);
+}
+
+struct Proposer {
+    coordinator: Arc<Coordinator>,
+    key: Arc<Key>,
+    /// Whether the key's queue still belongs to this task.
+    has_queue: bool,
+}
+
+impl Drop for Proposer {
+    fn drop(&mut self) {
+        if self.has_queue {
+            self.coordinator.queues.abandon(&self.key);
+        }
+    }
+}
+
+/// The result that a majority has chosen for a batch.
+struct Decision {
+    outcomes: Vec<Outcome>,
+    /// The chosen record.
+    record: Option<Bytes>,
+    ballot: Ballot,
+    /// The request that wrote the chosen value.
+    origin: Option<RequestId>,
+    /// The proposal, unless the record was chosen already.
+    proposed: Option<Proposed>,
+}
+
+impl Proposer {
+    async fn run(mut self, first: Pending) {
+        let coordinator = self.coordinator.clone();
+        let mut operations = vec![first];
+        loop {
+            let span = operations[0].span.clone();
+            let unreplicated = self.serve(operations).instrument(span.clone()).await;
+            let next = coordinator.queues.take_batch(&self.key);
+            self.has_queue = next.is_some();
+
+            // The owners outside the majority must not delay the next batch.
+            let replicate = unreplicated.map(|replicate| replicate.instrument(span));
+            match (next, replicate) {
+                (Some(next), replicate) => {
+                    replicate.into_iter().for_each(|replicate| coordinator.env.spawn("replicate", replicate));
+                    operations = next;
+                }
+                (None, Some(replicate)) => return replicate.await,
+                (None, None) => return,
+            }
+        }
+    }
+
+    /// Decides a batch and responds. Returns the work that remains for the owners outside the majority.
+    async fn serve(&self, operations: Vec<Pending>) -> Option<BoxFuture<'static, ()>> {
+        let mut batch =
+            Batch { coordinator: &self.coordinator, key: &self.key, operations, undecided: Vec::new(), exposed: 0 };
+        let (round, mut decision) = batch.decide().await?;
+        let mut operations = batch.operations;
+        self.coordinator.queues.push_front(&self.key, operations.split_off(decision.outcomes.len()));
+        self.coordinator.meters.consensus_operations.count(operations.len());
+
+        let Some(mut proposed) = decision.proposed.take() else {
+            decision.respond(operations, Ok(0));
+            return None;
+        };
+
+        // If too much is in the background already, the clients wait for the slow owners, which slows them down.
+        let permit = self.coordinator.background.clone().try_acquire_owned().ok();
+        let mut waiting = Some((decision, operations));
+        if permit.is_some()
+            && !round.needs_more_than_majority()
+            && let Some((decision, operations)) = waiting.take()
+        {
+            decision.respond(operations, Ok(u8::try_from(proposed.tally.accepted.len()).unwrap_or(u8::MAX)));
+        }
+
+        round.await_local_vote(&mut proposed).await;
+        Some(Box::pin(async move {
+            let acks = round.replicate(proposed).await;
+            if let Some((decision, operations)) = waiting {
+                decision.respond(operations, acks);
+            }
+            drop(permit);
+        }))
+    }
+}
+
+impl Decision {
+    fn unchanged(outcomes: Vec<Outcome>, record: Option<Bytes>, state: &Siblings) -> Self {
+        let origin = state.proposal().map(|proposal| proposal.origin());
+        Self { outcomes, record, ballot: state.ballot(), origin, proposed: None }
+    }
+
+    fn proposed(outcomes: Vec<Outcome>, proposed: Proposed) -> Self {
+        let Proposed { ballot, origin, .. } = proposed;
+        Self { outcomes, record: Some(proposed.record.clone()), ballot, origin, proposed: Some(proposed) }
+    }
+
+    fn respond(self, operations: Vec<Pending>, acks: Result<u8, ServeError>) {
+        for (pending, outcome) in operations.into_iter().zip(self.outcomes) {
+            (pending.respond)(match (outcome, acks.clone()) {
+                (Outcome::Failed(error), _) | (_, Err(error)) => Err(error),
+                (Outcome::Read, Ok(_)) => Ok(Applied::Read(self.record.clone().map(Blob))),
+                (Outcome::Replied(reply), Ok(_)) => Ok(Applied::Replied(Blob(reply))),
+                (Outcome::Written(request), Ok(acks)) => {
+                    Ok(Applied::Written { ballot: self.ballot, is_current: self.origin == Some(request), acks })
+                }
+            });
+        }
+    }
+}
+
+/// The operations that are decided together.
+struct Batch<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    key: &'a Arc<Key>,
+    operations: Vec<Pending>,
+    /// Earlier proposals for this batch that some owner may have stored. Any proposer may still get one of them chosen.
+    undecided: Vec<Attempt>,
+    /// The number of leading operations that were part of a proposal that some owner may have stored. Even a proposal
+    /// that has lost may have been seen by a plain read, or have replaced the siblings of a `put`.
+    exposed: usize,
+}
+
+struct Attempt {
+    id: RequestId,
+    ballot: Ballot,
+    sent: Instant,
+    outcomes: Vec<Outcome>,
+}
+
+/// The result of a round that did not fail.
+enum Step {
+    Decided(Decision),
+    /// The fast round met a write in progress and has sent no proposal.
+    Busy,
+    /// The batch needs phase 1.
+    NeedsFullRound,
+    /// The base was not chosen yet, and now is.
+    Repaired,
+}
+
+impl Batch<'_> {
+    /// Runs rounds until the batch is decided. Returns `None` if all operations have failed or were forwarded instead.
+    async fn decide(&mut self) -> Option<(Round, Decision)> {
+        let mut is_fast = true;
+        let (mut fast_retries, mut failures) = (0, 0);
+        loop {
+            let round = match self.start_round().await {
+                Ok(round) => round?,
+                Err(error) => return self.fail(&error),
+            };
+            let step = match round.check_reachable() {
+                Ok(()) if is_fast => self.fast_round(&round).await,
+                // Boxed, because most batches never need it.
+                Ok(()) => Box::pin(self.full_round(&round)).await,
+                Err(error) => Err(error.into()),
+            };
+
+            match step {
+                Ok(Step::Decided(decision)) => return Some((round, decision)),
+                Ok(Step::NeedsFullRound) => is_fast = false,
+                Ok(Step::Repaired) => is_fast = true,
+                Ok(Step::Busy) if fast_retries < FAST_RETRIES => {
+                    fast_retries += 1;
+                    sleep(BACKOFF_MIN).await;
+                }
+                Ok(Step::Busy) | Err(Failure::Conflict) => {
+                    self.coordinator.meters.consensus_conflicts.one();
+                    self.coordinator.queues.mark_contended(self.key);
+                    if self.exposed == 0 && prefers_another(self.coordinator, round.owners().read) {
+                        self.forward();
+                    }
+                    if !std::mem::replace(&mut is_fast, false) && !self.back_off(round, &mut failures).await {
+                        let text = "other nodes kept writing the key until the deadline";
+                        return self.fail(&ServeError::Overloaded(text.to_owned()));
+                    }
+                }
+                Err(Failure::Error(error)) => {
+                    // A client can send a write again, but only this proposer can find out what became of a command.
+                    let is_command = |pending: &Pending| matches!(pending.operation(), Operation::Command(_));
+                    let must_resolve = self.exposed > 0 && self.operations.iter().any(is_command);
+                    if !must_resolve || !error.is_retryable() || !self.back_off(round, &mut failures).await {
+                        return self.fail(&error);
+                    }
+                    is_fast = false;
+                }
+            }
+        }
+    }
+
+    /// Starts the next round. Returns `None` if no operation is left for this node.
+    async fn start_round(&mut self) -> Result<Option<Round>, ServeError> {
+        let coordinator = self.coordinator;
+        if self.exposed == 0 {
+            let now = Instant::now();
+            for pending in self.operations.extract_if(.., |pending| pending.deadline <= now) {
+                let text = "the deadline passed while the request waited for its key";
+                (pending.respond)(Err(ServeError::Overloaded(text.to_owned())));
+            }
+        }
+        if self.operations.is_empty() {
+            return Ok(None);
+        }
+
+        let round = Round::start(coordinator, self.key, &self.operations)?;
+        if round.deadline() <= Instant::now() {
+            return Err(ServeError::Overloaded("the key was not decided before the deadline".to_owned()));
+        }
+        let owners = round.owners().read;
+        let is_owner = owners.contains(&coordinator.id);
+        let readable = coordinator.replica.wait_until_readable(round.deadline()).await;
+        if self.exposed == 0 && !(is_owner && is_healthy(coordinator, coordinator.id)) {
+            if prefers_another(coordinator, owners) {
+                self.forward();
+            }
+            if self.operations.is_empty() {
+                return Ok(None);
+            }
+        }
+
+        if !is_owner {
+            return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
+        }
+        readable.map(|_| Some(round))
+    }
+
+    /// Forwards the operations that have not been forwarded before.
+    fn forward(&mut self) {
+        for pending in self.operations.extract_if(.., |pending| !pending.is_forwarded) {
+            spawn_forward(self.coordinator, Key::clone(self.key), pending);
+        }
+    }
+
+    /// Pauses for a random time. Returns false if the deadline leaves no time for another round.
+    async fn back_off(&self, round: Round, failures: &mut u32) -> bool {
+        let (deadline, elapsed) = (round.deadline(), round.elapsed());
+        drop(round);
+        *failures += 1;
+        let longest = (elapsed.max(BACKOFF_MIN) * (1 << (*failures).min(10))).min(BACKOFF_MAX);
+        let pause = longest.mul_f64(self.coordinator.env.rng("backoff").random_range(0.0..1.0));
+        if Instant::now() + pause >= deadline {
+            return false;
+        }
+        if !self.operations.is_empty() {
+            sleep(pause).await;
+        }
+        true
+    }
+
+    /// Fails all operations. Only those that were part of a proposal may still be applied.
+    fn fail<T>(&mut self, error: &ServeError) -> Option<T> {
+        for (index, pending) in self.operations.drain(..).enumerate() {
+            let may_be_applied = index < self.exposed && *pending.operation() != Operation::Read;
+            (pending.respond)(Err(match error.clone() {
+                ServeError::Quorum(mut quorum) => {
+                    quorum.may_appear = may_be_applied;
+                    ServeError::Quorum(quorum)
+                }
+                ServeError::Overloaded(text) | ServeError::Unavailable(text) | ServeError::Uncertain(text)
+                    if may_be_applied =>
+                {
+                    ServeError::Uncertain(text)
+                }
+                error if may_be_applied => ServeError::Uncertain(error.to_string()),
+                ServeError::Uncertain(text) => ServeError::Unavailable(text),
+                error => error,
+            }));
+        }
+        None
+    }
+
+    fn writes(&self) -> impl Iterator<Item = (&Write, &Pending)> {
+        self.operations.iter().filter_map(|pending| match pending.operation() {
+            Operation::Write(write) => Some((write, pending)),
+            Operation::Read | Operation::Command(_) => None,
+        })
+    }
+
+    fn evaluate(&self, round: &Round, base: &Siblings, history: impl Fn(&Write, &Pending) -> History) -> Evaluation {
+        let queues = &self.coordinator.queues;
+        let environment = Environment {
+            policy: &round.policy,
+            interpreter: queues.interpreter.get().copied(),
+            now_ms: self.coordinator.env.wall_ms(),
+            id: queues.next_id(),
+        };
+        let operations = self.operations.iter().map(|pending| match pending.operation() {
+            operation @ Operation::Write(write) => (operation, history(write, pending)),
+            operation => (operation, History::New),
+        });
+        evaluate(base, operations, environment)
+    }
+
+    /// Tries to decide the batch in one round trip, with the local record as the base.
+    async fn fast_round(&mut self, round: &Round) -> Result<Step, Failure> {
+        let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
+        let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
+        if is_overwrite && !round.can_skip_prepare() || self.writes().any(|(write, _)| write.retry) {
+            return Ok(Step::NeedsFullRound);
+        }
+        // If the local record is unreadable, the other owners can still form a majority.
+        let Ok(Ok(local)) = timeout_at(round.deadline(), replica.read_base(key, is_overwrite)).await else {
+            return Ok(Step::NeedsFullRound);
+        };
+
+        let age = self.writes().map(|(_, pending)| pending.age()).max().unwrap_or_default();
+        let is_new = |request| !local.state.applies(request) && replica.was_replaced(key, request) == Ok(false);
+        if !self.writes().all(|(write, _)| is_new(write.request)) || age > replica.history() {
+            return Ok(Step::NeedsFullRound);
+        }
+
+        let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New);
+        let Some(new) = new else {
+            return match round.confirm(&local).await {
+                Ok(()) => Ok(Step::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
+                Err(Failure::Conflict) => Ok(Step::Busy),
+                Err(failure) => Err(failure),
+            };
+        };
+        if !round.can_skip_prepare() {
+            return Ok(Step::NeedsFullRound);
+        }
+
+        let base = local.state.ballot();
+        let ballot = self.next_ballot(round, base, 1).await?;
+        let state = self.apply(&local.state, ballot, new)?;
+        match replica.acceptor().promise_locally(key, local.ticket, base, ballot) {
+            Ok(()) => {}
+            Err(Unconfirmed::Contended) => return Ok(Step::Busy),
+            Err(Unconfirmed::Unsettled) => return Ok(Step::NeedsFullRound),
+        }
+
+        self.coordinator.meters.consensus_fast_rounds.one();
+        let unprepared = Unprepared { age_ms: millis(age), displaced: local.state.displaced_by(&state) };
+        let decided = self.commit(round, round.propose(state, base, Some(unprepared)), id, outcomes).await;
+        if decided.is_err() && self.undecided.is_empty() {
+            replica.acceptor().withdraw(key, ballot);
+        }
+        decided
+    }
+
+    /// Runs both phases of Paxos.
+    async fn full_round(&mut self, round: &Round) -> Result<Step, Failure> {
+        self.coordinator.meters.consensus_full_rounds.one();
+        let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
+        let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
+
+        // The flag on a retry makes the owners remember the request until no copy of it can be left.
+        let flagged = |write: &Write| if write.retry { write.request.sent_twice() } else { write.request };
+        let requests = self.writes().map(|(write, _)| flagged(write));
+        let requests = requests.chain(self.undecided.iter().map(|attempt| attempt.id)).collect();
+        let ages = self.writes().map(|(_, pending)| pending.age());
+        let age = ages.chain(self.undecided.iter().map(|attempt| attempt.sent.elapsed())).max().unwrap_or_default();
+        let promises = match round.prepare(ballot, requests, age).await {
+            Err(Failure::Error(error)) => return self.overwrite_sole_copy(round, ballot, error).await,
+            promises => promises?,
+        };
+
+        let base = &promises.base;
+        let Evaluation { outcomes, new, id } = self.evaluate_after_prepare(round, &promises)?;
+        match new {
+            Some(new) if promises.is_base_chosen(round) => {
+                let state = self.apply(base, ballot, new)?;
+                self.commit(round, round.propose(state, base.ballot(), None), id, outcomes).await
+            }
+            None if base.is_empty() && self.undecided.is_empty() => {
+                Ok(Step::Decided(Decision::unchanged(outcomes, None, base)))
+            }
+            // Proposing the base again makes it chosen, rules out the undecided attempts and fulfils the promises.
+            _ => {
+                let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
+                round.await_majority(&mut proposed).await?;
+                if new.is_none() {
+                    return Ok(Step::Decided(Decision::proposed(outcomes, proposed)));
+                }
+                self.undecided.clear();
+                round.await_local_vote(&mut proposed).await;
+                Ok(Step::Repaired)
+            }
+        }
+    }
+
+    /// Returns the outcomes of an earlier attempt if that attempt is part of the base, and else evaluates the batch again.
+    fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
+        if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
+            return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
+        }
+        let is_ruled_out = |attempt: &Attempt| {
+            promises.base.ballot() < attempt.ballot || promises.remember(round, attempt.sent.elapsed())
+        };
+        if !self.undecided.iter().all(is_ruled_out) {
+            let text = "the owners have restarted and cannot tell whether the write was applied";
+            return Err(ServeError::Uncertain(text.to_owned()));
+        }
+
+        Ok(self.evaluate(round, &promises.base, |write, pending| match () {
+            () if promises.is_applied(write.request) => History::Applied,
+            () if promises.remember(round, pending.age()) => History::New,
+            () => History::Unknown,
+        }))
+    }
+
+    /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns `error`.
+    async fn overwrite_sole_copy(&mut self, round: &Round, ballot: Ballot, error: ServeError) -> Result<Step, Failure> {
+        let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
+        let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
+        if is_overwrite
+            && round.owners().all().len() == 1
+            && replica.context(key).await.is_ok_and(|context| context.is_none())
+        {
+            let empty = Siblings::new();
+            if let Evaluation { outcomes, new: Some(new), id } = self.evaluate(round, &empty, |_, _| History::New) {
+                let state = self.apply(&empty, ballot, new)?;
+                return self.commit(round, round.propose(state, Ballot::NONE, None), id, outcomes).await;
+            }
+        }
+        Err(error.into())
+    }
+
+    /// Picks a ballot and makes sure that it stays covered by this node's ceiling after a restart.
+    async fn next_ballot(&self, round: &Round, above: Ballot, steps: u64) -> Result<Ballot, ServeError> {
+        let replica = &self.coordinator.replica;
+        let ballot = replica.acceptor().next_ballot(above, steps);
+        let slow = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
+        timeout_at(round.deadline(), replica.cover_ballot(ballot)).await.map_err(slow)??;
+        Ok(ballot)
+    }
+
+    fn apply(&self, base: &Siblings, ballot: Ballot, new: NewValue) -> Result<Siblings, ServeError> {
+        let state = base.propose(ballot, new, self.coordinator.env.wall_ms());
+        if !state.context().is_valid() {
+            return Err(ServeError::Limit("the key's causal context is beyond its limits".to_owned()));
+        }
+        Ok(state)
+    }
+
+    /// Waits for the votes on a proposal that changes the key. If it fails, it is remembered as undecided.
+    async fn commit(
+        &mut self,
+        round: &Round,
+        mut proposed: Proposed,
+        id: RequestId,
+        outcomes: Vec<Outcome>,
+    ) -> Result<Step, Failure> {
+        let sent = Instant::now();
+        let Err(failure) = round.await_majority(&mut proposed).await else {
+            return Ok(Step::Decided(Decision::proposed(outcomes, proposed)));
+        };
+        if proposed.tally.may_be_stored() {
+            self.exposed = self.exposed.max(outcomes.len());
+            self.undecided.push(Attempt { id, ballot: proposed.ballot, sent, outcomes });
+        }
+        Err(failure)
+    }
+}

@@ -1,0 +1,155 @@
+//! The operations that wait for a consensus round, by key.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use rand::Rng;
+use tokio::time::Instant;
+use tracing::Span;
+
+use crate::coordinate::scope::RequestScope;
+use crate::env::Env;
+use crate::limits;
+use crate::members::lately::Lately;
+use crate::replica::places::Place;
+use crate::store::StorageKey;
+use crate::types::{Namespace, TraceId};
+use crate::version::RequestId;
+use crate::wire::command::Interpreter;
+use crate::wire::consensus::{Applied, Operation, Submission};
+use crate::wire::rpc::ServeError;
+
+/// How long a key's operations are forwarded after a conflict.
+const CONTENDED_FOR: Duration = Duration::from_secs(2);
+/// The number of contention flags that keys share. A collision only costs an extra hop.
+const CONTENTION_FLAGS: usize = 8 * 1024;
+
+/// Receives the result of an operation. It is dropped without a call if the node shuts down first.
+pub(in crate::coordinate) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
+
+/// A key and its location.
+#[derive(Debug, Clone)]
+pub(crate) struct Key {
+    pub(in crate::coordinate) namespace: Namespace,
+    pub(in crate::coordinate) place: Place,
+}
+
+/// An operation that has no result yet.
+pub(crate) struct Pending {
+    pub(super) submission: Submission,
+    /// The moment at which the request had the age that the submission reports.
+    pub(super) sent: Instant,
+    pub(super) deadline: Instant,
+    pub(super) trace: TraceId,
+    pub(super) span: Span,
+    /// Whether the operation must run on this node.
+    pub(super) is_forwarded: bool,
+    pub(super) respond: Responder,
+}
+
+impl Pending {
+    pub(in crate::coordinate) fn new(submission: Submission, scope: RequestScope<'_>, respond: Responder) -> Self {
+        let sent = scope.sent.unwrap_or(scope.arrived);
+        let RequestScope { deadline, trace, .. } = scope;
+        Self { submission, sent, deadline, trace, span: Span::current(), is_forwarded: false, respond }
+    }
+
+    pub(super) fn operation(&self) -> &Operation {
+        &self.submission.operation
+    }
+
+    /// Returns the time since the client first sent the request.
+    pub(super) fn age(&self) -> Duration {
+        Duration::from_millis(self.submission.age_ms).saturating_add(self.sent.elapsed())
+    }
+}
+
+/// The queues of one node.
+pub(crate) struct Queues {
+    /// A key has an entry exactly while its proposer runs.
+    waiting: Mutex<BTreeMap<StorageKey, VecDeque<Pending>>>,
+    contended: Vec<Lately>,
+    /// Runs commands. The Redis listener provides it.
+    pub(crate) interpreter: OnceLock<Interpreter>,
+    session: u64,
+    sequence: AtomicU64,
+}
+
+impl Queues {
+    pub(in crate::coordinate) fn new(env: &Env) -> Self {
+        Self {
+            waiting: Mutex::default(),
+            contended: std::iter::repeat_with(Lately::never).take(CONTENTION_FLAGS).collect(),
+            interpreter: OnceLock::new(),
+            session: env.rng("proposer").next_u64(),
+            sequence: AtomicU64::new(0),
+        }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<StorageKey, VecDeque<Pending>>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start one.
+    pub(super) fn push(&self, key: &Key, pending: Pending) -> Option<Pending> {
+        match self.waiting().entry(key.place.storage_key.clone()) {
+            Entry::Occupied(queue) => {
+                queue.into_mut().push_back(pending);
+                None
+            }
+            Entry::Vacant(queue) => {
+                queue.insert(VecDeque::new());
+                Some(pending)
+            }
+        }
+    }
+
+    /// Returns operations that did not fit into a round to the front of the queue.
+    pub(super) fn push_front(&self, key: &Key, operations: Vec<Pending>) {
+        if !operations.is_empty()
+            && let Some(queue) = self.waiting().get_mut(&key.place.storage_key)
+        {
+            operations.into_iter().rev().for_each(|pending| queue.push_front(pending));
+        }
+    }
+
+    /// Takes the next batch, whose operations all need the same number of replicas. If the queue is empty, removes it
+    /// and returns `None`, and the proposer must stop.
+    pub(super) fn take_batch(&self, key: &Key) -> Option<Vec<Pending>> {
+        let mut waiting = self.waiting();
+        let queue = waiting.get_mut(&key.place.storage_key)?;
+        let Some(replicas) = queue.front().map(|first| first.submission.replicas) else {
+            waiting.remove(&key.place.storage_key);
+            return None;
+        };
+        let alike = queue.iter().take(limits::ROUND_OPERATIONS_MAX);
+        let count = alike.take_while(|pending| pending.submission.replicas == replicas).count();
+        Some(queue.drain(..count).collect())
+    }
+
+    /// Drops the queue of a proposer that was cancelled.
+    pub(super) fn abandon(&self, key: &Key) {
+        let queue = self.waiting().remove(&key.place.storage_key);
+        drop(queue);
+    }
+
+    /// Returns a new ID for a proposal.
+    pub(super) fn next_id(&self) -> RequestId {
+        RequestId { client: self.session, sequence: self.sequence.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(super) fn mark_contended(&self, key: &Key) {
+        self.flag(key).note(CONTENDED_FOR);
+    }
+
+    pub(super) fn is_contended(&self, key: &Key) -> bool {
+        self.flag(key).holds()
+    }
+
+    fn flag(&self, key: &Key) -> &Lately {
+        &self.contended[usize::try_from(key.place.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
+    }
+}

@@ -1,0 +1,465 @@
+//! The network phases of one consensus round: confirm, prepare, accept, and replication to the remaining owners.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use crate::coordinate::consensus::owners::{can_vote, majority};
+use crate::coordinate::consensus::queue::{Key, Pending};
+use crate::coordinate::consensus::votes::{Responses, Tally};
+use crate::coordinate::scope::{OwnedScope, Stages};
+use crate::coordinate::spread::{Spread, StandIns, Terms};
+use crate::coordinate::{Coordinator, are_enough, policy, quorum_error, silent};
+use crate::env::millis;
+use crate::members::peers::{CallOptions, PeerError, unexpected};
+use crate::quorum::{Miss, PutQuorum};
+use crate::record;
+use crate::replica::in_flight::Work;
+use crate::replica::places::{Owners, key_ref};
+use crate::replica::voting::LocalRecord;
+use crate::replica::{Apply, Minted, Proposal};
+use crate::stats::Stage;
+use crate::store::StorageKey;
+use crate::types::{Copies, NamespacePolicy, NodeId};
+use crate::version::{Ballot, RequestId, Siblings};
+use crate::view::ClusterView;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Accept, Operation, Prepare, Prepared, Promise, Unprepared};
+use crate::wire::rpc::{Fetched, Reply, Request, ServeError, Verb};
+use crate::wire::sync::TreeId;
+
+/// The reason why a phase failed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// Another proposer interfered, or the owners differ. Another round may succeed at once.
+    Conflict,
+    /// Too few owners responded.
+    Error(ServeError),
+}
+
+impl From<ServeError> for Failure {
+    fn from(error: ServeError) -> Self {
+        Self::Error(error)
+    }
+}
+
+/// One round for one key, under one layout.
+pub(super) struct Round {
+    coordinator: Arc<Coordinator>,
+    key: Arc<Key>,
+    view: Arc<ClusterView>,
+    tree: TreeId,
+    pub(super) policy: NamespacePolicy,
+    /// The size of a majority among the current owners and among the other ones.
+    majority: [u8; 2],
+    /// The number of replicas that must hold the result, at least a majority.
+    needed: [u8; 2],
+    /// Whether fallback nodes may store the result for owners that are down.
+    sloppy: bool,
+    verb: Verb,
+    scope: OwnedScope,
+    /// Makes an ownership change wait for this round.
+    _by_layout: Work,
+}
+
+/// The promises of a majority.
+pub(super) struct Promises {
+    /// The merged records.
+    pub(super) base: Siblings,
+    promises: Vec<(NodeId, Ballot, Promise)>,
+}
+
+/// A proposal that was sent to the owners.
+pub(super) struct Proposed {
+    pub(super) ballot: Ballot,
+    pub(super) record: Bytes,
+    /// The request that wrote its value.
+    pub(super) origin: Option<RequestId>,
+    pub(super) tally: Tally,
+    /// The copy for this node, until this node votes.
+    local: Option<Proposal>,
+}
+
+impl Round {
+    /// Starts a round for a batch, which must not be empty.
+    pub(super) fn start(coordinator: &Arc<Coordinator>, key: &Arc<Key>, batch: &[Pending]) -> Result<Self, ServeError> {
+        // The view is read after the work is registered, so whoever waits for rounds of an older layout waits for this.
+        let (work, by_layout) = (coordinator.in_flight.begin(), coordinator.by_layout.begin());
+        let view = coordinator.view();
+        let policy = policy(&view, &key.namespace)?.clone();
+        let copies = view.copies(&key.namespace).unwrap_or(Copies::settled(policy.n));
+        let tree = TreeId { partition: view.partitions().of(key.place.position), copies };
+        let majority = majority(&view, &key.namespace, &policy, Owners::of(&view, tree));
+
+        let (first, now) = (&batch[0], Instant::now());
+        let scope = OwnedScope {
+            trace: first.trace,
+            arrived: now,
+            sent: None,
+            deadline: batch.iter().map(|pending| pending.deadline).max().unwrap_or(now),
+            layout: view.version(),
+            stages: Stages::default(),
+            work,
+        };
+        let is_read = batch.iter().all(|pending| *pending.operation() == Operation::Read);
+        Ok(Self {
+            coordinator: coordinator.clone(),
+            key: key.clone(),
+            needed: majority.map(|majority| majority.max(first.submission.replicas)),
+            sloppy: batch.iter().all(|pending| pending.submission.sloppy),
+            verb: if is_read { Verb::Read } else { Verb::Write },
+            view,
+            tree,
+            policy,
+            majority,
+            scope,
+            _by_layout: by_layout,
+        })
+    }
+
+    pub(super) fn owners(&self) -> Owners<'_> {
+        Owners::of(&self.view, self.tree)
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.scope.deadline
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.scope.arrived.elapsed()
+    }
+
+    fn storage_key(&self) -> &StorageKey {
+        &self.key.place.storage_key
+    }
+
+    fn options(&self) -> CallOptions {
+        self.scope.borrow().until(Instant::now() + self.coordinator.patience.replica)
+    }
+
+    /// Checks whether this node and any one other owner are a majority.
+    pub(super) fn can_skip_prepare(&self) -> bool {
+        self.majority[0] <= 2 && self.owners().other.is_empty()
+    }
+
+    /// Checks whether the clients need more than a majority of the replicas.
+    pub(super) fn needs_more_than_majority(&self) -> bool {
+        self.needed != self.majority
+    }
+
+    fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        are_enough(self.owners(), self.majority, |node| counts(*node))
+    }
+
+    /// Returns the number of owners that must respond. Above a majority, fallback nodes may take the place of owners.
+    fn owners_needed(&self) -> [u8; 2] {
+        if self.sloppy { self.majority } else { self.needed }
+    }
+
+    /// Fails if the round cannot succeed with the owners that are known to be up. Nothing is sent in that case.
+    pub(super) fn check_reachable(&self) -> Result<(), ServeError> {
+        if are_enough(self.owners(), self.owners_needed(), |node| can_vote(&self.coordinator, *node)) {
+            return Ok(());
+        }
+        let (up, misses) = self.voters();
+        Err(quorum_error(&self.coordinator, self.verb, self.needed[0], up, &misses, false))
+    }
+
+    /// Returns the owners that can vote, and the reasons why the others cannot.
+    fn voters(&self) -> (Vec<NodeId>, Vec<Miss>) {
+        let mut misses = Vec::new();
+        let mut voters = self.owners().all();
+        voters.retain(|&node| {
+            let peer = self.coordinator.peer(node);
+            let why = match () {
+                () if node == self.coordinator.id || peer.can_vote() => return true,
+                () if peer.predates_consensus() => "runs a release without consensus; upgrade it",
+                () if peer.is_catching_up() => "is catching up",
+                () => "is known to be down",
+            };
+            misses.push(Miss { node, why: why.to_owned(), maybe: false });
+            false
+        });
+        (voters, misses)
+    }
+
+    /// Returns when to stop waiting for slow owners, once another owner has responded without deciding the phase.
+    fn grace_deadline(&self) -> Instant {
+        let trips = self.owners().read.iter().filter_map(|node| self.coordinator.peer(*node).rtt());
+        self.deadline().min(Instant::now() + self.coordinator.read_hedge.longest(trips.max().unwrap_or_default()))
+    }
+
+    fn no_quorum<T>(&self, got: Vec<NodeId>, mut misses: Vec<Miss>, responses: &Responses<T>) -> Failure {
+        misses.extend(responses.nodes().map(|node| silent(node, false)));
+        Failure::Error(quorum_error(&self.coordinator, self.verb, self.owners_needed()[0], got, &misses, false))
+    }
+
+    /// Checks that enough owners hold and confirm this node's record, which makes it chosen. Nothing is written.
+    pub(super) async fn confirm(&self, local: &LocalRecord) -> Result<(), Failure> {
+        let coordinator = &self.coordinator;
+        let owners = Owners { other: &[], ..self.owners() };
+        let (voters, mut misses) = self.voters();
+        let mut responses = Responses::new();
+        for node in voters.into_iter().filter(|node| *node != coordinator.id && owners.contains(*node)) {
+            let (outbox, key, options) =
+                (coordinator.digests(true).clone(), key_ref(self.storage_key()), self.options());
+            responses.add(node, async move { outbox.digest(node, key, true, options).await });
+        }
+
+        let expected = local.bytes.as_deref().and_then(record::digest).map_or(Fetched::Missing, Fetched::Digest);
+        let mut differs =
+            coordinator.replica.acceptor().confirm(self.storage_key(), local.ticket, local.state.ballot()).is_err();
+        let mut agreed = if differs { Vec::new() } else { vec![coordinator.id] };
+        let mut until = self.deadline();
+        while !are_enough(owners, self.needed, |node| agreed.contains(node)) {
+            match timeout_at(until, responses.next()).await {
+                Ok(Some((node, Ok(fetched)))) if fetched == expected => agreed.push(node),
+                Ok(Some((_, Ok(_)))) => differs = true,
+                Ok(Some((node, Err(error)))) => misses.push(Miss { node, why: error.why, maybe: false }),
+                Ok(None) | Err(_) if differs => return Err(Failure::Conflict),
+                Ok(None) | Err(_) => return Err(self.no_quorum(agreed, misses, &responses)),
+            }
+            if differs {
+                until = until.min(self.grace_deadline());
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs phase 1. `requests` may have been applied before, the oldest up to `age` ago.
+    pub(super) async fn prepare(
+        &self,
+        ballot: Ballot,
+        requests: Vec<RequestId>,
+        age: Duration,
+    ) -> Result<Promises, Failure> {
+        let began = Instant::now();
+        let prepare = Prepare { key: key_ref(self.storage_key()), ballot, requests };
+        let (voters, mut misses) = self.voters();
+        let mut responses = Responses::new();
+        for node in voters {
+            responses.add(node, request_promise(self.coordinator.clone(), node, prepare.clone(), self.options()));
+        }
+
+        let mut promises = Promises { base: Siblings::new(), promises: Vec::new() };
+        let is_enough =
+            |counts: &dyn Fn(NodeId) -> bool| are_enough(self.owners(), self.owners_needed(), |node| counts(*node));
+        let mut is_rejected = false;
+        let mut until = self.deadline();
+        while let Ok(Some((node, response))) = timeout_at(until, responses.next()).await {
+            let added = match response {
+                Ok(Prepared::Promised(promise)) => promises.add(self, node, promise),
+                Ok(Prepared::Rejected(floor)) => {
+                    self.coordinator.replica.acceptor().observe(floor);
+                    is_rejected = true;
+                    Ok(())
+                }
+                Err(error) => Err(error.why),
+            };
+            misses.extend(added.err().map(|why| Miss { node, why, maybe: false }));
+
+            // Once there are enough promises, one more may still save a round or an uncertain result.
+            let has_enough = is_enough(&|node| promises.has(node));
+            let is_ideal =
+                has_enough && promises.is_base_chosen(self) && promises.remember(self, age + began.elapsed());
+            if is_ideal || !is_enough(&|node| promises.has(node) || responses.waits_for(node)) {
+                break;
+            }
+            if is_rejected || has_enough {
+                until = until.min(self.grace_deadline());
+            }
+        }
+
+        self.coordinator.passed(&self.scope.stages, Stage::PutReserve, began);
+        if is_enough(&|node| promises.has(node)) {
+            Ok(promises)
+        } else if is_rejected {
+            Err(Failure::Conflict)
+        } else {
+            Err(self.no_quorum(promises.promises.iter().map(|(node, ..)| *node).collect(), misses, &responses))
+        }
+    }
+
+    /// Sends a proposal to the other owners. `unprepared` is set if phase 1 was skipped.
+    pub(super) fn propose(&self, state: Siblings, base: Ballot, unprepared: Option<Unprepared>) -> Proposed {
+        let (coordinator, key) = (&self.coordinator, self.storage_key());
+        let record = record::encode(coordinator.places.hash(), &key.key, &state);
+        let is_prepared = unprepared.is_none();
+        let accept = Accept { key: key_ref(key), record: Blob(record.clone()), base, unprepared };
+
+        let mut tally = Tally::new();
+        let (voters, options) = (self.voters(), self.options());
+        tally.misses = voters.1;
+        for node in voters.0.into_iter().filter(|node| *node != coordinator.id) {
+            tally.responses.add(node, coordinator.accepts.accept(node, accept.clone(), options));
+        }
+
+        let (ballot, origin) = (state.ballot(), state.proposal().map(|proposal| proposal.origin()));
+        let apply = Apply { storage_key: key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
+        let local = Some(Proposal { apply, state, base, unprepared: None });
+        let mut proposed = Proposed { ballot, record, origin, tally, local };
+        // Without phase 1 the base may be stale, and a proposal on a stale base must not be stored anywhere. So this node
+        // waits for another owner to accept it, unless this node is a majority by itself.
+        if is_prepared || self.is_majority(|node| node == coordinator.id) {
+            self.vote_locally(&mut proposed);
+        }
+        proposed
+    }
+
+    fn vote_locally(&self, proposed: &mut Proposed) {
+        if let Some(proposal) = proposed.local.take() {
+            let coordinator = self.coordinator.clone();
+            let vote = async move { Ok(coordinator.replica.accept(proposal).await?) };
+            proposed.tally.responses.add(self.coordinator.id, vote);
+        }
+    }
+
+    /// Runs phase 2: waits until a majority has stored the proposal.
+    pub(super) async fn await_majority(&self, proposed: &mut Proposed) -> Result<(), Failure> {
+        let mut timer = std::pin::pin!(tokio::time::sleep_until(self.deadline()));
+        loop {
+            let counted = tokio::select! {
+                biased;
+                counted = proposed.tally.count_next(&self.coordinator, self.storage_key(), proposed.ballot) => counted,
+                () = &mut timer => false,
+            };
+            if !proposed.tally.accepted.is_empty() {
+                self.vote_locally(proposed);
+            }
+
+            let Tally { responses, accepted, rejected, misses } = &proposed.tally;
+            if self.is_majority(|node| accepted.contains(&node)) {
+                return Ok(());
+            }
+            if !counted {
+                let no_quorum = || self.no_quorum(accepted.clone(), misses.clone(), responses);
+                return Err(if rejected.is_empty() { no_quorum() } else { Failure::Conflict });
+            }
+            if !rejected.is_empty() {
+                let until = timer.deadline().min(self.grace_deadline());
+                timer.as_mut().reset(until);
+            }
+        }
+    }
+
+    /// Waits for this node's own vote, so that the next round finds the proposal in the local record.
+    pub(super) async fn await_local_vote(&self, proposed: &mut Proposed) {
+        while proposed.tally.responses.waits_for(self.coordinator.id) {
+            let counted = proposed.tally.count_next(&self.coordinator, self.storage_key(), proposed.ballot);
+            if timeout_at(self.deadline(), counted).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the remaining votes on a chosen proposal, and replicates it to the owners that have not stored it like
+    /// any other write. Returns the number of replicas that hold it, or an error if they are fewer than needed.
+    pub(super) async fn replicate(self, mut proposed: Proposed) -> Result<u8, ServeError> {
+        let (coordinator, owners) = (&self.coordinator, self.owners());
+        let Proposed { ballot, record, tally, .. } = &mut proposed;
+        let is_awaited = self.needs_more_than_majority();
+        let is_enough = |accepted: &[NodeId]| are_enough(owners, self.needed, |node| accepted.contains(node));
+        while !(is_awaited && is_enough(&tally.accepted))
+            && tally.count_next(coordinator, self.storage_key(), *ballot).await
+        {}
+
+        let mut holders = std::mem::take(&mut tally.accepted);
+        if owners.read.iter().chain(owners.other).all(|owner| holders.contains(owner)) {
+            return Ok(u8::try_from(holders.len()).unwrap_or(u8::MAX));
+        }
+        if !holders.contains(&coordinator.id) {
+            // Hints refer to the local record.
+            let storage_key = self.storage_key().clone();
+            let apply = Apply { storage_key, record: record.clone(), hints: Vec::new(), unsynced: false };
+            match coordinator.replica.apply(apply).await {
+                Ok(()) => holders.push(coordinator.id),
+                Err(error) => tracing::debug!(%error, "failed to store a chosen proposal; anti-entropy will repair it"),
+            }
+        }
+
+        let stand_ins = StandIns {
+            view: self.view.clone(),
+            copies: self.sloppy.then_some(self.tree.copies),
+            partition: self.tree.partition,
+            coordinates: false,
+        };
+        let is_up = |node: NodeId| {
+            let has_failed = tally.misses.iter().any(|miss| miss.node == node && miss.maybe);
+            holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).takes_writes()
+        };
+        let reachable = || stand_ins.reachable(coordinator);
+        let quorum = PutQuorum::start_in_both(self.needed, owners.read, owners.other, is_up, reachable);
+
+        let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
+        let terms = Terms { holders, replaces: false };
+        let spread = Spread::start(
+            &coordinator.spreader,
+            self.scope.borrow(),
+            &self.key.place,
+            minted,
+            terms,
+            stand_ins,
+            quorum,
+        );
+        if is_awaited {
+            spread.decide(self.deadline()).await;
+        }
+        let acks = spread.acks(self.needed[0]);
+        spread.leave().await;
+        acks
+    }
+}
+
+async fn request_promise(
+    coordinator: Arc<Coordinator>,
+    node: NodeId,
+    prepare: Prepare,
+    options: CallOptions,
+) -> Result<Prepared, PeerError> {
+    if node == coordinator.id {
+        return Ok(coordinator.replica.prepare(prepare, options.deadline).await?);
+    }
+    match coordinator.peers.request(node, Request::Prepare(prepare), options).await? {
+        Reply::Prepared(prepared) => Ok(prepared),
+        other => Err(unexpected(other)),
+    }
+}
+
+impl Promises {
+    fn add(&mut self, round: &Round, node: NodeId, promise: Promise) -> Result<(), String> {
+        let decode =
+            |record: &Blob| record::decode(round.coordinator.places.hash(), &round.storage_key().key, &record.0);
+        let state = promise.record.as_ref().map(decode).transpose();
+        let state = state.map_err(|error| format!("sent an unreadable record: {error}"))?.unwrap_or_default();
+        self.base.merge(&state);
+        self.promises.push((node, state.ballot(), promise));
+        Ok(())
+    }
+
+    fn has(&self, node: NodeId) -> bool {
+        self.promises.iter().any(|(promiser, ..)| *promiser == node)
+    }
+
+    fn majority_has(&self, round: &Round, holds: impl Fn(Ballot, &Promise) -> bool) -> bool {
+        round.is_majority(|node| {
+            self.promises.iter().any(|(promiser, ballot, promise)| *promiser == node && holds(*ballot, promise))
+        })
+    }
+
+    /// Checks whether a majority holds and confirms the base.
+    pub(super) fn is_base_chosen(&self, round: &Round) -> bool {
+        self.majority_has(round, |ballot, promise| ballot == self.base.ballot() && promise.confirmed)
+    }
+
+    /// Checks whether a request is part of the base or of its history.
+    pub(super) fn is_applied(&self, request: RequestId) -> bool {
+        self.base.applies(request) || self.promises.iter().any(|(.., promise)| promise.applied.contains(&request))
+    }
+
+    /// Checks whether [`Self::is_applied`] would know of any request that was applied up to `age` ago.
+    pub(super) fn remember(&self, round: &Round, age: Duration) -> bool {
+        self.base.lists_all_requests() || self.majority_has(round, |_, promise| promise.history_ms >= millis(age))
+    }
+}

@@ -1,0 +1,142 @@
+//! Sends proposals to owners and counts their votes.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+use tracing::{Id, Span};
+
+use crate::base::Base;
+use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
+use crate::members::peers::{CallOptions, PeerError, Peers, unexpected};
+use crate::quorum::Miss;
+use crate::replica::stopped_midway;
+use crate::store::StorageKey;
+use crate::types::NodeId;
+use crate::version::Ballot;
+use crate::wire::consensus::{Accept, Vote};
+use crate::wire::rpc::{Reply, Request};
+
+/// The requests to owners that have no response yet.
+pub(super) struct Responses<T>(Vec<(NodeId, BoxFuture<'static, Result<T, PeerError>>)>);
+
+impl<T> Responses<T> {
+    pub(super) fn new() -> Self {
+        Self(Vec::with_capacity(3))
+    }
+
+    /// Adds a request. It is polled before all earlier ones, so the next call of [`Self::next`] is sure to start it.
+    pub(super) fn add(&mut self, node: NodeId, response: impl Future<Output = Result<T, PeerError>> + Send + 'static) {
+        self.0.insert(0, (node, Box::pin(response)));
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.0.iter().map(|(node, _)| *node)
+    }
+
+    pub(super) fn waits_for(&self, node: NodeId) -> bool {
+        self.nodes().any(|waiting| waiting == node)
+    }
+
+    /// Returns the next response, or `None` if no request is left. Cancelling the call loses nothing.
+    pub(super) async fn next(&mut self) -> Option<(NodeId, Result<T, PeerError>)> {
+        poll_fn(|context| {
+            for index in 0..self.0.len() {
+                if let Poll::Ready(response) = self.0[index].1.as_mut().poll(context) {
+                    return Poll::Ready(Some((self.0.remove(index).0, response)));
+                }
+            }
+            if self.0.is_empty() { Poll::Ready(None) } else { Poll::Pending }
+        })
+        .await
+    }
+}
+
+/// The votes on one proposal.
+pub(super) struct Tally {
+    pub(super) responses: Responses<Vote>,
+    pub(super) accepted: Vec<NodeId>,
+    pub(super) rejected: Vec<NodeId>,
+    /// The owners that failed to vote.
+    pub(super) misses: Vec<Miss>,
+}
+
+impl Tally {
+    pub(super) fn new() -> Self {
+        Self { responses: Responses::new(), accepted: Vec::with_capacity(3), rejected: Vec::new(), misses: Vec::new() }
+    }
+
+    /// Waits for the next vote and counts it. Returns false if no vote is outstanding.
+    pub(super) async fn count_next(&mut self, base: &Base, key: &StorageKey, ballot: Ballot) -> bool {
+        let Some((node, vote)) = self.responses.next().await else { return false };
+        match vote {
+            Ok(Vote::Accepted) => {
+                if node != base.id {
+                    base.replica.last_seen_writes().took(node, key, ballot.dot());
+                }
+                self.accepted.push(node);
+            }
+            Ok(Vote::Rejected(floor)) => {
+                base.replica.acceptor().observe(floor);
+                self.rejected.push(node);
+            }
+            Err(PeerError { why, maybe }) => self.misses.push(Miss { node, why, maybe }),
+        }
+        true
+    }
+
+    /// Checks whether any owner has stored the proposal or still may.
+    pub(super) fn may_be_stored(&self) -> bool {
+        !self.accepted.is_empty()
+            || self.responses.nodes().next().is_some()
+            || self.misses.iter().any(|miss| miss.maybe)
+    }
+}
+
+/// A proposal on its way to one owner. Proposals for the same owner share a message.
+pub(in crate::coordinate) struct OutgoingAccept {
+    accept: Accept,
+    options: CallOptions,
+    span: Span,
+    reply: oneshot::Sender<Result<Vote, PeerError>>,
+}
+
+impl Outbox<OutgoingAccept> {
+    /// Sends a proposal now, and returns a future for the vote.
+    pub(super) fn accept(
+        self: &Arc<Self>,
+        node: NodeId,
+        accept: Accept,
+        options: CallOptions,
+    ) -> impl Future<Output = Result<Vote, PeerError>> + use<> {
+        let (reply, vote) = oneshot::channel();
+        self.post(node, OutgoingAccept { accept, options, span: Span::current(), reply });
+        async { vote.await.map_err(|_| stopped_midway())? }
+    }
+}
+
+impl Parcel for OutgoingAccept {
+    fn size(&self) -> usize {
+        self.accept.record.len() + self.accept.key.key.len()
+    }
+
+    fn options(&self) -> CallOptions {
+        self.options
+    }
+
+    fn span(&self) -> Option<Id> {
+        self.span.id()
+    }
+
+    async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
+        let request = Request::Accept(message.iter().map(|one| (one.options.trace, one.accept.clone())).collect());
+        let votes = |reply| match reply {
+            Reply::Votes(votes) => Ok(votes),
+            other => Err(unexpected(other)),
+        };
+        let votes = ask_for_all(peers, node, "apply", request, &message, votes).await;
+        message.into_iter().zip(votes).for_each(|(one, vote)| drop(one.reply.send(vote)));
+    }
+}

@@ -1,0 +1,47 @@
+//! The hash trees that this node owns, each paired with each of its other owners.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::base::Base;
+use crate::env::join_all;
+use crate::repair::{Repairer, sync};
+use crate::replica::places::Owners;
+use crate::types::NodeId;
+use crate::wire::sync::TreeId;
+
+/// The number of pairs that are exchanged concurrently.
+pub(super) const FILLED_AT_ONCE: usize = 16;
+
+/// A tree and another owner of it.
+pub(super) type Pair = (TreeId, NodeId);
+
+/// The pairs that are equal already.
+pub(super) async fn equal(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec<Pair> {
+    let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
+    pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));
+    let asked = by_peer.iter().map(|(peer, trees)| async {
+        let equal = sync::equal(repairer, *peer, trees).await;
+        equal.into_iter().map(|tree| (tree, *peer)).collect::<Vec<Pair>>()
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// The trees that this node owns with their other owners: first one owner of each tree, then the next, so that all of
+/// them share the work.
+pub(super) fn pairs(base: &Base) -> Vec<Pair> {
+    let view = base.view();
+    let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
+    let trees = rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies }));
+
+    let pairs = trees.flat_map(|tree| co_owners(base, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
+    let mut pairs: Vec<((usize, NodeId), TreeId)> = pairs.collect();
+    pairs.sort_unstable_by_key(|((rank, _), tree)| (*rank, *tree));
+    pairs.into_iter().map(|((_, peer), tree)| (tree, peer)).collect()
+}
+
+/// The owners of a tree beside this node.
+pub(super) fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
+    let view = base.view();
+    Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
+}

@@ -1,0 +1,101 @@
+//! Recovery from forgotten consensus promises (see `docs/design/consensus.md`).
+//!
+//! A node that has restarted does not know which ballots it has promised, so it confirms no older proposal. To *settle*,
+//! it has the other owners reject those ballots and then exchanges its partitions with them. Afterwards every proposal
+//! that relied on a forgotten promise is either here or can no longer be accepted.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tokio::time::Instant;
+
+use crate::base::Base;
+use crate::env::{at_once, join_all, pause};
+use crate::limits;
+use crate::members::peers::CallOptions;
+use crate::repair::Repairer;
+use crate::repair::recovery::TICK;
+use crate::repair::recovery::pairs::{FILLED_AT_ONCE, equal, pairs};
+use crate::repair::sync::fill;
+use crate::replica::acceptor::{CEILING_MARGIN, Unsettled};
+use crate::types::NodeId;
+use crate::version::Ballot;
+use crate::wire::consensus::Fenced;
+
+/// How long a promise may stay open before its proposer is assumed to be gone.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+
+/// Settles whenever there is a reason to.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let acceptor = repairer.replica.acceptor();
+    let mut abandoned = Ballot::NONE;
+    let mut sample = (Instant::now(), Ballot::NONE);
+    loop {
+        repairer.env.idle_tick(limits::LOOK_EVERY).await;
+        if sample.0.elapsed() >= ABANDONED_AFTER {
+            abandoned = std::mem::replace(&mut sample, (Instant::now(), acceptor.highest())).1;
+        }
+
+        let Some(unsettled) = acceptor.unsettled(abandoned) else { continue };
+        match settle(&repairer, &unsettled).await {
+            Ok(()) => acceptor.settled(&unsettled),
+            Err(reason) => tracing::debug!(reason, "cannot settle consensus promises yet; will retry"),
+        }
+    }
+}
+
+async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), String> {
+    let (version, epoch) = (repairer.view().version(), repairer.replica.epoch());
+    let mut open = pairs(repairer);
+    let owners: BTreeSet<NodeId> = open.iter().map(|(_, owner)| *owner).collect();
+    let check = || {
+        let view = repairer.view();
+        if view.version() != version || view.layout().next.is_some() {
+            return Err("ownership is changing".to_owned());
+        }
+        if !repairer.replica.is_whole() || repairer.replica.epoch() != epoch {
+            return Err("this node is catching up".to_owned());
+        }
+        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).takes_reads());
+        unavailable.map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
+    };
+
+    check()?;
+    repairer.replica.fence(unsettled.ballot).await.map_err(|error| error.to_string())?;
+    fence(repairer, &owners, unsettled.ballot).await?;
+
+    loop {
+        let equal: BTreeSet<_> = equal(repairer, &open).await.into_iter().collect();
+        let different = open.into_iter().filter(|pair| !equal.contains(pair));
+        let fills =
+            different.map(|(tree, owner)| async move { (!fill(repairer, owner, tree).await).then_some((tree, owner)) });
+        open = at_once(fills, FILLED_AT_ONCE).filter_map(std::future::ready).collect().await;
+
+        check()?;
+        if open.is_empty() {
+            return Ok(());
+        }
+        pause(TICK).await;
+    }
+}
+
+/// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, no round
+/// that is still running can count a lost vote.
+pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> Result<(), String> {
+    let highest = fence(base, owners, Ballot::NONE).await?;
+    // The margin covers this node's own last ballots, which the others may not have seen yet.
+    let highest = highest.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
+    fence(base, owners, highest).await?;
+    base.replica.inherit(Fenced { highest, open: None }).await.map_err(|error| error.to_string())
+}
+
+/// Fences a ballot at other nodes, and returns the highest ballot that any of them knows.
+async fn fence(base: &Base, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
+    let options = CallOptions::itself(limits::FENCE_TIMEOUT);
+    let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
+    replies
+        .into_iter()
+        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.why)?.highest)))
+}

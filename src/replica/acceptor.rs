@@ -1,0 +1,447 @@
+//! The acceptor's state for per-key consensus, and its voting rules (see `docs/design/consensus.md`).
+//!
+//! The accepted proposal of a key is its stored record, so only promises are kept here. A promise is removed as soon as
+//! a proposal with at least its ballot is stored.
+//!
+//! The write loop votes on prepares and accepts. Readers and the local proposer look at a record outside of that loop,
+//! so they take a [`Ticket`] first, which tells them later whether the record has changed in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::limits;
+use crate::store::StorageKey;
+use crate::types::Epoch;
+use crate::version::{Ballot, Stamp};
+
+/// The distance from the highest known ballot to a new ceiling.
+pub(crate) const CEILING_MARGIN: u64 = 1 << 32;
+/// The highest ballot that the wall clock can seed, which leaves room to count on.
+const SEED_MAX: u64 = 1 << 61;
+/// The number of change counters that keys share. A collision only sends an operation to the slow path.
+const COUNTERS: usize = 16 * 1024;
+
+/// The acceptor for all keys of one node.
+#[derive(Debug)]
+pub(crate) struct Acceptor(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    /// Whether the stored ceiling has been read. Until then nothing is confirmed or promised.
+    is_loaded: bool,
+    /// The highest ballot that this node has used or heard of.
+    highest: Ballot,
+    /// The stored ceiling, with the storage epoch in which it was stored.
+    ceiling: (Ballot, Epoch),
+    /// Ballots up to this one are rejected for every key.
+    fence: Ballot,
+    /// Promises up to this ballot may have been forgotten.
+    forgotten: Ballot,
+    promises: BTreeMap<StorageKey, Ballot>,
+    /// The proposals in the batch that is being written.
+    storing: BTreeMap<StorageKey, Ballot>,
+    /// Keys whose corrupt record was overwritten, so that an accepted proposal may be missing.
+    corrupt: BTreeSet<StorageKey>,
+    /// Counts the proposals that were stored, by the hash of their key.
+    changes: Vec<u32>,
+}
+
+/// A key's change counter, taken before its record is read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Ticket {
+    index: usize,
+    changes: u32,
+}
+
+/// The reason why an owner does not confirm its record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unconfirmed {
+    /// A round for the key is in progress, or its proposer went away.
+    Contended,
+    /// The owner may have forgotten a promise or a proposal.
+    Unsettled,
+}
+
+/// The result of writing a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BatchResult {
+    Stored,
+    NotStored,
+    Unknown,
+}
+
+/// The state that one run of settling clears.
+#[derive(Debug)]
+pub(crate) struct Unsettled {
+    /// All promises up to this ballot are cleared.
+    pub(crate) ballot: Ballot,
+    corrupt: BTreeSet<StorageKey>,
+}
+
+impl Acceptor {
+    /// Creates an acceptor. Starting the ballots at the wall clock keeps them rising even if every disk is replaced.
+    pub(crate) fn new(wall_ms: u64) -> Self {
+        Self(Mutex::new(State {
+            is_loaded: false,
+            highest: Ballot(Stamp::at(wall_ms).0.min(SEED_MAX)),
+            ceiling: (Ballot::NONE, Epoch(0)),
+            fence: Ballot::NONE,
+            forgotten: Ballot::NONE,
+            promises: BTreeMap::new(),
+            storing: BTreeMap::new(),
+            corrupt: BTreeSet::new(),
+            changes: vec![0; COUNTERS],
+        }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the ceiling that the previous process has stored.
+    pub(crate) fn load(&self, ceiling: Ballot, epoch: Epoch) {
+        let mut state = self.state();
+        state.is_loaded = true;
+        state.ceiling = (ceiling, epoch);
+        state.forget_up_to(ceiling);
+    }
+
+    /// Returns a ballot at least as high as any that this node has used or heard of.
+    pub(crate) fn highest(&self) -> Ballot {
+        self.state().highest
+    }
+
+    /// Returns a ballot that is `steps` above both `above` and every ballot that this node knows.
+    pub(crate) fn next_ballot(&self, above: Ballot, steps: u64) -> Ballot {
+        let mut state = self.state();
+        state.highest = state.highest.max(above).plus(steps);
+        state.highest
+    }
+
+    /// Notes a ballot of another node.
+    pub(crate) fn observe(&self, ballot: Ballot) {
+        let mut state = self.state();
+        state.highest = state.highest.max(ballot);
+    }
+
+    /// Returns the ceiling that must be stored before `ballot` is promised, or `None` if the stored one is high enough.
+    pub(crate) fn ceiling_for(&self, ballot: Ballot, epoch: Epoch) -> Option<Ballot> {
+        let state = self.state();
+        let is_covered = ballot == Ballot::NONE || (state.ceiling.1 == epoch && ballot <= state.ceiling.0);
+        (!is_covered).then(|| state.highest.max(ballot).plus(CEILING_MARGIN))
+    }
+
+    /// Notes that a new ceiling is on disk.
+    pub(crate) fn ceiling_stored(&self, ceiling: Ballot, epoch: Epoch) {
+        self.state().ceiling = (ceiling, epoch);
+    }
+
+    /// Returns a ticket for a read of the key's record that starts now.
+    pub(crate) fn ticket(&self, key: &StorageKey) -> Ticket {
+        let index = counter_of(key);
+        Ticket { index, changes: self.state().changes[index] }
+    }
+
+    /// Confirms the record with ballot `accepted`, which was read after the ticket was taken.
+    pub(crate) fn confirm(&self, key: &StorageKey, ticket: Ticket, accepted: Ballot) -> Result<(), Unconfirmed> {
+        let state = self.state();
+        if accepted == Ballot::NONE && !state.corrupt.contains(key) {
+            // The initial state is chosen by definition, whatever was promised since.
+            return Ok(());
+        }
+        state.check_unchanged(key, ticket)?;
+        state.check_no_promise_above(key, accepted)
+    }
+
+    /// Promises `ballot` to this node's own proposer, if it can confirm `base`, the ballot of the record that was read
+    /// after the ticket was taken. The ceiling must cover the ballot.
+    pub(crate) fn promise_locally(
+        &self,
+        key: &StorageKey,
+        ticket: Ticket,
+        base: Ballot,
+        ballot: Ballot,
+    ) -> Result<(), Unconfirmed> {
+        let mut state = self.state();
+        state.check_unchanged(key, ticket)?;
+        state.check_no_promise_above(key, base)?;
+        if ballot <= state.fence {
+            return Err(Unconfirmed::Contended);
+        }
+        state.promise(key, ballot);
+        Ok(())
+    }
+
+    /// Withdraws a promise of [`Self::promise_locally`] whose proposal no owner has stored or will store.
+    pub(crate) fn withdraw(&self, key: &StorageKey, ballot: Ballot) {
+        let mut state = self.state();
+        if state.promises.get(key) == Some(&ballot) {
+            state.promises.remove(key);
+        }
+    }
+
+    /// Votes on a prepare. Returns whether the record with ballot `accepted` was confirmed before the promise, or else
+    /// the ballot to exceed.
+    pub(super) fn prepare(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<bool, Ballot> {
+        let mut state = self.state();
+        state.highest = state.highest.max(ballot);
+        let floor = state.floor(key, accepted);
+        if ballot <= floor {
+            return Err(floor);
+        }
+        let confirmed = accepted == Ballot::NONE || state.check_no_promise_above(key, accepted).is_ok();
+        state.promise(key, ballot);
+        Ok(confirmed)
+    }
+
+    /// Votes on a proposal whose proposer has completed phase 1. On rejection, returns the ballot to exceed.
+    pub(super) fn accept(
+        &self,
+        key: &StorageKey,
+        accepted: Ballot,
+        base: Ballot,
+        ballot: Ballot,
+    ) -> Result<(), Ballot> {
+        let mut state = self.state();
+        // Plain Paxos would ignore the base. But a proposal between base and ballot may have been confirmed to a reader
+        // after its competitor's proposer had crashed and forgotten its promise.
+        let follows = accepted <= base || accepted == ballot;
+        if !follows || ballot < state.promised(key) || ballot <= state.fence {
+            return Err(state.floor(key, accepted));
+        }
+        state.corrupt.remove(key);
+        state.begin_storing(key, ballot);
+        Ok(())
+    }
+
+    /// Votes on a proposal that skipped phase 1. It passes if this owner could first accept the base and then promise the
+    /// ballot.
+    pub(super) fn accept_unprepared(
+        &self,
+        key: &StorageKey,
+        accepted: Ballot,
+        base: Ballot,
+        ballot: Ballot,
+    ) -> Result<(), Ballot> {
+        let mut state = self.state();
+        let floor = state.floor(key, accepted);
+        if accepted > base || ballot <= floor || state.check_no_promise_above(key, base).is_err() {
+            return Err(floor);
+        }
+        state.begin_storing(key, ballot);
+        Ok(())
+    }
+
+    /// Returns the ballot that a proposer has to exceed for a key.
+    pub(super) fn floor(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
+        self.state().floor(key, accepted)
+    }
+
+    /// Notes that the batch stores a proposal that arrived by a merge, which is not a vote.
+    pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
+        self.state().begin_storing(key, ballot);
+    }
+
+    /// Ends the batch, and removes the promises that it has fulfilled.
+    pub(super) fn end_batch(&self, result: BatchResult) {
+        let mut state = self.state();
+        for (key, ballot) in std::mem::take(&mut state.storing) {
+            let changes = &mut state.changes[counter_of(&key)];
+            *changes = changes.wrapping_add(1);
+            match result {
+                BatchResult::Stored if state.promised(&key) <= ballot => drop(state.promises.remove(&key)),
+                // The proposal may still appear in the store, so nothing older may be confirmed.
+                BatchResult::Unknown => state.promise(&key, ballot),
+                BatchResult::Stored | BatchResult::NotStored => {}
+            }
+        }
+    }
+
+    /// Stops voting on a key whose corrupt record is overwritten by a merge or a `put`.
+    pub(super) fn mark_corrupt(&self, key: &StorageKey) {
+        let mut state = self.state();
+        if state.corrupt.len() < limits::PROMISES_MAX {
+            state.corrupt.insert(key.detached());
+        }
+    }
+
+    /// Checks whether a proposal of the key may have been lost with a corrupt record.
+    pub(super) fn is_corrupt(&self, key: &StorageKey) -> bool {
+        self.state().corrupt.contains(key)
+    }
+
+    /// Rejects all ballots up to this one from now on, for every key.
+    pub(crate) fn fence(&self, ballot: Ballot) {
+        let mut state = self.state();
+        state.fence = state.fence.max(ballot);
+        state.highest = state.highest.max(ballot);
+    }
+
+    /// Assumes that any key may have a promise up to this ballot, until the node has settled.
+    pub(crate) fn forget_up_to(&self, ballot: Ballot) {
+        self.state().forget_up_to(ballot);
+    }
+
+    /// Returns the open promises, unless some were forgotten or they are too many for one message.
+    pub(crate) fn open_promises(&self) -> Option<Vec<(StorageKey, Ballot)>> {
+        let state = self.state();
+        let is_known = state.forgotten == Ballot::NONE && state.promises.len() <= limits::BATCH_KEYS_MAX;
+        is_known.then(|| state.promises.iter().map(|(key, ballot)| (key.clone(), *ballot)).collect())
+    }
+
+    /// Takes over a promise of a previous owner.
+    pub(crate) fn inherit(&self, key: &StorageKey, ballot: Ballot) {
+        self.state().promise(key, ballot);
+    }
+
+    /// Returns the state that settling would clear, if there is any. Promises up to `abandoned` count as abandoned by
+    /// their proposers.
+    pub(crate) fn unsettled(&self, abandoned: Ballot) -> Option<Unsettled> {
+        let state = self.state();
+        let open = state.promises.values().copied().filter(|ballot| *ballot <= abandoned);
+        let ballot = open.fold(state.forgotten, Ballot::max);
+        let is_needed = state.is_loaded && (ballot > Ballot::NONE || !state.corrupt.is_empty());
+        is_needed.then(|| Unsettled { ballot, corrupt: state.corrupt.clone() })
+    }
+
+    /// Clears that state. All owners must have fenced its ballot and then exchanged their records with this node.
+    pub(crate) fn settled(&self, unsettled: &Unsettled) {
+        let mut state = self.state();
+        if state.forgotten <= unsettled.ballot {
+            state.forgotten = Ballot::NONE;
+        }
+        state.promises.retain(|_, ballot| *ballot > unsettled.ballot);
+        state.corrupt.retain(|key| !unsettled.corrupt.contains(key));
+        // A record that was read before the exchange may be older than one of these promises.
+        state.changes.iter_mut().for_each(|changes| *changes = changes.wrapping_add(1));
+    }
+}
+
+impl State {
+    fn promised(&self, key: &StorageKey) -> Ballot {
+        self.promises.get(key).copied().unwrap_or_default()
+    }
+
+    fn floor(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
+        self.promised(key).max(self.fence).max(accepted)
+    }
+
+    fn check_unchanged(&self, key: &StorageKey, ticket: Ticket) -> Result<(), Unconfirmed> {
+        let has_changed = self.changes[ticket.index] != ticket.changes || self.storing.contains_key(key);
+        if has_changed { Err(Unconfirmed::Contended) } else { Ok(()) }
+    }
+
+    fn check_no_promise_above(&self, key: &StorageKey, ballot: Ballot) -> Result<(), Unconfirmed> {
+        if self.promised(key) > ballot {
+            return Err(Unconfirmed::Contended);
+        }
+        let may_have_forgotten = ballot > Ballot::NONE && ballot <= self.forgotten;
+        if !self.is_loaded || may_have_forgotten || self.corrupt.contains(key) {
+            return Err(Unconfirmed::Unsettled);
+        }
+        Ok(())
+    }
+
+    fn promise(&mut self, key: &StorageKey, ballot: Ballot) {
+        self.highest = self.highest.max(ballot);
+        if self.promises.len() >= limits::PROMISES_MAX {
+            // Forgetting all promises is safe, as it is in a restart.
+            self.promises.clear();
+            self.forget_up_to(self.highest);
+        }
+        let promised = self.promises.entry(key.detached()).or_default();
+        *promised = ballot.max(*promised);
+    }
+
+    fn begin_storing(&mut self, key: &StorageKey, ballot: Ballot) {
+        self.highest = self.highest.max(ballot);
+        self.storing.insert(key.clone(), ballot);
+    }
+
+    fn forget_up_to(&mut self, ballot: Ballot) {
+        self.forgotten = self.forgotten.max(ballot);
+        self.fence = self.fence.max(ballot);
+        self.highest = self.highest.max(ballot);
+    }
+}
+
+fn counter_of(key: &StorageKey) -> usize {
+    usize::try_from(xxh3_64(&key.key) % COUNTERS as u64).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::types::Bucket;
+
+    const KEY: StorageKey = StorageKey { bucket: Bucket(0), key: Bytes::from_static(b"k") };
+
+    fn loaded(ceiling: u64) -> Acceptor {
+        let acceptor = Acceptor::new(0);
+        acceptor.load(Ballot(ceiling), Epoch(1));
+        acceptor
+    }
+
+    fn confirm(acceptor: &Acceptor, accepted: u64) -> Result<(), Unconfirmed> {
+        acceptor.confirm(&KEY, acceptor.ticket(&KEY), Ballot(accepted))
+    }
+
+    #[test]
+    fn ballot_is_promised_once() {
+        let acceptor = loaded(0);
+        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(5)), Ok(true));
+        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(5)), Err(Ballot(5)));
+        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(6)), Ok(false));
+        assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(5)), Err(Ballot(6)));
+        assert_eq!(acceptor.accept_unprepared(&KEY, Ballot(1), Ballot(1), Ballot(9)), Err(Ballot(6)));
+        assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(6)), Ok(()));
+        acceptor.end_batch(BatchResult::Stored);
+        assert_eq!((confirm(&acceptor, 6), acceptor.open_promises()), (Ok(()), Some(Vec::new())));
+    }
+
+    #[test]
+    fn proposal_merged_under_higher_promise_is_not_confirmed() {
+        let acceptor = loaded(0);
+        acceptor.prepare(&KEY, Ballot(1), Ballot(5)).unwrap();
+        acceptor.merging(&KEY, Ballot(3));
+        acceptor.end_batch(BatchResult::Stored);
+        assert_eq!(confirm(&acceptor, 3), Err(Unconfirmed::Contended));
+    }
+
+    #[test]
+    fn ticket_detects_concurrent_write() {
+        let acceptor = loaded(0);
+        let ticket = acceptor.ticket(&KEY);
+        let promise = || acceptor.promise_locally(&KEY, ticket, Ballot::NONE, Ballot(9));
+        acceptor.accept_unprepared(&KEY, Ballot::NONE, Ballot::NONE, Ballot(2)).unwrap();
+        assert_eq!(promise(), Err(Unconfirmed::Contended));
+        acceptor.end_batch(BatchResult::Stored);
+        assert_eq!(promise(), Err(Unconfirmed::Contended));
+    }
+
+    #[test]
+    fn restarted_acceptor_confirms_old_proposals_only_after_settling() {
+        assert_eq!(confirm(&Acceptor::new(0), 3), Err(Unconfirmed::Unsettled));
+        let acceptor = loaded(10);
+        assert_eq!([0, 3, 11].map(|ballot| confirm(&acceptor, ballot)), [Ok(()), Err(Unconfirmed::Unsettled), Ok(())]);
+        acceptor.settled(&acceptor.unsettled(Ballot::NONE).unwrap());
+        assert_eq!(confirm(&acceptor, 3), Ok(()));
+        assert_eq!(acceptor.prepare(&KEY, Ballot(3), Ballot(10)), Err(Ballot(10)), "the fence stays");
+    }
+
+    #[test]
+    fn full_table_forgets_safely() {
+        let acceptor = loaded(0);
+        acceptor.prepare(&KEY, Ballot(1), Ballot(5)).unwrap();
+        for number in 0..limits::PROMISES_MAX {
+            acceptor.inherit(&StorageKey { bucket: Bucket(0), key: number.to_string().into() }, Ballot(2));
+        }
+        assert!(acceptor.state().promises.len() < limits::PROMISES_MAX);
+        assert_eq!(confirm(&acceptor, 1), Err(Unconfirmed::Unsettled));
+        assert!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(4)).is_err());
+    }
+}

@@ -1,0 +1,157 @@
+//! The replica's side of per-key consensus: votes go through the write loop, and confirmations bypass it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::env::millis;
+use crate::limits;
+use crate::record;
+use crate::replica::acceptor::{Acceptor, Ticket};
+use crate::replica::op::{Op, PrepareVote, Proposal};
+use crate::replica::places::key_ref;
+use crate::replica::stored::decode_one;
+use crate::replica::{Apply, Replica, storage_error};
+use crate::store::StorageKey;
+use crate::version::{Ballot, Siblings};
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Accept, Fenced, Prepare, Prepared, Promise, Unprepared, Vote};
+use crate::wire::rpc::ServeError;
+
+/// This replica's record of a key, as its own proposer reads it.
+pub(crate) struct LocalRecord {
+    /// Taken before the read.
+    pub(crate) ticket: Ticket,
+    /// The encoded record, or its header.
+    pub(crate) bytes: Option<Bytes>,
+    /// The decoded record. If only the header was read, all values are empty.
+    pub(crate) state: Siblings,
+}
+
+impl Replica {
+    /// Returns the acceptor.
+    pub(crate) fn acceptor(&self) -> &Acceptor {
+        &self.acceptor
+    }
+
+    /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
+    pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
+        let epoch = self.epoch();
+        let ticket = self.acceptor.ticket(key);
+        let read = self.engine.get_to_write(std::slice::from_ref(key), |_| header_only).await;
+        let held = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
+        self.still_reads(epoch)?;
+
+        let state = match &held.value {
+            None => Ok(Siblings::new()),
+            Some(header) if held.is_header => record::decode_header(header),
+            Some(record) => decode_one(self.places.hash(), &key.key, record, held.is_checked),
+        };
+        let state = state.map_err(|error| self.unreadable(&key.key, &error))?;
+        Ok(LocalRecord { ticket, bytes: held.value, state })
+    }
+
+    /// Checks whether this replica confirms a record that was read and verified after the ticket was taken.
+    pub(crate) fn confirms(&self, key: &StorageKey, ticket: Ticket, record: Option<&Bytes>) -> bool {
+        let ballot = record.map_or(Ballot::NONE, |record| record::ballot(record));
+        self.acceptor.confirm(key, ticket, ballot).is_ok()
+    }
+
+    /// Makes sure that the stored ceiling covers a ballot. This rarely has to write.
+    pub(crate) async fn cover_ballot(&self, ballot: Ballot) -> Result<(), ServeError> {
+        match self.acceptor.ceiling_for(ballot, self.epoch()) {
+            Some(_) => Box::pin(self.submit(|reply| Op::CoverBallot(ballot, reply))).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Votes on a prepare.
+    pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
+        let Prepare { key, ballot, requests } = prepare;
+        let key = self.places.storage_key_of(key)?;
+        let epoch = self.wait_until_readable(deadline).await?;
+        let (record, confirmed) = match self.submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await?? {
+            PrepareVote::Promised { record, confirmed } => (record.map(Blob), confirmed),
+            PrepareVote::Rejected(floor) => return Ok(Prepared::Rejected(floor)),
+        };
+
+        // The memory is read after the vote, so it includes every proposal that was stored before the promise.
+        let mut applied = Vec::new();
+        for request in requests {
+            if self.was_replaced(&key, request)? {
+                applied.push(request.plain());
+            }
+        }
+        let history_ms = millis(self.history());
+        self.still_reads(epoch)?;
+        Ok(Prepared::Promised(Promise { record, confirmed, applied, history_ms }))
+    }
+
+    /// Votes on the proposals of one message, which was in transit for `transit`. Returns one vote each, in order.
+    pub(crate) async fn accept_all(
+        &self,
+        accepts: Vec<Accept>,
+        transit: Duration,
+        deadline: Instant,
+    ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
+        if accepts.len() > limits::PROPOSALS_PER_MESSAGE_MAX {
+            let most = limits::PROPOSALS_PER_MESSAGE_MAX;
+            return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {most}", accepts.len())));
+        }
+
+        let decode = |accept: Accept| {
+            let storage_key = self.places.storage_key_of(accept.key)?;
+            let state = record::decode(self.places.hash(), &storage_key.key, &accept.record.0)
+                .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
+            let aged = |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
+            let apply = Apply { storage_key, record: accept.record.0, hints: Vec::new(), unsynced: false };
+            Ok(Proposal { apply, state, base: accept.base, unprepared: accept.unprepared.map(aged) })
+        };
+        let proposals = accepts.into_iter().map(decode).collect::<Result<Vec<_>, ServeError>>()?;
+        self.wait_until_readable(deadline).await?;
+        self.submit(|reply| Op::Accept(proposals, reply)).await
+    }
+
+    /// Votes on a proposal of this node's own proposer.
+    pub(crate) async fn accept(&self, proposal: Proposal) -> Result<Vote, ServeError> {
+        let vote = self.submit(|reply| Op::Accept(vec![proposal], reply)).await?.pop();
+        vote.unwrap_or_else(|| Err(ServeError::Internal("a proposal has no vote".to_owned())))
+    }
+
+    /// Rejects all ballots up to this one from now on. Returns once the proposals that were accepted before are stored.
+    pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
+        self.acceptor.fence(ballot);
+        // The fence must survive a restart, or this node could promise one of these ballots afterwards.
+        self.submit(|reply| Op::CoverBallot(ballot, reply)).await?;
+        let open = self.acceptor.open_promises();
+        let open = open.map(|open| open.iter().map(|(key, ballot)| (key_ref(key), *ballot)).collect());
+        Ok(Fenced { highest: self.acceptor.highest(), open })
+    }
+
+    /// Takes over the promises that another owner reported, as if this node had made them.
+    pub(crate) async fn inherit(&self, fenced: Fenced) -> Result<(), ServeError> {
+        let mut highest = Ballot::NONE;
+        match fenced.open {
+            Some(open) => {
+                for (key, ballot) in open {
+                    self.acceptor.inherit(&self.places.storage_key_of(key)?, ballot);
+                    highest = highest.max(ballot);
+                }
+            }
+            None => {
+                self.acceptor.forget_up_to(fenced.highest);
+                highest = fenced.highest;
+            }
+        }
+        // This node has not seen which requests the other owner has applied.
+        self.replaced.lock().restart_history();
+        self.cover_ballot(highest).await
+    }
+
+    /// Returns how far back this replica remembers the requests that were applied.
+    pub(crate) fn history(&self) -> Duration {
+        let replaced = self.replaced.lock();
+        if replaced.is_of(self.epoch()) { replaced.history() } else { Duration::ZERO }
+    }
+}

@@ -1,0 +1,283 @@
+//! The consensus register inside a record (see `docs/design/consensus.md`).
+//!
+//! A *proposal* is an ordinary [`Version`] whose dot has the reserved actor [`Actor::REGISTER`] and the ballot as its
+//! counter. A context that covers one ballot covers all lower ones, so [`Siblings::merge`] keeps the proposal with the
+//! highest ballot. Releases that know nothing of consensus therefore store and merge these records correctly.
+//!
+//! A proposal uses two more fields in a special way:
+//!
+//! - `supersedes` lists request IDs, oldest first: some that were applied before the proposal, then its own.
+//! - `request` holds the number of own IDs and the ballot. It is unique to the proposal, so an older release never
+//!   mistakes a value that is proposed again for a delayed duplicate.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::limits;
+use crate::types::{Epoch, NodeId};
+use crate::version::context::Context;
+use crate::version::dot::{Actor, Dot, RequestId};
+use crate::version::hlc::Stamp;
+use crate::version::siblings::{Siblings, Version};
+
+/// A Paxos ballot. Zero stands for "no proposal".
+///
+/// Ballots carry no node ID. An owner promises each ballot of a key at most once, so of two proposers that pick the same
+/// ballot at most one gets a majority.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Ballot(pub u64);
+
+impl Ballot {
+    /// The ballot of a key that has no proposal.
+    pub const NONE: Self = Self(0);
+
+    /// Returns the ballot that is `steps` higher.
+    #[must_use]
+    pub fn plus(self, steps: u64) -> Self {
+        Self(self.0.saturating_add(steps))
+    }
+
+    /// Returns the dot of the proposal with this ballot.
+    pub fn dot(self) -> Dot {
+        Dot { actor: Actor::REGISTER, counter: self.0 }
+    }
+
+    /// Returns the highest ballot that a context covers.
+    pub fn of(context: &Context) -> Self {
+        Self(context.count(Actor::REGISTER))
+    }
+}
+
+impl fmt::Display for Ballot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The content of a proposal that changes a key.
+#[derive(Debug, Clone)]
+pub struct NewValue {
+    /// The value; `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// The expiry, in milliseconds since the Unix epoch.
+    pub expires_at: Option<u64>,
+    /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID
+    /// identifies the value.
+    pub requests: Vec<RequestId>,
+    /// Versions that the writers have read and that the proposal replaces, in addition to those of its base.
+    pub seen: Context,
+}
+
+impl Siblings {
+    /// Returns the highest ballot that this record has seen.
+    pub fn ballot(&self) -> Ballot {
+        Ballot::of(self.context())
+    }
+
+    /// Returns the proposal, unless there is none or a `put` has replaced it.
+    pub fn proposal(&self) -> Option<&Version> {
+        self.versions().first().filter(|version| version.is_proposal())
+    }
+
+    /// Checks whether a request is applied if this record is chosen.
+    pub fn applies(&self, request: RequestId) -> bool {
+        self.has_done(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
+    }
+
+    /// Returns the record that replaces all versions of this one with a new value. `ballot` must exceed
+    /// [`Self::ballot`].
+    #[must_use]
+    pub fn propose(&self, ballot: Ballot, new: NewValue, wall_ms: u64) -> Self {
+        let NewValue { value, expires_at, requests, mut seen } = new;
+        seen.limit(Actor::REGISTER, 0);
+        seen.merge(self.context());
+        seen.add(ballot.dot());
+
+        // The base's own requests come last, so they are the last to be dropped. Every request is thus listed as applied
+        // by at least one later proposal, which is when the owners learn of it.
+        let mut supersedes = Vec::with_capacity(limits::SUPERSEDED_MAX + requests.len());
+        for version in self.versions().iter().rev() {
+            supersedes.extend_from_slice(&version.supersedes);
+            supersedes.extend((!version.is_proposal()).then_some(version.request));
+        }
+        supersedes.extend_from_slice(&requests);
+        supersedes.drain(..supersedes.len().saturating_sub(limits::SUPERSEDED_MAX));
+
+        let stamp = Stamp::at(wall_ms).max(self.latest_stamp().map_or(Stamp::default(), Stamp::next));
+        let request = RequestId { client: requests.len() as u64, sequence: ballot.0 };
+        Self::assemble(seen, vec![Version { dot: ballot.dot(), stamp, request, expires_at, value, supersedes }])
+    }
+
+    /// Returns this record under a higher ballot, with the same values.
+    #[must_use]
+    pub fn propose_again(&self, ballot: Ballot) -> Self {
+        let mut context = self.context().clone();
+        context.add(ballot.dot());
+        let mut versions = self.versions().to_vec();
+        if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
+            proposal.dot = ballot.dot();
+            proposal.request.sequence = ballot.0;
+        }
+        Self::assemble(context, versions)
+    }
+
+    /// Returns the requests that this record's proposal reported as newly applied and that its successor no longer lists.
+    /// There are any only if both proposals apply several requests.
+    pub fn displaced_by(&self, successor: &Self) -> Vec<RequestId> {
+        let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
+        let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;
+        let recent = proposal.supersedes.iter().rev().take(recent);
+        recent.filter(|request| !next.supersedes.contains(request)).map(|request| request.plain()).collect()
+    }
+
+    /// Checks whether the record lists every request that was ever applied to the key.
+    pub fn lists_all_requests(&self) -> bool {
+        self.versions().iter().all(|version| version.supersedes.len() < limits::SUPERSEDED_MAX)
+    }
+
+    /// Turns the proposal of another cluster into an ordinary version, because its ballot means nothing here. `origin`
+    /// identifies that cluster, so that later records from it still replace earlier ones.
+    #[must_use]
+    pub fn imported_from(self, origin: u64) -> Self {
+        let ballot = self.ballot();
+        if ballot == Ballot::NONE {
+            return self;
+        }
+
+        let dot = Dot { actor: Actor { node: NodeId(0), epoch: Epoch(origin.max(1)) }, counter: ballot.0 };
+        let mut context = self.context().clone();
+        context.limit(Actor::REGISTER, 0);
+        context.add(dot);
+
+        let mut versions = self.versions().to_vec();
+        if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
+            // Under the ID of the proposal, a value that was proposed again is not a duplicate of its earlier self.
+            proposal.dot = dot;
+            proposal.supersedes.clear();
+        }
+        versions.sort_by_key(|version| version.dot);
+        versions.dedup_by_key(|version| version.dot);
+        Self::assemble(context, versions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::version::NewVersion;
+
+    const WRITER: Actor = Actor { node: NodeId(7), epoch: Epoch(1) };
+
+    fn id(sequence: u64) -> RequestId {
+        RequestId { client: 99, sequence }
+    }
+
+    fn propose(base: &Siblings, ballot: u64, request: u64) -> Siblings {
+        let value = Some(Bytes::from(request.to_string()));
+        let new = NewValue { value, expires_at: None, requests: vec![id(request)], seen: Context::new() };
+        base.propose(Ballot(ballot), new, 1_000)
+    }
+
+    fn put_after(read: &Siblings, into: &mut Siblings, request: u64) {
+        let value = Some(Bytes::from(request.to_string()));
+        let new =
+            NewVersion { request: id(request), after: read.writes_seen(), stamp: Stamp(1), expires_at: None, value };
+        into.put(read.context(), new, WRITER, 0);
+    }
+
+    fn merged(one: &Siblings, other: &Siblings) -> Siblings {
+        let (mut left, mut right) = (one.clone(), other.clone());
+        left.merge(other);
+        right.merge(one);
+        assert_eq!(left, right);
+        left
+    }
+
+    fn values(state: &Siblings) -> Vec<Bytes> {
+        state.live(0).filter_map(|version| version.value.clone()).collect()
+    }
+
+    #[test]
+    fn merge_keeps_highest_ballot() {
+        let base = propose(&Siblings::new(), 1, 1);
+        let (low, high) = (propose(&base, 2, 2), propose(&base, 3, 3));
+        assert_eq!(merged(&low, &high), high);
+        assert_eq!(values(&merged(&high, &low.propose_again(Ballot(4)))), ["2"]);
+    }
+
+    #[test]
+    fn own_requests_are_not_reported_as_replaced() {
+        let base = propose(&Siblings::new(), 1, 1);
+        let (lost, winner) = (propose(&base, 2, 2), propose(&base, 3, 3));
+        assert_eq!(base.replaced_since(None), []);
+        assert_eq!(lost.replaced_since(Some(&base)), [id(1)]);
+        assert_eq!(winner.replaced_since(Some(&lost)), [], "the proposal that lost was never applied");
+        assert!(winner.applies(id(1)) && winner.applies(id(3)) && !winner.applies(id(2)));
+    }
+
+    #[test]
+    fn list_keeps_latest_requests() {
+        let last = limits::SUPERSEDED_MAX as u64 + 1;
+        let state = (1..=last).fold(Siblings::new(), |state, number| propose(&state, number, number));
+        assert!(!state.lists_all_requests() && !state.has_done(id(1)) && state.has_done(id(2)));
+        assert_eq!(state.writes_seen(), [id(last)]);
+    }
+
+    #[test]
+    fn full_batches_displace_requests() {
+        let batch = |base: &Siblings, ballot: u64| {
+            let requests = (0..limits::PROPOSAL_REQUESTS_MAX as u64).map(|index| id(10 * ballot + index)).collect();
+            base.propose(Ballot(ballot), NewValue { value: None, expires_at: None, requests, seen: Context::new() }, 0)
+        };
+        let second = batch(&propose(&Siblings::new(), 1, 1), 2);
+        assert_eq!(second.displaced_by(&batch(&second, 3)), [id(1)]);
+        assert_eq!(second.displaced_by(&propose(&second, 3, 3)), []);
+    }
+
+    #[test]
+    fn put_replaces_value_that_was_proposed_again() {
+        let read = propose(&Siblings::new(), 1, 1);
+        let again = read.propose_again(Ballot(2));
+
+        let mut here = again.clone();
+        put_after(&read, &mut here, 5);
+        assert_eq!(values(&here), ["5"]);
+
+        let mut elsewhere = read.clone();
+        put_after(&read, &mut elsewhere, 5);
+        assert_eq!(values(&merged(&elsewhere, &again)), ["5"]);
+    }
+
+    #[test]
+    fn duplicate_outside_consensus_survives_a_lost_proposal() {
+        let base = propose(&Siblings::new(), 1, 1);
+        let mut duplicate = base.clone();
+        put_after(&base, &mut duplicate, 2);
+
+        let mut both = merged(&duplicate, &propose(&base, 2, 2));
+        assert!(!both.forget_replaced(|_| false));
+        assert_eq!(values(&both), ["2"]);
+        assert_eq!(values(&merged(&both, &base.propose_again(Ballot(3)))), ["2"]);
+    }
+
+    #[test]
+    fn concurrent_put_stays_a_sibling() {
+        let read = propose(&Siblings::new(), 1, 1);
+        let mut put = read.clone();
+        put_after(&read, &mut put, 5);
+        let both = merged(&put, &propose(&read, 2, 2));
+        assert_eq!(values(&both), ["2", "5"]);
+        assert_eq!(values(&propose(&both, 3, 3)), ["3"]);
+    }
+
+    #[test]
+    fn imported_proposal_does_not_compete_with_local_one() {
+        let (local, foreign) = (propose(&Siblings::new(), 5, 1), propose(&Siblings::new(), 5, 2));
+        let both = merged(&local, &foreign.clone().imported_from(3));
+        assert_eq!(values(&both), ["1", "2"]);
+        assert_eq!(values(&merged(&both, &propose(&foreign, 6, 3).imported_from(3))), ["1", "3"]);
+    }
+}

@@ -1,0 +1,150 @@
+//! The messages of per-key consensus (see `docs/design/consensus.md`). All need protocol 3.
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Condition, Namespace};
+use crate::version::{Ballot, RequestId};
+use crate::wire::blob::Blob;
+use crate::wire::rpc::{KeyContext, StorageKeyRef};
+
+/// The first protocol version whose nodes take part in consensus.
+pub const PROTOCOL: u8 = 3;
+
+/// Phase 1: asks an owner to promise a ballot.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Prepare {
+    /// The key.
+    pub key: StorageKeyRef,
+    /// The ballot to promise.
+    pub ballot: Ballot,
+    /// Requests that may have been applied before.
+    pub requests: Vec<RequestId>,
+}
+
+/// An owner's reply to [`Prepare`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Prepared {
+    /// The owner has promised the ballot.
+    Promised(Promise),
+    /// The owner promises only ballots above this one.
+    Rejected(Ballot),
+}
+
+/// An owner's state at the moment of its promise.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Promise {
+    /// The encoded record, if the owner has one.
+    pub record: Option<Blob>,
+    /// Whether the owner confirmed the record.
+    pub confirmed: bool,
+    /// The requests of the [`Prepare`] that the owner remembers as applied.
+    pub applied: Vec<RequestId>,
+    /// How far back the owner's memory of applied requests goes.
+    pub history_ms: u64,
+}
+
+/// Phase 2: asks an owner to store a proposal.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Accept {
+    /// The key.
+    pub key: StorageKeyRef,
+    /// The encoded record, which contains the ballot.
+    pub record: Blob,
+    /// The ballot of the record that the proposal was built on.
+    pub base: Ballot,
+    /// Set if phase 1 was skipped.
+    pub unprepared: Option<Unprepared>,
+}
+
+/// The additional information that an owner needs to vote on a proposal without phase 1.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Unprepared {
+    /// The age of the proposal's oldest request.
+    pub age_ms: u64,
+    /// Applied requests that the base lists and the proposal has no room for. Accepting the proposal also counts as a
+    /// vote for the base, so the owner must remember them as if it had stored the base.
+    pub displaced: Vec<RequestId>,
+}
+
+/// An owner's reply to [`Accept`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Vote {
+    /// The proposal is stored.
+    Accepted,
+    /// The proposal is not stored. The ballot is the highest that the owner has promised or accepted.
+    Rejected(Ballot),
+}
+
+/// An owner's reply to a fence.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Fenced {
+    /// A ballot at least as high as any that the owner has proposed or promised.
+    pub highest: Ballot,
+    /// The promises that no stored proposal has fulfilled. `None` if the owner does not know all of them.
+    pub open: Option<Vec<(StorageKeyRef, Ballot)>>,
+}
+
+/// An operation for a key's proposer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Submission {
+    /// The key's namespace.
+    pub namespace: Namespace,
+    /// The key.
+    pub key: Blob,
+    /// The operation.
+    pub operation: Operation,
+    /// The number of replicas that must hold the result, if the client asked for more than a majority. Otherwise 0.
+    pub replicas: u8,
+    /// Whether fallback nodes may store the result for owners that are down. They never count towards the majority.
+    pub sloppy: bool,
+    /// The time since the client first sent the request.
+    pub age_ms: u64,
+}
+
+/// An operation on one key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Operation {
+    /// Returns the record.
+    Read,
+    /// Replaces or deletes the value.
+    Write(Write),
+    /// Runs a command through the node's [interpreter](crate::wire::command::Interpreter).
+    Command(Blob),
+}
+
+/// An overwrite or a conditional write.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Write {
+    /// The client's ID for the write, which is the same in every retry.
+    pub request: RequestId,
+    /// Whether another copy of the request may exist.
+    pub retry: bool,
+    /// The value; `None` deletes the key.
+    pub value: Option<Blob>,
+    /// The expiry, in milliseconds since the Unix epoch.
+    pub expires_at: Option<u64>,
+    /// The condition, if any.
+    pub condition: Option<Condition>,
+    /// The context that the writer has read.
+    pub context: KeyContext,
+    /// Whether the writer sees only the newest sibling of a key.
+    pub sees_newest_only: bool,
+}
+
+/// The result of an [`Operation`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Applied {
+    /// The encoded record, if the key has one.
+    Read(Option<Blob>),
+    /// The write was applied.
+    Written {
+        /// The ballot of a chosen proposal that includes the write.
+        ballot: Ballot,
+        /// Whether that proposal holds the written value. Otherwise a later write has replaced it.
+        is_current: bool,
+        /// The number of replicas that had stored the proposal.
+        acks: u8,
+    },
+    /// The command's reply.
+    Replied(Blob),
+}
