@@ -214,8 +214,6 @@ pub const STORE_FILES_SHARE: u64 = 16;
 /// Files' worth of records that do not count any more, beside half as much as there is that does, before files are
 /// cleaned.
 pub const STORE_FILES_SLACK: u64 = 4;
-/// Files that new records leave to deletions and cleaning, so that these go on when the disk is full.
-pub const STORE_FILES_RESERVED: usize = 1;
 /// Bytes of the oldest file that a batch cleans for each of its own, and for each batch.
 pub const STORE_CLEAN_SHARE: u64 = 3;
 /// See [`STORE_CLEAN_SHARE`].

@@ -33,6 +33,7 @@ pub(super) struct Entry {
     tree: TreeId,
     /// Whether it replaces all that a quorum holds.
     replaces: bool,
+    is_delete: bool,
     /// What the writer knows afterwards: what it had read, and its own write; not what the coordinator has beside.
     known: KeyContext,
     /// When its present stage began.
@@ -63,6 +64,7 @@ impl Entry {
             tree: TreeId { partition: terms.view.partitions().of(place.position), copies: terms.copies },
             place,
             replaces: replaces_all(request.mode, item) || terms.last_wins() && item.condition.is_none(),
+            is_delete: item.value.is_none(),
             known: KeyContext::default(),
             began: request.scope().arrived,
         })
@@ -219,7 +221,10 @@ impl Entry {
         let owners = self.owners();
 
         let stand_ins = self.stand_ins();
-        let takes = |node: NodeId| coordinator.peer(node).takes_writes();
+        let takes = |node: NodeId| {
+            let peer = coordinator.peer(node);
+            if self.is_delete { peer.takes_deletes() } else { peer.takes_writes() }
+        };
         let reachable = || stand_ins.reachable(coordinator);
         let begun = PutQuorum::start_in_both(self.needed(), owners.read, owners.other, takes, reachable);
 

@@ -91,6 +91,11 @@ impl PeerState {
         self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)
     }
 
+    /// Checks whether a delete is worth sending. A node whose disk is full still accepts deletes.
+    pub(crate) fn takes_deletes(&self) -> bool {
+        self.is_connected() && self.storage() != StorageHealth::Down
+    }
+
     /// Whether it can be written to.
     pub(crate) fn takes_writes(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::ReadOnly | StorageHealth::Down)

@@ -26,7 +26,7 @@ use crate::replica::stored::{Stored, Unread};
 use crate::replica::trees::Trees;
 use crate::replica::{hint_record, stored, system};
 use crate::stats::{Call, Meters, Stage};
-use crate::store::{Engine, StorageKey, StoreError};
+use crate::store::{Engine, Health, StorageKey, StoreError};
 use crate::types::{Epoch, NodeId};
 use crate::version::{Ballot, Clock};
 use crate::wire::rpc::ServeError;
@@ -92,7 +92,14 @@ impl Writer {
 
             let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
             let span = tracing::debug_span!("write_batch", operations = ops.len());
-            self.write(ops).instrument(span).await;
+            if matches!(self.engine.health(), Health::ReadOnly { .. }) {
+                // A full store accepts a batch only if it just deletes, so other writes must not share that batch.
+                for op in ops {
+                    self.write(vec![op]).instrument(span.clone()).await;
+                }
+            } else {
+                self.write(ops).instrument(span).await;
+            }
         }
     }
 

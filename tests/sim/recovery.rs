@@ -514,6 +514,47 @@ fn a_node_that_finds_nobody_takes_a_new_epoch_and_serves() {
     });
 }
 
+// Every node is full and has gossiped so. The deletes run concurrently with puts, which share the replicas' batches.
+#[test]
+fn full_cluster_accepts_deletes_and_recovers() {
+    simulate(2_960, 0.1, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
+        let client = cluster.client(1).await;
+        let everywhere = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        let put = |key: String| client.put(key, vec![7; 4_000], everywhere.clone());
+        let mut written = Vec::new();
+        for number in 0..40 {
+            written.push(put(format!("old{number}")).await.unwrap().context);
+        }
+
+        (1..=3).for_each(|node| cluster.host(node).disk.limit_capacity(0));
+        for number in 0..60 {
+            drop(put(format!("filler{number}")).await);
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        for node in 1..=3 {
+            assert!(cluster.status(&client, node).await.health.starts_with("read-only"), "node {node}");
+        }
+
+        for (number, context) in written.iter().enumerate() {
+            let options = PutOptions { w: Some(Consistency::All), ..PutOptions::after(context) };
+            // The value is small, because a node that recovers early accepts it.
+            let other = client.put(format!("new{number}"), "x", everywhere.clone());
+            let (deleted, _) = tokio::join!(client.delete(format!("old{number}"), options), other);
+            deleted.unwrap();
+        }
+        let give_up = simulation.elapsed() + CAUGHT_UP;
+        // Polling with puts would fill the first node that recovers with siblings.
+        for node in 1..=3 {
+            while cluster.status(&client, node).await.health != "ok" {
+                assert!(simulation.elapsed() < give_up, "the deletes freed no space on node {node}");
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+        }
+    });
+}
+
 #[test]
 fn a_node_that_starts_on_a_full_disk_answers_reads_and_takes_writes_once_there_is_room() {
     simulate(2_950, 0.1, |simulation| async move {

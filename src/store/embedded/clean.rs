@@ -19,7 +19,6 @@ use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
-use crate::store::embedded::index::Index;
 use crate::store::embedded::index::Key;
 use crate::store::embedded::log::Cleaner;
 use crate::store::embedded::log::Current;
@@ -45,19 +44,31 @@ impl Moved {
     }
 }
 
-impl Log {
-    /// Whether so much lies in the files that does not count any more that room should be made.
-    pub(super) fn is_crowded(&self, index: &Index) -> bool {
-        let slack = limits::STORE_FILES_SLACK * self.file_length(index);
-        index.used() > index.live() + index.live() / 2 + slack
-    }
+/// The records that the cleaner has collected for one frame.
+struct Piece {
+    moved: Vec<Moved>,
+    /// Bytes that the frame can still take.
+    room: u64,
+    /// Whether a record has been left for the next frame.
+    is_full: bool,
+}
 
-    /// The records that count among the next so many bytes of the oldest file. They are to be written with the next
-    /// frame. Should that fail, they are found again when the rest of the file is done.
-    pub(super) fn clean(&mut self, shared: &Shared, bytes: u64) -> Vec<Moved> {
-        let mut moved = Vec::new();
+impl Piece {
+    /// Claims room for a record. The first record always fits, because it can start a new file.
+    fn claim(&mut self, bytes: u64) -> bool {
+        self.is_full = bytes > self.room && !self.moved.is_empty();
+        self.room = self.room.saturating_sub(bytes);
+        !self.is_full
+    }
+}
+
+impl Log {
+    /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `room`. The caller
+    /// writes them with the next frame. If that fails, they are found again at the end of the file.
+    pub(super) fn clean(&mut self, shared: &Shared, bytes: u64, room: u64) -> Vec<Moved> {
+        let mut piece = Piece { moved: Vec::new(), room, is_full: false };
         let mut seen = 0;
-        while seen < bytes {
+        while seen < bytes && !piece.is_full {
             let index = shared.read();
             let newest = self.current.as_ref().map_or(self.number, Current::number);
             let Some((&file, stored)) = index.files.range(self.cleaned + 1..newest).next() else { break };
@@ -75,15 +86,15 @@ impl Log {
             drop(index);
 
             if self.cleaner.entries.is_none() && self.cleaner.at >= end {
-                if moved.is_empty() {
-                    self.cleaner.rest(shared, bytes - seen, &mut moved);
+                if piece.moved.is_empty() {
+                    self.cleaner.rest(shared, bytes - seen, &mut piece);
                 }
                 break;
             }
 
             let read = match self.cleaner.entries {
                 None => self.cleaner.next_frame(&*disk, framing, end).map(|()| HEAD as u64),
-                Some(_) => self.cleaner.next_record(shared, &mut moved),
+                Some(_) => self.cleaner.next_record(shared, &mut piece),
             };
             match read {
                 Ok(bytes) => seen += bytes,
@@ -96,13 +107,13 @@ impl Log {
                 }
             }
         }
-        moved
+        piece.moved
     }
 }
 
 impl Cleaner {
     /// Takes so many bytes of what the frames of the file did not tell, because some are damaged or a batch failed.
-    fn rest(&mut self, shared: &Shared, bytes: u64, moved: &mut Vec<Moved>) {
+    fn rest(&mut self, shared: &Shared, bytes: u64, piece: &mut Piece) {
         if self.left.is_empty() {
             self.left = shared.read().left_in(self.file);
         }
@@ -117,9 +128,13 @@ impl Cleaner {
             let header = HeaderLength::of(index.header_bytes(bucket, &key));
             drop(index);
 
+            if !piece.claim(place.size(&key)) {
+                self.left.push((bucket, key));
+                return;
+            }
             seen += place.bytes() as u64;
             match read(shared, bucket, &key, &mut self.failures) {
-                Ok(Some(value)) => moved.push(Moved { bucket, key, value, header }),
+                Ok(Some(value)) => piece.moved.push(Moved { bucket, key, value, header }),
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "reading a record of the storage's oldest file"),
             }
@@ -164,7 +179,7 @@ impl Cleaner {
     }
 
     /// Goes to the next record. Returns how many bytes it has.
-    fn next_record(&mut self, shared: &Shared, moved: &mut Vec<Moved>) -> io::Result<u64> {
+    fn next_record(&mut self, shared: &Shared, piece: &mut Piece) -> io::Result<u64> {
         let Some(mut entries) = self.entries else { return Ok(0) };
         let Some(listed) = entries.next(&self.frame) else {
             self.entries = None;
@@ -174,11 +189,14 @@ impl Cleaner {
         let head = FrameHead::decode(&self.frame).map_or(0, |head| head.length());
         let offset = self.at - head + listed.offset;
         let place = shared.read().place(listed.bucket, listed.key);
-        if place.is_some_and(|place| (place.file, u64::from(place.offset)) == (self.file, offset)) {
+        if let Some(place) = place.filter(|place| (place.file, u64::from(place.offset)) == (self.file, offset)) {
+            if !piece.claim(place.size(listed.key)) {
+                return Ok(0);
+            }
             let bucket = listed.bucket;
             let key = Key::from_slice(listed.key);
             if let Some(value) = read(shared, bucket, &key, &mut self.failures)? {
-                moved.push(Moved { bucket, key, value, header: listed.header });
+                piece.moved.push(Moved { bucket, key, value, header: listed.header });
             }
         }
 

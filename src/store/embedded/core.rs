@@ -43,6 +43,8 @@ use crate::store::embedded::keys;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Need;
 use crate::store::embedded::log::Shared;
+use crate::store::embedded::space::BatchEffect;
+use crate::store::embedded::space::ReclaimStep;
 use crate::store::epoch;
 use crate::store::epoch::BatchTrailer;
 use crate::store::epoch::SavedPosition;
@@ -75,7 +77,9 @@ pub(crate) struct EngineCore {
     /// Ticks of upkeep to let pass before the next try to recover, and how many tries there were.
     pub(super) pause: AtomicU32,
     pub(super) tries: AtomicU32,
-    /// Told when the log has begun another file, so that the next is prepared.
+    /// Whether the last round of upkeep reclaimed space, so that there may be more to do even without new writes.
+    pub(super) is_reclaiming: AtomicBool,
+    /// Notified when a file has been started or released, so that the spare files are adjusted.
     pub(super) begun: Arc<Notify>,
     pub(super) shared: Shared,
     pub(super) log: Mutex<Log>,
@@ -247,18 +251,27 @@ impl EngineCore {
     /// Writes a batch, with a share of what the oldest file still holds.
     fn commit(&self, log: &mut Log, batch: Batch<'_>, terms: Terms) -> Result<(), StoreError> {
         self.check_open()?;
-        let only_deletes = batch.mutations.iter().all(|mutation| matches!(mutation, Mutation::Delete { .. }));
-        self.check_writable(only_deletes)?;
-        let need = if only_deletes { Need::Upkeep } else { Need::Records };
+        self.check_writable()?;
 
-        let is_crowded = log.is_crowded(&self.shared.read());
-        let size = format::length(batch.entries());
-        let moved = if is_crowded {
-            log.clean(&self.shared, limits::STORE_CLEAN_SHARE * size + limits::STORE_CLEAN_MIN)
-        } else {
-            Vec::new()
+        let reason = match self.pulse.trouble() {
+            Some(Trouble::Full(reason)) => reason,
+            _ => {
+                let is_crowded = log.is_crowded(&self.shared.read());
+                let share = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
+                let moved = if is_crowded { log.clean(&self.shared, share, u64::MAX) } else { Vec::new() };
+                match self.append(log, &moved, batch, terms, Need::Records) {
+                    Err(StoreError::Full(reason)) => reason,
+                    result => return result,
+                }
+            }
         };
-        self.append(log, &moved, batch, terms, need)
+
+        // The disk is full. Only deletes and the empty batch that renews the epoch may use the reserve.
+        let index = self.shared.read();
+        let is_admitted = batch.mutations.is_empty()
+            || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
+        drop(index);
+        if is_admitted { self.append(log, &[], batch, terms, Need::Upkeep) } else { Err(StoreError::Full(reason)) }
     }
 
     fn append(
@@ -283,25 +296,44 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Writes again some of what the oldest file still holds, where no batch does it by the way. Returns whether there
-    /// is more.
-    pub(super) fn make_room(&self) -> Result<bool, StoreError> {
+    /// Takes one step to reclaim space. Returns false if there was nothing to do.
+    pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
         let mut log = self.writer();
         self.check_open()?;
 
-        let full = matches!(self.pulse.trouble(), Some(Trouble::Full(_)));
-        let index = self.shared.read();
-        let gain = index.used().saturating_sub(index.live());
-        let is_worth_it = log.is_crowded(&index) || (full && gain > 2 * log.file_length(&index));
-        drop(index);
-        if !is_worth_it {
-            return Ok(false);
+        let is_full = matches!(self.pulse.trouble(), Some(Trouble::Full(_)));
+        let Some(step) = log.next_reclaim_step(&self.shared.read(), is_full) else { return Ok(false) };
+        match step {
+            ReclaimStep::Clean => self.clean_piece(&mut log, is_full)?,
+            ReclaimStep::Rotate => {
+                log.begin(&self.shared, 0, Need::Upkeep).map_err(|error| self.failed(&error))?;
+                self.begun.notify_one();
+            }
+            ReclaimStep::Release => {
+                log.release(&self.shared).map_err(|error| self.failed(&error))?;
+                self.begun.notify_one();
+                // The released files may be enough to accept new records again.
+                self.tries.store(0, Ordering::Release);
+                self.pause.store(0, Ordering::Release);
+            }
+        }
+        Ok(true)
+    }
+
+    fn clean_piece(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
+        // Files are filled to the end; otherwise cleaning could use more space than it frees.
+        let room = log.room_in_current();
+        let moved = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, room);
+        if moved.is_empty() {
+            return Ok(());
         }
 
-        let moved = log.clean(&self.shared, limits::STORE_CLEAN_PIECE);
+        if is_full {
+            let names = log.take_spares_to_merge(format::length(moved.iter().map(Moved::entry)));
+            names.iter().try_for_each(|name| self.disk.remove(name)).map_err(|error| self.failed(&error))?;
+        }
         let terms = Terms { synced: self.synced(), is_checked: false };
-        self.append(&mut log, &moved, Batch::default(), terms, Need::Upkeep)?;
-        Ok(true)
+        self.append(log, &moved, Batch::default(), terms, Need::Upkeep)
     }
 
     /// After trouble, finds out whether the disk works again: what was not on it is written anew, and there is room for
@@ -320,7 +352,7 @@ impl EngineCore {
 
         let recovered = self.prepare().and_then(|()| {
             let mut log = self.writer();
-            log.begin(&self.shared, 0, Need::Upkeep)?;
+            // If a write has failed, there is no current file, and this starts a new one.
             let trailer = self.next_trailer(false);
             log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
             self.commits.store(trailer.position.commits, Ordering::Release);
@@ -383,14 +415,12 @@ impl EngineCore {
         StoreError::Unavailable(reason)
     }
 
-    /// Whether anything may be written: deletions may while there is no room, since they make some.
-    fn check_writable(&self, only_deletes: bool) -> Result<(), StoreError> {
+    /// Fails if nothing at all may be written. A full disk still accepts deletes.
+    fn check_writable(&self) -> Result<(), StoreError> {
         match self.pulse.trouble() {
-            Some(Trouble::Full(_)) if only_deletes => Ok(()),
-            Some(Trouble::Full(reason)) => Err(StoreError::Full(reason)),
             Some(Trouble::ReadOnly(reason)) => Err(StoreError::ReadOnly(reason)),
             Some(Trouble::Down(reason)) => Err(StoreError::Unavailable(reason)),
-            Some(Trouble::LosingData(_)) | None => Ok(()),
+            Some(Trouble::Full(_) | Trouble::LosingData(_)) | None => Ok(()),
         }
     }
 
@@ -430,6 +460,35 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
+    /// Classifies the batch. A client's delete arrives as a tombstone, which is a record that consists of its header
+    /// alone, and may come with bookkeeping in the system bucket.
+    fn effect(self, index: &Index) -> BatchEffect {
+        let (mut added, mut removed, mut deletes) = (0, 0, false);
+        for (at, mutation) in self.mutations.iter().enumerate() {
+            let StorageKey { bucket, key } = mutation.storage_key();
+            let old = index.place(*bucket, key);
+            removed += old.map_or(0, |place| place.size(key));
+            let Mutation::Put { value, .. } = mutation else {
+                deletes = true;
+                continue;
+            };
+
+            added += (format::ENTRY + key.len() + value.len()) as u64;
+            if *bucket != Bucket::SYSTEM {
+                if self.headers.get(at) != Some(&value.len()) {
+                    return BatchEffect::Stores;
+                }
+                deletes |= old.is_some();
+            }
+        }
+
+        match (deletes, added > removed) {
+            (false, _) => BatchEffect::Stores,
+            (true, true) => BatchEffect::DeletesAndGrows,
+            (true, false) => BatchEffect::DeletesAndShrinks,
+        }
+    }
+
     fn entries(self) -> impl Iterator<Item = Entry<'a>> + Clone {
         self.mutations.iter().enumerate().map(move |(at, mutation)| {
             let StorageKey { bucket, key } = mutation.storage_key();

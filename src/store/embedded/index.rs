@@ -114,6 +114,15 @@ impl Stored {
         Self { name, file, framing, end: framing.first_frame(), live: 0, follows, listed: false }
     }
 
+    pub(super) fn live(&self) -> u64 {
+        self.live
+    }
+
+    /// Returns the bytes of its frames that are not live records.
+    pub(super) fn garbage(&self) -> u64 {
+        (self.end - self.framing.first_frame()).saturating_sub(self.live)
+    }
+
     /// Whether any record in it counts.
     pub(super) fn is_needed(&self) -> bool {
         self.live > 0
@@ -387,7 +396,8 @@ impl Place {
         if self.length == LOST { 0 } else { self.length as usize }
     }
 
-    fn size(&self, key: &[u8]) -> u64 {
+    /// Returns the bytes that the record takes in a frame.
+    pub(super) fn size(&self, key: &[u8]) -> u64 {
         (ENTRY + key.len() + self.bytes()) as u64
     }
 }

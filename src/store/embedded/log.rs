@@ -58,9 +58,9 @@ impl Shared {
 /// Who wants room in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
-    /// New records. They leave one prepared file to others.
+    /// New records, which must not use the [reserve](super::space).
     Records,
-    /// What makes room, or must not fail for want of it.
+    /// Cleaning, the engine's own frames, and deletes on a full disk.
     Upkeep,
 }
 
@@ -112,7 +112,9 @@ pub(super) struct Current {
     file: Arc<dyn DiskFile>,
     head: FileHead,
     end: u64,
-    capacity: u64,
+    pub(super) capacity: u64,
+    /// Whether the disk has already allocated the whole capacity.
+    pub(super) is_preallocated: bool,
 }
 
 /// A file that holds nothing that counts.
@@ -127,6 +129,10 @@ pub(super) struct Spare {
 impl Current {
     pub(super) fn number(&self) -> u32 {
         self.head.number
+    }
+
+    pub(super) fn remaining(&self) -> u64 {
+        self.capacity.saturating_sub(self.end)
     }
 }
 
@@ -147,7 +153,7 @@ impl Log {
         }
 
         let synced = terms.synced || shared.read().unsynced_bytes() as u64 + room > limits::STORE_UNSYNCED_BYTES_MAX;
-        if self.current.as_ref().is_none_or(|current| current.end + room > current.capacity) {
+        if self.current.as_ref().is_none_or(|current| room > current.remaining()) {
             self.begin(shared, room, need)?;
         }
 
@@ -228,10 +234,9 @@ impl Log {
 
         // A head that may have reached the disk never has the number of another one.
         self.number += 1;
-        let oldest = shared.read().files.range(self.cleaned + 1..).next().map_or(self.number, |(oldest, _)| *oldest);
         let head = FileHead {
             number: self.number,
-            oldest,
+            oldest: self.oldest_needed(shared),
             follows: self.durable,
             gaps: self.gaps.clone(),
             owner: self.owner.clone(),
@@ -249,7 +254,7 @@ impl Log {
         self.watermark.open(&*self.disk);
         self.mark_durable();
 
-        let Spare { name, file, capacity, .. } = spare;
+        let Spare { name, file, capacity, prepared } = spare;
         let index = &mut *shared.write();
         index.files.insert(head.number, Stored::new(name, file.clone(), &head));
         index.unsynced = Vec::new();
@@ -261,14 +266,41 @@ impl Log {
             }
             end += frame.len() as u64;
         }
-        self.current = Some(Current { file, head, end, capacity });
+        self.current = Some(Current { file, head, end, capacity, is_preallocated: prepared });
+        self.retire_cleaned(index);
+        Ok(())
+    }
 
+    /// Turns cleaned files into spare files. Unlike [`Self::begin`], this normally needs no free space.
+    pub(super) fn release(&mut self, shared: &Shared) -> io::Result<()> {
+        // The records that replace those in the cleaned files must be durable first.
+        let is_durable = self.sync_newest(shared);
+        let oldest = self.oldest_needed(shared);
+        if let Some(current) = self.current.as_mut().filter(|_| is_durable) {
+            current.head.oldest = oldest;
+            match rewrite_head(&*current.file, &current.head) {
+                Ok(()) => {
+                    self.retire_cleaned(&mut shared.write());
+                    return Ok(());
+                }
+                Err(error) => tracing::warn!(%error, "failed to update the head of a log file; starting a new file"),
+            }
+        }
+        self.current = None;
+        self.begin(shared, 0, Need::Upkeep)
+    }
+
+    fn oldest_needed(&self, shared: &Shared) -> u32 {
+        shared.read().files.range(self.cleaned + 1..).next().map_or(self.number, |(oldest, _)| *oldest)
+    }
+
+    /// Moves cleaned files to the spares. The newest head on disk must already exclude them.
+    fn retire_cleaned(&mut self, index: &mut Index) {
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned) {
             let Stored { name, file, .. } = first.remove();
             let capacity = file.length().unwrap_or(0);
             self.spares.push(Spare { name, file, capacity, prepared: true });
         }
-        Ok(())
     }
 
     /// A file that could not be begun. The room that it has may be needed.
@@ -282,16 +314,17 @@ impl Log {
 
     /// A file with this much room: one that was prepared, or else a new one.
     fn take(&mut self, shared: &Shared, room: u64, need: Need) -> io::Result<Spare> {
-        let kept = if need == Need::Records { limits::STORE_FILES_RESERVED } else { 0 };
-        let fits = |spare: &Spare| spare.capacity >= room;
+        let index = shared.read();
+        let is_usable =
+            |spare: &Spare| spare.capacity >= room && (need == Need::Upkeep || self.can_spare(&index, spare));
         // The last, since one that has failed goes to the front.
-        if self.spares.len() > kept
-            && let Some(at) = self.spares.iter().rposition(fits)
-        {
+        if let Some(at) = self.spares.iter().rposition(is_usable) {
             return Ok(self.spares.remove(at));
         }
 
-        let capacity = self.file_length(&shared.read()).max(room.next_multiple_of(DATA));
+        let length = if need == Need::Records { self.covered_file_length(&index) } else { self.file_length(&index) };
+        drop(index);
+        let capacity = length.max(room.next_multiple_of(DATA));
         let name = self.next_name();
         let file = self.disk.create(&name)?;
         Ok(Spare { name, file, capacity, prepared: false })
@@ -300,12 +333,6 @@ impl Log {
     pub(super) fn next_name(&mut self) -> String {
         self.name += 1;
         format!("{:06}.log", self.name)
-    }
-
-    /// How long files are to be now: the more there is, the longer, so that there are some dozens of them.
-    pub(super) fn file_length(&self, index: &Index) -> u64 {
-        let share = (index.used() / limits::STORE_FILES_SHARE).next_power_of_two();
-        share.clamp(self.file_min, limits::STORE_FILE_MAX.max(self.file_min))
     }
 }
 
@@ -324,4 +351,14 @@ fn fill(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io::Result<()>
 
     spare.file.write(0, &head.encode())?;
     spare.file.sync()
+}
+
+/// Overwrites the two copies of a file's head one at a time, so that a crash leaves at least one of them intact.
+fn rewrite_head(file: &dyn DiskFile, head: &FileHead) -> io::Result<()> {
+    let encoded = head.encode();
+    for (at, copy) in (0..).step_by(format::BLOCK).zip(encoded.chunks(format::BLOCK)) {
+        file.write(at, copy)?;
+        file.sync()?;
+    }
+    Ok(())
 }

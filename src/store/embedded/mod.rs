@@ -9,7 +9,7 @@
 //! | `disk` | what the engine asks of a disk; a simulation has one that fails |
 //! | `format` | the bytes |
 //! | `index` | where each record lies, what a write needs of it, and values that were used lately |
-//! | `log`, `clean`, `prepare` | appending, making room, and what is done beside |
+//! | `log`, `clean`, `prepare`, `space` | appending, cleaning, spare files, and the disk space policy |
 //! | `walk`, `keys`, `watermark`, `load`, `open` | recovery at startup |
 //! | `takeover` | storages of earlier versions |
 //! | `core` | batches, reads, failures |
@@ -24,6 +24,7 @@ pub(crate) mod load;
 mod log;
 pub(crate) mod open;
 mod prepare;
+mod space;
 mod takeover;
 mod walk;
 pub(crate) mod watermark;
@@ -301,7 +302,8 @@ async fn keep(core: Weak<EngineCore>, env: Env) {
                 let Some(core) = core.upgrade() else { return };
                 let commits = core.commits.load(Ordering::Acquire);
                 // Nothing was written since, and nothing is wrong: a thread would wake up for nothing.
-                if looked_at.replace(commits) == Some(commits) && core.pulse.trouble().is_none() {
+                let is_idle = looked_at.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
+                if is_idle && core.pulse.trouble().is_none() {
                     continue;
                 }
                 look_after
@@ -338,17 +340,18 @@ fn sync_now(core: &EngineCore) {
 }
 
 fn look_after(core: &EngineCore) {
-    core.recover();
+    core.is_reclaiming.store(false, Ordering::Release);
     for _ in 0..limits::STORE_CLEAN_PIECES {
-        match core.make_room() {
-            Ok(true) => {}
-            Ok(false) => return,
+        match core.reclaim() {
+            Ok(true) => core.is_reclaiming.store(true, Ordering::Release),
+            Ok(false) => break,
             Err(error) => {
-                tracing::debug!(%error, "cleaning the storage");
-                return;
+                tracing::debug!(%error, "failed to reclaim disk space; will retry");
+                break;
             }
         }
     }
+    core.recover();
 }
 
 fn prepare(core: &EngineCore) {

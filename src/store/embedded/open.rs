@@ -120,6 +120,7 @@ impl Opening {
             closed: AtomicBool::new(false),
             pause: AtomicU32::new(0),
             tries: AtomicU32::new(0),
+            is_reclaiming: AtomicBool::new(false),
             begun: Arc::default(),
             shared,
             log: Mutex::new(log),

@@ -6,44 +6,78 @@ use std::sync::Arc;
 
 use crate::limits;
 use crate::store::embedded::core::EngineCore;
+use crate::store::embedded::core::is_full;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::disk::DiskFile;
+use crate::store::embedded::index::Index;
 use crate::store::embedded::keys;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Spare;
 use crate::store::embedded::walk::Chain;
 use crate::store::embedded::walk::Evidence;
 
-/// Files that are ready for new records, beside those that are kept for other needs.
-const READY: usize = 1;
 /// Zeros that are written at once. Linux caches a file in pieces as large as the writes that made it, and goes through
 /// a whole piece for each batch in it: with 1 MiB, a batch takes a sixth more processor time.
 const ZEROS: usize = 128 * 1024;
 
 impl EngineCore {
-    /// Has the next files ready, with all of their room, so that appending to them changes nothing but their content.
+    /// Keeps enough spare files preallocated, so that appending to them changes nothing but their content, and removes
+    /// the surplus. Fails if the spare files fall short of their target.
     pub(super) fn prepare(&self) -> io::Result<()> {
         loop {
-            let (unfit, next) = {
+            let (surplus, lacks_spares, length) = {
                 let mut log = self.writer();
-                let length = log.file_length(&self.shared.read());
-                let unfit = log.unfit(length);
-                let lacking = log.spares.len() < limits::STORE_FILES_RESERVED + READY;
-                (unfit, lacking.then(|| (log.next_name(), length)))
+                let index = self.shared.read();
+                (log.take_surplus(&index), log.lacks_spares(&index), log.file_length(&index))
             };
-
-            for name in unfit {
-                self.disk.remove(&name)?;
+            surplus.iter().try_for_each(|name| self.disk.remove(name))?;
+            if !lacks_spares {
+                return Ok(());
             }
-            let Some((name, capacity)) = next else { return Ok(()) };
 
-            match fill(&*self.disk, &name, capacity) {
-                Ok(file) => self.writer().spares.push(Spare { name, file, capacity, prepared: true }),
+            match self.add_spare(length) {
+                Ok(()) => {}
+                // Spare files of other lengths will do.
+                Err(error) if is_full(&error) && self.has_spares(Log::spare_target) => return Ok(()),
+                Err(error) if is_full(&error) => return self.secure_reserve(length).and(Err(error)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Completes the reserve with files shorter than `length`. If that fails, the store counts as full: new records
+    /// would use up the space that deletes need.
+    fn secure_reserve(&self, mut length: u64) -> io::Result<()> {
+        let file_min = self.writer().file_min;
+        length = (length / 2).max(file_min);
+        while !self.has_spares(Log::reserve) {
+            match self.add_spare(length) {
+                Ok(()) => {}
+                Err(error) if is_full(&error) && length > file_min => length = (length / 2).max(file_min),
                 Err(error) => {
-                    self.disk.remove(&name)?;
+                    if is_full(&error) && self.pulse.trouble().is_none() {
+                        self.failed(&error);
+                    }
                     return Err(error);
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn has_spares(&self, wanted_bytes: fn(&Log, &Index) -> u64) -> bool {
+        let log = self.writer();
+        log.spare_bytes() >= wanted_bytes(&log, &self.shared.read())
+    }
+
+    fn add_spare(&self, capacity: u64) -> io::Result<()> {
+        let name = self.writer().next_name();
+        match fill(&*self.disk, &name, capacity) {
+            Ok(file) => {
+                self.writer().spares.push(Spare { name, file, capacity, prepared: true });
+                Ok(())
+            }
+            Err(error) => self.disk.remove(&name).and(Err(error)),
         }
     }
 
@@ -97,22 +131,6 @@ impl EngineCore {
         let evidence = Evidence::default();
         let chain = Chain { framing: stored.framing, follows: stored.follows, last: Some(next.follows), evidence };
         Some((*number, stored.name.clone(), stored.file.clone(), chain))
-    }
-}
-
-impl Log {
-    /// Takes out spare files that are too short by now, or too many.
-    fn unfit(&mut self, length: u64) -> Vec<String> {
-        let mut left = limits::STORE_FILES_RESERVED + READY + 1;
-        let (fit, unfit) = std::mem::take(&mut self.spares).into_iter().partition(|spare| {
-            let fits = spare.capacity >= length / 2 && left > 0;
-            left -= usize::from(fits);
-            fits
-        });
-
-        self.spares = fit;
-        let unfit: Vec<Spare> = unfit;
-        unfit.into_iter().flat_map(|spare| [keys::name(&spare.name), spare.name]).collect()
     }
 }
 

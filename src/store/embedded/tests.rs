@@ -153,7 +153,7 @@ async fn a_start_does_not_cost_the_room_of_a_whole_file() {
     }
 
     let engine = open(dir.path(), OFTEN).await;
-    contract::eventually("all but the newest and the next two are short", async || prepared(dir.path()) <= 3).await;
+    contract::eventually("all but the newest and the spare files are short", async || prepared(dir.path()) <= 4).await;
     assert_eq!(contract::contents(&engine).await.len(), usize::from(STARTS));
 }
 

@@ -61,6 +61,10 @@ impl Files {
         self.0.values_mut().for_each(Content::sync);
     }
 
+    pub(super) fn total_bytes(&self) -> usize {
+        self.0.values().map(|content| content.seen.len()).sum()
+    }
+
     pub(super) fn sync(&mut self, name: &str) {
         self.0.get_mut(name).into_iter().for_each(Content::sync);
     }
@@ -216,6 +220,11 @@ impl DiskFile for Open {
             let at = usize::try_from(at).map_err(io::Error::other)?;
             if at + bytes.len() > content.seen.len() || platter.thin {
                 platter.room()?;
+            }
+            // The file being written is not among `platter.files` during this call.
+            let end = at + bytes.len();
+            if end > content.seen.len() && platter.files.total_bytes() + end > platter.capacity {
+                return Err(ErrorKind::StorageFull.into());
             }
 
             if platter.rng.random_bool(platter.faults.failing_writes) {

@@ -9,6 +9,8 @@ mod files;
 #[cfg(test)]
 mod recovery_tests;
 #[cfg(test)]
+mod space_tests;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
@@ -100,6 +102,8 @@ struct Platter {
     runs: u64,
     /// Whether it promised more room than it has.
     thin: bool,
+    /// The most bytes that all files together can hold.
+    capacity: usize,
     /// Memory that its engines have for values.
     cache_bytes: usize,
     faults: DiskFaults,
@@ -118,6 +122,7 @@ impl Disk {
             life: 0,
             runs: 0,
             thin: rng.random_bool(0.5),
+            capacity: usize::MAX,
             cache_bytes: 0,
             faults: DiskFaults::default(),
             rng,
@@ -167,6 +172,13 @@ impl Disk {
     /// Lets it have these faults from now on, and no others.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.lock().faults = faults;
+    }
+
+    /// Limits the disk to the bytes that its files hold now, plus `free`. Unlike with [`DiskFaults::full`], removing a
+    /// file makes room.
+    pub fn limit_capacity(&self, free: usize) {
+        let platter = &mut *self.lock();
+        platter.capacity = platter.files.total_bytes() + free;
     }
 
     /// Ends the process that has it open, as SIGKILL does: the system keeps what it was given.

@@ -387,6 +387,10 @@ impl Model {
 
     async fn write(&mut self) {
         let batch = self.batch();
+        self.apply(batch).await;
+    }
+
+    async fn apply(&mut self, batch: Vec<Mutation>) {
         let mut next = self.now.clone();
         for mutation in &batch {
             let storage_key = (mutation.storage_key().bucket.0, mutation.storage_key().key.clone());
@@ -426,7 +430,12 @@ impl Model {
                 let full = self.rng.random_bool(0.3);
                 self.disk.set_faults(DiskFaults { failing_writes, full, ..DiskFaults::default() });
             }
-            3..8 => self.disk.set_faults(DiskFaults::default()),
+            3..7 => self.disk.set_faults(DiskFaults::default()),
+            7 => {
+                let platter = &mut *self.disk.lock();
+                platter.capacity =
+                    if platter.capacity == usize::MAX { platter.files.total_bytes() } else { usize::MAX };
+            }
             8..12 => tokio::time::sleep(Duration::from_millis(self.rng.random_range(1..3_000))).await,
             12..16 => {
                 if self.engine.flush().await.is_ok() {
@@ -435,6 +444,11 @@ impl Model {
                     self.later.drain(..now);
                 }
             }
+            // Everything is deleted, so that files are released and removed.
+            16 => {
+                let deletes = self.now.keys().map(|(bucket, key)| delete(*bucket, key.clone())).collect();
+                self.apply(deletes).await;
+            }
             _ => self.write().await,
         }
     }
@@ -442,6 +456,7 @@ impl Model {
     /// Ends the process, or the machine, and opens the storage again.
     async fn crash(&mut self, here: &str) {
         self.disk.set_faults(DiskFaults::default());
+        self.disk.lock().capacity = usize::MAX;
         let cut = self.rng.random_bool(0.7);
         if cut {
             self.disk.power_cut();

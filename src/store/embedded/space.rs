@@ -1,0 +1,228 @@
+//! The disk space policy: when to clean, how many spare files to keep, and which batches a full disk still accepts.
+//!
+//! Freeing space takes space: a delete appends a tombstone, and the cleaner copies the live records of the oldest file
+//! before it can release that file. New records therefore leave a *reserve* of preallocated spare files untouched.
+//! Once the disk is full, the reserve is shared out like this:
+//!
+//! | write | must leave free |
+//! |---|---|
+//! | new records | rejected |
+//! | deletes whose tombstones are larger than the records | what the cleaner needs, and half of the headroom |
+//! | other deletes | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
+//! | the cleaner | nothing |
+
+use crate::limits;
+use crate::store::embedded::format::ALIGNMENT;
+use crate::store::embedded::format::DATA;
+use crate::store::embedded::format::HEAD;
+use crate::store::embedded::index::Index;
+use crate::store::embedded::index::Stored;
+use crate::store::embedded::keys;
+use crate::store::embedded::log::Current;
+use crate::store::embedded::log::Log;
+use crate::store::embedded::log::Spare;
+
+/// The most that a frame takes in addition to its entries and values.
+const FRAME_OVERHEAD: u64 = HEAD as u64 + ALIGNMENT;
+/// The current file is replaced when it is this many times longer than a new file would be.
+const OVERSIZE_FACTOR: u64 = 4;
+
+/// The effect of a batch on the amount of live data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchEffect {
+    /// The batch stores values, or deletes nothing.
+    Stores,
+    /// The batch only deletes, but its tombstones and bookkeeping are larger than the deleted records.
+    DeletesAndGrows,
+    /// The batch only deletes, and does not add to the live data.
+    DeletesAndShrinks,
+}
+
+/// One step of background space reclamation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReclaimStep {
+    /// Turn cleaned files into spare files.
+    Release,
+    /// Start a new file, so that the current one can be cleaned or truncated.
+    Rotate,
+    /// Copy some live records out of the oldest file.
+    Clean,
+}
+
+impl Log {
+    /// Returns the next step that reclaims space, or `None` if no step is worthwhile.
+    pub(super) fn next_reclaim_step(&self, index: &Index, disk_is_full: bool) -> Option<ReclaimStep> {
+        if index.files.range(..=self.cleaned).next().is_some() {
+            return Some(ReclaimStep::Release);
+        }
+
+        let should_clean = if disk_is_full { self.cleaning_can_help(index) } else { self.is_crowded(index) };
+        if should_clean {
+            return Some(if index.files.len() > 1 { ReclaimStep::Clean } else { ReclaimStep::Rotate });
+        }
+        (!disk_is_full && self.current_is_oversized(index)).then_some(ReclaimStep::Rotate)
+    }
+
+    /// Checks whether the files hold enough garbage to be cleaned.
+    pub(super) fn is_crowded(&self, index: &Index) -> bool {
+        let used: u64 = index.files.range(self.cleaned + 1..).map(|(_, stored)| stored.end).sum();
+        used > index.live() + index.live() / 2 + limits::STORE_FILES_SLACK * self.file_length(index)
+    }
+
+    /// Checks whether a full disk can accept a batch of `bytes`.
+    pub(super) fn admits_when_full(&self, index: &Index, effect: BatchEffect, bytes: u64) -> bool {
+        let leaves = |margin: u64| self.free_bytes() >= bytes + cleaning_demand(index) + margin;
+        let headroom = self.headroom(self.largest_file(index));
+        match effect {
+            BatchEffect::Stores => false,
+            BatchEffect::DeletesAndGrows => leaves(headroom / 2),
+            BatchEffect::DeletesAndShrinks => leaves(headroom / 4) || !self.cleaning_can_help(index),
+        }
+    }
+
+    /// Returns the length of new files. It grows with the store, so that there are a few dozen files.
+    pub(super) fn file_length(&self, index: &Index) -> u64 {
+        let share = (index.used() / limits::STORE_FILES_SHARE).next_power_of_two();
+        share.clamp(self.file_min, limits::STORE_FILE_MAX.max(self.file_min))
+    }
+
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spares.iter().map(|spare| spare.capacity).sum()
+    }
+
+    /// Returns the bytes of spare files that must exist while new records go to the current file.
+    pub(super) fn reserve(&self, index: &Index) -> u64 {
+        let current = self.current.as_ref().map_or(0, |current| current.capacity);
+        self.reserve_for(index, current.min(self.file_length(index)))
+    }
+
+    /// Returns the bytes of spare files to keep: the next file, and the reserve that goes with it.
+    pub(super) fn spare_target(&self, index: &Index) -> u64 {
+        let length = self.file_length(index);
+        length + self.reserve_for(index, length)
+    }
+
+    /// Checks whether new records can use a spare file and still leave the reserve.
+    pub(super) fn can_spare(&self, index: &Index, spare: &Spare) -> bool {
+        self.spare_bytes() - spare.capacity >= self.reserve_for(index, spare.capacity)
+    }
+
+    /// Returns the length of a file that is created on demand for new records. It exceeds the fullest file only as far
+    /// as the spare files could still clean it.
+    pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
+        let spare = self.spare_bytes();
+        let covered = spare.saturating_sub(self.file_min.max(spare / 3));
+        self.file_length(index).min(covered.max(self.largest_file(index)))
+    }
+
+    /// Returns the bytes of entries and values that one more frame in the current file can hold.
+    pub(super) fn room_in_current(&self) -> u64 {
+        self.current.as_ref().map_or(0, Current::remaining).saturating_sub(FRAME_OVERHEAD)
+    }
+
+    /// Checks whether more spare files of the current length are needed.
+    pub(super) fn lacks_spares(&self, index: &Index) -> bool {
+        let well_sized = self.spares.iter().filter(self.size_filter(index));
+        well_sized.map(|spare| spare.capacity).sum::<u64>() < self.spare_target(index)
+    }
+
+    /// Drops the spare files that are not needed, and returns the names of the files to remove. A spare file of the
+    /// wrong length stays until it has been replaced, because a full disk may not have room for the replacement.
+    pub(super) fn take_surplus(&mut self, index: &Index) -> Vec<String> {
+        let target = self.spare_target(index);
+        // One extra file keeps a steady workload from alternately removing and creating files.
+        let most = target + self.file_length(index);
+        let is_well_sized = self.size_filter(index);
+        let mut total = self.spare_bytes();
+        let mut well_sized: u64 = self.spares.iter().filter(&is_well_sized).map(|spare| spare.capacity).sum();
+
+        let is_surplus = |spare: &mut Spare| {
+            let is_surplus = if is_well_sized(&&*spare) {
+                let is_surplus = well_sized - spare.capacity >= most;
+                well_sized -= if is_surplus { spare.capacity } else { 0 };
+                is_surplus
+            } else {
+                total - spare.capacity >= target || spare.capacity <= 2 * DATA
+            };
+            total -= if is_surplus { spare.capacity } else { 0 };
+            is_surplus
+        };
+        self.spares.extract_if(.., is_surplus).flat_map(file_names).collect()
+    }
+
+    /// If no file has room for a frame of `bytes`, drops enough spare files for a longer file to take their place.
+    /// Returns the names of the files to remove.
+    pub(super) fn take_spares_to_merge(&mut self, bytes: u64) -> Vec<String> {
+        let needed = DATA + bytes;
+        let fits = self.current.as_ref().is_some_and(|current| current.remaining() >= bytes)
+            || self.spares.iter().any(|spare| spare.capacity >= needed);
+        if fits || self.spare_bytes() < needed {
+            return Vec::new();
+        }
+
+        let mut freed = 0;
+        let is_needed = |spare: &mut Spare| {
+            let is_needed = freed < needed;
+            freed += spare.capacity;
+            is_needed
+        };
+        self.spares.extract_if(.., is_needed).flat_map(file_names).collect()
+    }
+
+    /// Returns the reserve that is needed once a file of `length` has been filled.
+    fn reserve_for(&self, index: &Index, length: u64) -> u64 {
+        let largest = self.largest_file(index).max(length);
+        largest + self.headroom(largest)
+    }
+
+    fn size_filter(&self, index: &Index) -> impl Fn(&&Spare) -> bool + use<> {
+        let length = self.file_length(index);
+        let lengths = length / 2..=2 * length.max(self.largest_file(index));
+        move |spare| lengths.contains(&spare.capacity)
+    }
+
+    /// Returns the live bytes of the fullest file, which is the most that the cleaner ever needs.
+    fn largest_file(&self, index: &Index) -> u64 {
+        index.files.values().map(Stored::live).fold(self.file_min, u64::max)
+    }
+
+    /// Returns the part of the reserve that is meant for deletes.
+    fn headroom(&self, largest_file: u64) -> u64 {
+        (largest_file / 2).max(self.file_min)
+    }
+
+    /// Returns the bytes that can be appended without allocating disk space.
+    fn free_bytes(&self) -> u64 {
+        let current = self.current.as_ref().filter(|current| current.is_preallocated).map_or(0, Current::remaining);
+        current + self.spares.iter().map(|spare| spare.capacity.saturating_sub(DATA)).sum::<u64>()
+    }
+
+    /// Checks whether a full disk has garbage to reclaim, and enough free space to finish the oldest file.
+    fn cleaning_can_help(&self, index: &Index) -> bool {
+        // Cleaning writes frames of its own. Counting their heads as garbage would make the cleaner run forever.
+        let frames = 2 * index.files.len() as u64 + index.live() / limits::STORE_CLEAN_PIECE;
+        let threshold = frames * FRAME_OVERHEAD + self.headroom(self.largest_file(index)) / 8;
+        let oldest = index.files.values().next().map_or(0, Stored::live);
+        index.files.values().map(Stored::garbage).sum::<u64>() >= threshold && self.free_bytes() >= oldest
+    }
+
+    /// Checks whether the store has shrunk so much that the current file wastes space, and a shorter file is ready.
+    fn current_is_oversized(&self, index: &Index) -> bool {
+        let Some((current, next)) = self.current.as_ref().zip(self.spares.last()) else { return false };
+        current.capacity > OVERSIZE_FACTOR * self.file_length(index).max(next.capacity)
+    }
+}
+
+/// Returns the free bytes needed to clean all files in order. The garbage of each file pays for the files after it.
+fn cleaning_demand(index: &Index) -> u64 {
+    let (mut demand, mut reclaimed) = (0, 0);
+    for stored in index.files.values() {
+        demand = stored.live().saturating_sub(reclaimed).max(demand);
+        reclaimed += stored.garbage();
+    }
+    demand
+}
+
+fn file_names(spare: Spare) -> [String; 2] {
+    [keys::name(&spare.name), spare.name]
+}

@@ -1,0 +1,155 @@
+//! Disk space: deletes on a full disk, and shrinking after a mass delete.
+
+use rand::seq::SliceRandom;
+
+use super::tests::open;
+use super::*;
+use crate::store::contract::{contents, delete, eventually, get, put};
+use crate::store::{Engine, Health, Mutation, StoreError};
+
+const SYNCED: Durability = Durability::EveryBatch;
+const TOMBSTONE: [u8; 60] = [0xdd; 60];
+
+/// Writes tombstones the way the replica does: records that are all header, with bookkeeping in the system bucket.
+async fn write_tombstones(engine: &Engine, keys: &[u32]) -> Result<(), StoreError> {
+    let mut batch = vec![put(Bucket::SYSTEM.0, "bookkeeping", "x")];
+    batch.extend(keys.iter().map(|key| put(1, key.to_be_bytes(), TOMBSTONE)));
+    let headers = [vec![0], vec![TOMBSTONE.len(); keys.len()]].concat();
+    engine.write_checked(engine.epoch(), batch, headers, true).await
+}
+
+fn record(key: u32, length: usize) -> Mutation {
+    put(1, key.to_be_bytes(), vec![1; length])
+}
+
+/// Opens a store on a disk of 1 MB and fills it with values of one length. Returns the number of records, too.
+async fn full_store(durability: Durability, length: usize) -> (Disk, Engine, u32) {
+    let disk = Disk::new([1; 32]);
+    disk.limit_capacity(1_000_000);
+    let engine = open(&disk, durability);
+    let per_batch = u32::try_from(4_000usize.div_ceil(length)).unwrap();
+    let mut count = 0;
+    loop {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        match engine.write(engine.epoch(), (count..count + per_batch).map(|key| record(key, length)).collect()).await {
+            Ok(()) => count += per_batch,
+            Err(StoreError::Full(_)) => return (disk, engine, count),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+// The values range from barely larger than a tombstone to larger than a file. Deleting the newest keys first is the
+// worst case for a cleaner that starts with the oldest file.
+#[tokio::test(start_paused = true)]
+async fn deletes_free_a_full_disk() {
+    for (durability, length) in [(SYNCED, 70), (Durability::Off, 1_000), (SYNCED, 9_000), (SYNCED, 70_000)] {
+        for shuffled in [false, true] {
+            let case = format!("{length} bytes, shuffled: {shuffled}");
+            let (disk, engine, count) = full_store(durability, length).await;
+            let mut keys: Vec<u32> = (0..count).rev().collect();
+            if shuffled {
+                keys.shuffle(&mut StdRng::seed_from_u64(1));
+            }
+
+            let (deleted, kept) = keys.split_at(keys.len() / 2);
+            for keys in deleted.chunks(20) {
+                eventually(&case, async || write_tombstones(&engine, keys).await.is_ok()).await;
+            }
+            // Tombstones are collected later, which is the only gain for the smallest values.
+            for keys in deleted.chunks(20) {
+                let batch: Vec<_> = keys.iter().map(|key| delete(1, key.to_be_bytes())).collect();
+                eventually(&case, async || engine.write(engine.epoch(), batch.clone()).await.is_ok()).await;
+            }
+            eventually(&case, async || engine.write(engine.epoch(), vec![record(count, length)]).await.is_ok()).await;
+
+            engine.flush().await.unwrap();
+            disk.power_cut();
+            let found = contents(&open(&disk, durability)).await;
+            assert_eq!(found.keys().filter(|(bucket, _)| *bucket == 1).count(), kept.len() + 1, "{case}");
+            assert!(kept.iter().all(|key| found[&(1, key.to_be_bytes().to_vec().into())].len() == length), "{case}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_rejects_everything_but_deletes() {
+    let (_disk, engine, count) = full_store(SYNCED, 1_000).await;
+    let tombstone = put(1, 0u32.to_be_bytes(), TOMBSTONE);
+    let mixed = engine.write_checked(engine.epoch(), vec![tombstone, record(count, 100)], vec![60, 60], true).await;
+    let bookkeeping = write_tombstones(&engine, &[]).await;
+    let unknown_key = write_tombstones(&engine, &[count]).await;
+    for result in [mixed, bookkeeping, unknown_key] {
+        assert!(matches!(result, Err(StoreError::Full(_))), "{result:?}");
+    }
+    write_tombstones(&engine, &[0, count]).await.unwrap();
+}
+
+// Tombstones that are larger than the values must not use up the space that collecting them needs.
+#[tokio::test(start_paused = true)]
+async fn growing_tombstones_leave_room_for_collection() {
+    let (_disk, engine, count) = full_store(SYNCED, 10).await;
+    let keys: Vec<u32> = (0..count).rev().collect();
+    let mut deleted = Vec::new();
+    for keys in keys.chunks(20) {
+        if write_tombstones(&engine, keys).await.is_err() {
+            break;
+        }
+        deleted.extend(keys.iter().map(|key| delete(1, key.to_be_bytes())));
+    }
+    assert!((100..keys.len()).contains(&deleted.len()), "{} of {count}", deleted.len());
+
+    for batch in deleted.chunks(20) {
+        eventually("tombstones are collected", async || engine.write(engine.epoch(), batch.to_vec()).await.is_ok())
+            .await;
+    }
+    eventually("deletes work again", async || write_tombstones(&engine, &[0, 1, 2]).await.is_ok()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_on_a_full_disk_keep_the_reserve() {
+    let (disk, mut engine, count) = full_store(SYNCED, 1_000).await;
+    let mut next = count;
+    for _ in 0..6 {
+        disk.kill();
+        engine = open(&disk, SYNCED);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        while engine.write(engine.epoch(), vec![record(next, 1_000)]).await.is_ok() {
+            next += 1;
+        }
+    }
+    for keys in (count / 2..next).collect::<Vec<_>>().chunks(20) {
+        eventually("keys are deleted", async || write_tombstones(&engine, keys).await.is_ok()).await;
+    }
+    eventually("the store accepts writes", async || engine.health() == Health::Ok).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_shrink_after_mass_delete_and_writing_stops() {
+    let disk = Disk::new([2; 32]);
+    let engine = open(&disk, SYNCED);
+    let epoch = engine.epoch();
+    for key in 0..600 {
+        engine.write(epoch, vec![record(key, 10_000)]).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    assert!(disk.lock().files.total_bytes() > 6_000_000);
+    engine.write(epoch, (1..600u32).map(|key| delete(1, key.to_be_bytes())).collect()).await.unwrap();
+
+    let limit = usize::try_from(10 * FILE_MIN).unwrap();
+    eventually("the files have shrunk", async || disk.lock().files.total_bytes() < limit).await;
+    let snapshot = || {
+        let files = &disk.lock().files;
+        files.names().into_iter().map(|name| (files.bytes(&name).to_vec(), name)).collect::<Vec<_>>()
+    };
+    // The clock is paused, so these waits take no real time.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let settled = snapshot();
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert!(snapshot() == settled, "an idle store keeps writing");
+
+    disk.kill();
+    let engine = open(&disk, SYNCED);
+    assert_eq!((contents(&engine).await.len(), engine.epoch()), (1, epoch));
+    assert_eq!(get(&engine, 1, 0u32.to_be_bytes()).await.unwrap().len(), 10_000);
+}
