@@ -577,6 +577,7 @@ fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreE
 }
 
 /// The smallest key above every key that begins with `prefix`; `None` when there is no such key.
+#[cfg(any(test, feature = "redis"))]
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     let mut end = prefix[..=last].to_vec();

@@ -19,11 +19,11 @@ use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::HeaderLength;
 use crate::store::embedded::index::Found;
-use crate::store::embedded::index::Key;
 use crate::store::embedded::log::Cleaner;
 use crate::store::embedded::log::Current;
 use crate::store::embedded::log::Log;
 use crate::store::embedded::log::Shared;
+use crate::store::embedded::table::Key;
 use crate::types::Bucket;
 
 /// Read at once: the head of a frame, and mostly all of its entries.

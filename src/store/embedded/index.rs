@@ -10,7 +10,6 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use crate::store::Held;
 use crate::store::ScanRange;
@@ -28,12 +27,12 @@ use crate::store::embedded::format::Framing;
 use crate::store::embedded::format::HEAD;
 use crate::store::embedded::format::Kind;
 use crate::store::embedded::format::Listed;
-use crate::store::prefix_end;
+use crate::store::embedded::table::Key;
+use crate::store::embedded::table::Location;
+use crate::store::embedded::table::Row;
+use crate::store::embedded::table::Table;
 use crate::types::Bucket;
 use crate::types::Partitions;
-
-/// A namespaced key. Most have room in the index itself, so that looking for one does not lead all over the memory.
-pub(super) type Key = SmallVec<[u8; 24]>;
 
 /// Where a record's value is, and what it must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,14 +41,6 @@ pub(crate) struct Place {
     pub(crate) offset: u32,
     pub(crate) length: u32,
     pub(super) checksum: u64,
-}
-
-/// What the index has of a record.
-#[derive(Clone)]
-struct Indexed {
-    place: Place,
-    /// With its digest, context and dots at hand, a record is overwritten without being read. Empty if it has none.
-    header: Box<[u8]>,
 }
 
 /// What a frame comes with beside its head and entries.
@@ -98,8 +89,9 @@ pub(super) struct Unsynced {
 }
 
 pub(crate) struct Index {
-    /// By bucket; that of the hints is the last.
-    buckets: Vec<BTreeMap<Key, Indexed>>,
+    /// One table per bucket, with the system bucket last. The headers in them let a record be overwritten without being
+    /// read.
+    buckets: Vec<Table>,
     pub(crate) files: BTreeMap<u32, Stored>,
     /// All of them are in the newest file, or were to be.
     pub(super) unsynced: Vec<Unsynced>,
@@ -132,7 +124,7 @@ impl Stored {
 impl Index {
     pub(super) fn new(buckets: Partitions, cache_bytes: usize) -> Self {
         Self {
-            buckets: vec![BTreeMap::new(); buckets.count() as usize + 1],
+            buckets: vec![Table::default(); buckets.count() as usize + 1],
             files: BTreeMap::new(),
             unsynced: Vec::new(),
             cache: Cache::new(cache_bytes),
@@ -172,8 +164,9 @@ impl Index {
         let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
         let place = Place { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = list_index(&self.buckets, entry.bucket) else { return };
-        let old = self.buckets[bucket].get_mut(entry.key);
-        let same = old.as_ref().is_some_and(|old| (old.place.length, old.place.checksum) == (length, place.checksum));
+        let row = Row { key: entry.key, location: &place.encode(), header };
+        let old = self.buckets[bucket].insert(row).map(|old| Place::decode(&old));
+        let same = old.is_some_and(|old| (old.length, old.checksum) == (length, place.checksum));
 
         // What was only moved, or written again, is not remembered for longer than before.
         if !same {
@@ -186,19 +179,8 @@ impl Index {
 
         let size = place.size(entry.key);
         match old {
-            Some(old) => {
-                let before = std::mem::replace(&mut old.place, place);
-                if old.header.len() == header.len() {
-                    old.header.copy_from_slice(header);
-                } else {
-                    old.header = header.into();
-                }
-                drop_live(&mut self.files, &mut self.live, &before, entry.key);
-            }
-            None => {
-                self.keys += 1;
-                self.buckets[bucket].insert(Key::from_slice(entry.key), Indexed { place, header: header.into() });
-            }
+            Some(old) => drop_live(&mut self.files, &mut self.live, &old, entry.key),
+            None => self.keys += 1,
         }
 
         self.live += size;
@@ -212,25 +194,25 @@ impl Index {
         let Some(bucket) = list_index(&self.buckets, bucket) else { return };
         let Some(old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
-        drop_live(&mut self.files, &mut self.live, &old.place, key);
+        drop_live(&mut self.files, &mut self.live, &Place::decode(&old), key);
     }
 
     /// The header of a record in place of its value; of a short one that is all of it.
     pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
-        let Indexed { place, header } = self.indexed(bucket, key)?;
+        let Row { location, header, .. } = self.row(bucket, key)?;
         (!header.is_empty()).then(|| Held {
             value: Some(Bytes::copy_from_slice(header)),
             is_checked: true,
-            is_header: header.len() < place.bytes(),
+            is_header: header.len() < Place::decode(location).bytes(),
         })
     }
 
     /// How long a record's header is; 0 where it has none.
     pub(super) fn header_bytes(&self, bucket: Bucket, key: &[u8]) -> usize {
-        self.indexed(bucket, key).map_or(0, |indexed| indexed.header.len())
+        self.row(bucket, key).map_or(0, |row| row.header.len())
     }
 
-    fn indexed(&self, bucket: Bucket, key: &[u8]) -> Option<&Indexed> {
+    fn row(&self, bucket: Bucket, key: &[u8]) -> Option<Row<'_>> {
         self.buckets[list_index(&self.buckets, bucket)?].get(key)
     }
 
@@ -285,16 +267,16 @@ impl Index {
     /// Forgets what memory knows of a value that the disk has lost, so that whoever writes the record anew repairs it.
     /// Returns whether the record still has this place.
     pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8], read: &Place) -> bool {
-        let indexed = list_index(&self.buckets, bucket).and_then(|bucket| self.buckets[bucket].get_mut(key));
-        let Some(indexed) = indexed.filter(|indexed| indexed.place == *read) else { return false };
-        indexed.header = Box::default();
+        let is_unchanged = self.place(bucket, key) == Some(*read);
+        let Some(table) = list_index(&self.buckets, bucket).filter(|_| is_unchanged) else { return false };
+        self.buckets[table].insert(Row { key, location: &read.encode(), header: &[] });
         self.cache.forget(bucket, key);
         true
     }
 
     /// Forgets everything, and closes the files.
     pub(super) fn clear(&mut self) {
-        self.buckets.iter_mut().for_each(BTreeMap::clear);
+        self.buckets.fill(Table::default());
         self.files = BTreeMap::new();
         self.unsynced = Vec::new();
         self.cache.clear();
@@ -304,7 +286,7 @@ impl Index {
 
     /// Where a record lies.
     pub(super) fn place(&self, bucket: Bucket, key: &[u8]) -> Option<Place> {
-        self.indexed(bucket, key).map(|indexed| indexed.place)
+        self.row(bucket, key).map(|row| Place::decode(row.location))
     }
 
     /// The records of a page, and whether there are more behind it.
@@ -314,24 +296,17 @@ impl Index {
             Some(after) => Bound::Excluded(&after[..]),
             None => Bound::Included(&range.prefix[..]),
         };
-        let end = prefix_end(&range.prefix);
-        let upper = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-
-        // The bounds may not be the wrong way around, which a cursor behind the prefix would make them.
-        if let (Bound::Excluded(after), Some(end)) = (lower, &end)
-            && after >= &end[..]
-        {
-            return (Vec::new(), false);
-        }
 
         let mut found = Vec::new();
         let mut bytes = 0;
-        for (key, Indexed { place, .. }) in self.buckets[bucket].range::<[u8], _>((lower, upper)) {
+        let rows = self.buckets[bucket].rows_from(lower).take_while(|row| row.key.starts_with(&range.prefix));
+        for Row { key, location, .. } in rows {
+            let place = Place::decode(location);
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
             bytes += key.len() + place.bytes();
-            found.push((Bytes::copy_from_slice(key), *place));
+            found.push((Bytes::copy_from_slice(key), place));
         }
         (found, false)
     }
@@ -341,16 +316,16 @@ impl Index {
         let hints = self.buckets.len() - 1;
         let bucket =
             |at: usize| if at == hints { Bucket::SYSTEM } else { Bucket(u32::try_from(at).unwrap_or(u32::MAX)) };
-        let of = |(at, records): (usize, &BTreeMap<Key, Indexed>)| {
-            let here = records.iter().filter(|(_, indexed)| indexed.place.file == file);
-            here.map(|(key, _)| (bucket(at), key.clone())).collect::<Vec<_>>()
+        let of = |(at, table): (usize, &Table)| {
+            let here = table.rows_from(Bound::Unbounded).filter(|row| Place::decode(row.location).file == file);
+            here.map(|row| (bucket(at), Key::from_slice(row.key))).collect::<Vec<_>>()
         };
         self.buckets.iter().enumerate().flat_map(of).collect()
     }
 
     /// How many records there are, and the bytes of the files that hold them.
     pub(super) fn size(&self) -> StoreSize {
-        let system = self.buckets.last().map_or(0, BTreeMap::len) as u64;
+        let system = self.buckets.last().map_or(0, Table::len) as u64;
         StoreSize { keys: self.keys, system, bytes: self.used() }
     }
 
@@ -373,6 +348,25 @@ impl Index {
 }
 
 impl Place {
+    fn encode(&self) -> Location {
+        let mut location = Location::default();
+        location[..4].copy_from_slice(&self.file.to_le_bytes());
+        location[4..8].copy_from_slice(&self.offset.to_le_bytes());
+        location[8..12].copy_from_slice(&self.length.to_le_bytes());
+        location[12..].copy_from_slice(&self.checksum.to_le_bytes());
+        location
+    }
+
+    fn decode(location: &Location) -> Self {
+        let [f0, f1, f2, f3, o0, o1, o2, o3, l0, l1, l2, l3, checksum @ ..] = *location;
+        Self {
+            file: u32::from_le_bytes([f0, f1, f2, f3]),
+            offset: u32::from_le_bytes([o0, o1, o2, o3]),
+            length: u32::from_le_bytes([l0, l1, l2, l3]),
+            checksum: u64::from_le_bytes(checksum),
+        }
+    }
+
     /// Reads the value from its file. Returns `None` if the value is corrupt or lies in an unreadable block.
     pub(super) fn read(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
         match self.read_strictly(file) {

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `disk` | what the engine asks of a disk; a simulation has one that fails |
 //! | `format` | the bytes |
-//! | `index` | where each record lies, what a write needs of it, and values that were used lately |
+//! | `index`, `table` | where each record lies, what a write needs of it, and values that were used lately |
 //! | `log`, `clean`, `prepare`, `space` | appending, cleaning, spare files, and the disk space policy |
 //! | `walk`, `keys`, `watermark`, `load`, `open` | recovery at startup |
 //! | `takeover` | storages of earlier versions |
@@ -25,6 +25,7 @@ mod log;
 pub(crate) mod open;
 mod prepare;
 mod space;
+mod table;
 mod takeover;
 mod walk;
 pub(crate) mod watermark;

@@ -1,0 +1,215 @@
+//! A compact ordered map from keys to record locations and headers: the index of one bucket.
+//!
+//! Rows are packed in key order into small pages, and each page is one allocation of exactly its size. A B-tree finds
+//! the page and a linear scan finds the row. Compared with a B-tree entry per key, this saves the unused slots of tree
+//! nodes, and the pointers and allocations for each key and header.
+//!
+//! A row holds the key's length (2 bytes), the header's length (2 bytes), the key, the location and the header.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+/// A page that grows beyond this many bytes is split, unless it has only one row.
+const PAGE_MAX: usize = 2048;
+const LENGTHS: usize = 4;
+
+/// A namespaced key. Short keys are stored inline.
+pub(super) type Key = SmallVec<[u8; 24]>;
+/// The encoded location of a record, which the table does not interpret.
+pub(super) type Location = [u8; 20];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Row<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) location: &'a Location,
+    pub(super) header: &'a [u8],
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Table {
+    /// Pages by the lower bound of their keys. The first page, if there is any, has the empty key as its bound.
+    pages: BTreeMap<Key, Box<[u8]>>,
+    len: usize,
+}
+
+impl Table {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<Row<'_>> {
+        let (_, page) = self.pages.range::<[u8], _>(up_to(key)).next_back()?;
+        seek(page, key).1
+    }
+
+    /// Iterates over the rows from `start` on, in key order.
+    pub(super) fn rows_from<'a>(&'a self, start: Bound<&'a [u8]>) -> impl Iterator<Item = Row<'a>> {
+        let (Bound::Included(key) | Bound::Excluded(key)) = start else { return self.rows_from(Bound::Included(&[])) };
+        let first = self.pages.range::<[u8], _>(up_to(key)).next_back().map_or(key, |(bound, _)| &bound[..]);
+        let pages = self.pages.range::<[u8], _>((Bound::Included(first), Bound::Unbounded));
+        let is_before = move |row: &Row<'_>| row.key < key || Bound::Excluded(row.key) == start;
+        pages.flat_map(|(_, page)| rows(page)).skip_while(is_before)
+    }
+
+    /// Inserts or replaces a row, and returns the previous location. Key and header must be shorter than 64 KiB.
+    pub(super) fn insert(&mut self, row: Row<'_>) -> Option<Location> {
+        let Some((_, page)) = self.pages.range_mut::<[u8], _>(up_to(row.key)).next_back() else {
+            self.pages.insert(Key::new(), splice(&[], 0..0, row));
+            self.len += 1;
+            return None;
+        };
+
+        let (span, old) = seek(page, row.key);
+        let old = old.map(|old| *old.location);
+        if span.len() == row.bytes() {
+            let (location, header) = page[span][LENGTHS + row.key.len()..].split_at_mut(row.location.len());
+            location.copy_from_slice(row.location);
+            header.copy_from_slice(row.header);
+            return old;
+        }
+
+        *page = splice(page, span, row);
+        if let Some((bound, upper_half)) = split(page) {
+            self.pages.insert(bound, upper_half);
+        }
+        self.len += usize::from(old.is_none());
+        old
+    }
+
+    /// Removes a row and returns its location.
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Location> {
+        let mut pages = self.pages.range_mut::<[u8], _>(up_to(key));
+        let (bound, page) = pages.next_back()?;
+        let (span, old) = seek(page, key);
+        let old = *old?.location;
+        *page = [&page[..span.start], &page[span.end..]].concat().into();
+        self.len -= 1;
+
+        // Merged pages are at most half full, so that a few inserts do not split them again.
+        if let Some((_, previous)) = pages.next_back()
+            && (page.is_empty() || previous.len() + page.len() <= PAGE_MAX / 2)
+        {
+            *previous = [&previous[..], page].concat().into();
+            let bound = bound.clone();
+            self.pages.remove(&bound);
+        }
+        Some(old)
+    }
+}
+
+impl Row<'_> {
+    fn bytes(&self) -> usize {
+        LENGTHS + self.key.len() + self.location.len() + self.header.len()
+    }
+}
+
+fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    (Bound::Unbounded, Bound::Included(key))
+}
+
+fn rows(mut page: &[u8]) -> impl Iterator<Item = Row<'_>> {
+    std::iter::from_fn(move || {
+        let (&[k0, k1, h0, h1], rest) = page.split_first_chunk::<LENGTHS>()?;
+        let (key, rest) = rest.split_at_checked(u16::from_le_bytes([k0, k1]).into())?;
+        let (location, rest) = rest.split_first_chunk()?;
+        let (header, rest) = rest.split_at_checked(u16::from_le_bytes([h0, h1]).into())?;
+        page = rest;
+        Some(Row { key, location, header })
+    })
+}
+
+/// Returns the row with this key and its byte range, or the empty range at which the row would be inserted.
+fn seek<'a>(page: &'a [u8], key: &[u8]) -> (Range<usize>, Option<Row<'a>>) {
+    let mut at = 0;
+    for row in rows(page) {
+        match row.key.cmp(key) {
+            Ordering::Less => at += row.bytes(),
+            Ordering::Equal => return (at..at + row.bytes(), Some(row)),
+            Ordering::Greater => break,
+        }
+    }
+    (at..at, None)
+}
+
+/// Returns a copy of `page` with `row` in place of the bytes in `span`.
+fn splice(page: &[u8], span: Range<usize>, row: Row<'_>) -> Box<[u8]> {
+    let length = |bytes: &[u8]| u16::try_from(bytes.len()).expect("frames limit keys and headers").to_le_bytes();
+    let (before, after) = (&page[..span.start], &page[span.end..]);
+    [before, &length(row.key), &length(row.header), row.key, row.location, row.header, after].concat().into()
+}
+
+/// Splits the upper half off an overfull page, and returns it with its lower bound.
+fn split(page: &mut Box<[u8]>) -> Option<(Key, Box<[u8]>)> {
+    if page.len() <= PAGE_MAX {
+        return None;
+    }
+
+    let mut at = 0;
+    let (lower, upper) = rows(page).zip(rows(page).skip(1)).find(|(lower, upper)| {
+        at += lower.bytes();
+        at + upper.bytes() > page.len() / 2
+    })?;
+    // The shortest prefix that separates the halves is more likely to be stored inline.
+    let shared = lower.key.iter().zip(upper.key).take_while(|(lower, upper)| lower == upper).count();
+    let split_off = (Key::from_slice(&upper.key[..=shared]), page[at..].into());
+    *page = page[..at].into();
+    Some(split_off)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    // Keys come from a small alphabet, so that many are prefixes of each other. The table grows and then drains.
+    #[test]
+    fn behaves_like_an_ordered_map() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let (mut table, mut model) = (Table::default(), BTreeMap::<Vec<u8>, (Location, Vec<u8>)>::new());
+        for step in 0..20_000 {
+            let key: Vec<u8> = (0..rng.random_range(1..7)).map(|_| [0, 7, 255][rng.random_range(0..3)]).collect();
+            if rng.random_bool(if step < 10_000 { 0.7 } else { 0.05 }) {
+                let length = if rng.random_bool(0.02) { 4_080 } else { 16 * rng.random_range(0..6) };
+                let (location, header): (Location, _) = (rng.random(), vec![rng.random(); length]);
+                let old = table.insert(Row { key: &key, location: &location, header: &header });
+                assert_eq!(old, model.insert(key.clone(), (location, header)).map(|old| old.0));
+            } else {
+                assert_eq!(table.remove(&key), model.remove(&key).map(|old| old.0));
+            }
+
+            let expected = |start| {
+                let range = model.range::<[u8], _>((start, Bound::Unbounded));
+                range.map(|(key, (location, header))| Row { key, location, header })
+            };
+            assert_eq!(table.len(), model.len());
+            assert_eq!(table.get(&key), expected(Bound::Included(&key[..])).next().filter(|row| row.key == key));
+            let count = if step % 1_000 == 0 { usize::MAX } else { 3 };
+            for start in [Bound::Included(&key[..]), Bound::Excluded(&key[..]), Bound::Unbounded] {
+                assert!(table.rows_from(start).take(count).eq(expected(start).take(count)), "step {step}");
+            }
+        }
+    }
+
+    #[test]
+    fn pages_are_split_and_merged() {
+        let mut table = Table::default();
+        // Multiplying by an odd number permutes the keys.
+        let key = |number: u32| number.wrapping_mul(0x9e37_79b1).to_be_bytes();
+        for number in 0..10_000 {
+            table.insert(Row { key: &key(number), location: &[0; 20], header: &[0; 64] });
+        }
+        assert!(table.pages.values().all(|page| page.len() <= PAGE_MAX));
+        assert!(table.pages.len() < 1_000, "{}", table.pages.len());
+
+        for number in 500..10_000 {
+            table.remove(&key(number));
+        }
+        assert!(table.pages.len() < 150, "{}", table.pages.len());
+    }
+}
