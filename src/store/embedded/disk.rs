@@ -8,6 +8,7 @@ use std::fs::File;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,6 +48,11 @@ pub(crate) trait Disk: Send + Sync + 'static {
 pub(crate) trait DiskFile: Send + Sync {
     /// Its length in bytes.
     fn length(&self) -> io::Result<u64>;
+    /// Returns the bytes that the disk has allocated to it, at most its length. A copy of a store may have holes in place
+    /// of the preallocated zeros, and a full disk cannot write to those.
+    fn allocated(&self) -> io::Result<u64> {
+        self.length()
+    }
     /// Fills the buffer from this place on. [`io::ErrorKind::UnexpectedEof`] says that the file ends before.
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
     /// Writes from this place on. Only a sync that succeeds makes it safe from a power cut.
@@ -149,6 +155,12 @@ impl Disk for Folder {
 impl DiskFile for File {
     fn length(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        // `stat` counts blocks of 512 bytes, whatever the file system's block size.
+        let metadata = self.metadata()?;
+        Ok(metadata.len().min(metadata.blocks().saturating_mul(512)))
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {

@@ -202,8 +202,9 @@ fn look(disk: &dyn Disk, owner: &str) -> Result<Files, Refusal> {
 
         let failed = |error| Refusal::Disk(name.clone(), error);
         let file = disk.open(&name).map_err(failed)?;
-        let capacity = file.length().map_err(failed)?;
-        let mut block = vec![0; usize::try_from(capacity.min(DATA)).unwrap_or(0)];
+        let length = file.length().map_err(failed)?;
+        let capacity = file.allocated().map_err(failed)?;
+        let mut block = vec![0; usize::try_from(length.min(DATA)).unwrap_or(0)];
         let has_bad_blocks = read_salvaging(&*file, 0, &mut block).map_err(failed)? > 0;
         let beginning = match Beginning::decode(&block) {
             Beginning::Unused | Beginning::Damaged if has_bad_blocks => {
@@ -240,7 +241,7 @@ fn look(disk: &dyn Disk, owner: &str) -> Result<Files, Refusal> {
     gaps.extend(count.values().next().filter(|first| first.head.number != oldest).map(|first| (0, first.head.follows)));
 
     for Known { name, file, .. } in known.into_values() {
-        let capacity = file.length().map_err(|error| Refusal::Disk(name.clone(), error))?;
+        let capacity = file.allocated().map_err(|error| Refusal::Disk(name.clone(), error))?;
         spares.push(Spare { name, file, capacity, prepared: true });
     }
     let skipped = if unreadable.is_some() { SKIPPED_NUMBERS } else { 0 };

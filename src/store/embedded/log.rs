@@ -298,7 +298,7 @@ impl Log {
     fn retire_cleaned(&mut self, index: &mut Index) {
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned) {
             let Stored { name, file, .. } = first.remove();
-            let capacity = file.length().unwrap_or(0);
+            let capacity = file.allocated().unwrap_or(0);
             self.spares.push(Spare { name, file, capacity, prepared: true });
         }
     }
