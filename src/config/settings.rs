@@ -242,7 +242,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("storage.engine", Kind::Choice(&["embedded", "redis", "memory"]), Value("embedded"), "Where records are kept: files in data_dir, a Redis of this node's own, or memory (for tests)."),
     Setting::new("storage.durability", Kind::Choice(&["off", "interval", "every-batch"]), Value("every-batch"), "When the embedded engine syncs to disk: never by itself, every interval_ms, or before a write is acknowledged."),
     Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between syncs with durability interval: what a power cut may cost."),
-    Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Cache of values. With the embedded engine each record takes about 220 bytes and its key besides."),
+    Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Cache of values. With the embedded engine each record takes about 170 bytes and its key besides."),
     Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("86400000"), "Age at which a deleted or expired record is dropped, once all members agree; at least 600000, or 0 for never."),
     Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Hints kept for each node that is away. Beyond that, whole partitions are marked for it."),
     Setting::new("storage.redis.url", Kind::Secret, Value("redis://127.0.0.1:6379"), "This node's own Redis: redis://, rediss:// (TLS) or unix://."),
