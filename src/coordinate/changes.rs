@@ -218,7 +218,7 @@ impl Teller<'_> {
                     let reach = self.known.of(*node).and_then(|cursor| cursor.reach);
                     reach.is_some_and(|reach| one.stamp.wall_ms().saturating_add(AGAIN_MS) <= reach.stamp.wall_ms())
                 };
-                self.known.includes(one.dot, one.stamp) || self.coordinator.view().members().keys().all(reported)
+                one.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
             [one] => self.known.includes(one.dot, one.stamp),
             _ => false,

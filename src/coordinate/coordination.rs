@@ -35,6 +35,8 @@ pub(crate) struct Put {
     pub(crate) is_forwarded: bool,
     /// The time since the first copy of a retry was sent, if the client reports it.
     pub(crate) age: Option<Duration>,
+    /// See [`Write::resolves_duplicates`](crate::wire::consensus::Write::resolves_duplicates).
+    pub(crate) resolves_duplicates: bool,
     /// The kind of client.
     pub(crate) reader: Reader,
 }
@@ -132,6 +134,7 @@ pub(super) struct Coordination {
     /// The time between the first copy of the request and this one.
     pub(super) age: Duration,
     pub(super) reader: Reader,
+    pub(super) resolves_duplicates: bool,
     pub(super) mode: WriteMode,
     scope: OwnedScope,
     /// The request without its items.
@@ -173,6 +176,7 @@ impl Coordination {
             is_repeated,
             age: put.age.unwrap_or(if is_repeated { limits::RETRY_AGE_ASSUMED } else { Duration::ZERO }),
             reader: put.reader,
+            resolves_duplicates: put.resolves_duplicates && !put.is_forwarded,
             mode: put.mode,
             scope,
             head: put.request,

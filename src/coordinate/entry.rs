@@ -114,6 +114,7 @@ impl Entry {
         let write = Write {
             request: id,
             retry: request.head.retry,
+            resolves_duplicates: request.resolves_duplicates,
             expires_at: request.expires_at(&item),
             value: item.value,
             condition: item.condition,

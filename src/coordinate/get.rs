@@ -160,8 +160,10 @@ pub(super) enum Mode {
     Plain,
     /// Repairs the replicas before it returns. Strict reads use this if consensus does not apply.
     Repairing,
-    /// Returns a record that consensus has chosen.
+    /// Returns a record that the replicas confirm, and otherwise turns to the key's proposer.
     Linearizable,
+    /// Turns to the proposer at once. During an ownership change, both sets of owners must confirm a record.
+    Joint,
 }
 
 impl Level {
@@ -180,15 +182,19 @@ impl Level {
         }
 
         let policy = policy(view, &request.namespace)?;
-        let owners = Owners { other: &[], ..Owners::at(view, &request.namespace, position) };
-        let majority = policy.n / 2 + 1;
-        let is_linearizable = needed >= majority
-            && match consensus::availability(base, owners, [majority; 2]) {
+        let owners = Owners::at(view, &request.namespace, position);
+        let is_linearizable = needed > policy.n / 2
+            && match consensus::availability(
+                base,
+                owners,
+                consensus::majority(view, &request.namespace, policy, owners),
+            ) {
                 Availability::Majority => true,
                 Availability::NoMajority => request.strict || !policy.sloppy,
                 Availability::OldOwners => false,
             };
-        Ok(Self { needed, mode: if is_linearizable { Mode::Linearizable } else { otherwise } })
+        let linearizable = if owners.other.is_empty() { Mode::Linearizable } else { Mode::Joint };
+        Ok(Self { needed, mode: if is_linearizable { linearizable } else { otherwise } })
     }
 
     /// Checks whether replicas must confirm their records.
@@ -220,6 +226,10 @@ pub(super) async fn read(
     level: Level,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
+    if level.mode == Mode::Joint {
+        return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
+    }
+
     let (mut candidates, trip) = candidates(coordinator, ring, policy, storage_key, level);
     if level.mode == Mode::Repairing && level.needed == policy.n {
         // Sessions rely on this read to prove that no owner has a version.
@@ -254,8 +264,18 @@ pub(super) async fn resume(
     second: impl Future<Output = Result<Found, PeerError>> + Send + 'static,
 ) -> Result<Siblings, ServeError> {
     let (quorum, asked) = GetQuorum::start(level.needed, candidates.iter().copied());
-    let mut fast =
-        Asking { coordinator, storage_key, scope, level, quorum, began, trip, asked: Vec::new(), records: Vec::new() };
+    let mut fast = Asking {
+        coordinator,
+        storage_key,
+        scope,
+        level,
+        quorum,
+        began,
+        trip,
+        asked: Vec::new(),
+        records: Vec::new(),
+        is_unconfirmed: false,
+    };
     fast.on_answer(coordinator.id, Ok(own));
 
     if let Some(&node) = asked.get(1) {
@@ -405,6 +425,8 @@ struct Asking<'a> {
     asked: Vec<Asked>,
     /// The records that came, decoded, with their digests.
     records: Vec<(u64, Siblings)>,
+    /// Whether a replica has declined to confirm its record.
+    is_unconfirmed: bool,
 }
 
 impl<'a> Asking<'a> {
@@ -506,6 +528,10 @@ impl<'a> Asking<'a> {
                     if silence.deadline() >= deadline {
                         return GetStep::Wait;
                     }
+                    // The proposer needs only a majority to respond, even if that majority does not confirm.
+                    if self.is_unconfirmed && patience >= hedge.longest(self.trip) {
+                        return GetStep::GiveUp;
+                    }
                     if hedge.may(patience) {
                         since = Instant::now();
                         // The slow one may be the one that was asked for the record.
@@ -531,6 +557,7 @@ impl<'a> Asking<'a> {
             Ok(Found { fetched: Fetched::Missing, .. }) => None,
             Ok(Found { fetched: Fetched::Digest(digest), .. }) => Some(digest),
             Ok(Found { fetched: Fetched::Unconfirmed, .. }) => {
+                self.is_unconfirmed = true;
                 return self.fail(node, "has a consensus round in progress".to_owned());
             }
             // A replica whose record cannot be read has not answered: it must not pass for one that has nothing.

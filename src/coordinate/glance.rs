@@ -11,7 +11,7 @@ use tracing::{Instrument, Span};
 
 use crate::coordinate::Coordinator;
 use crate::coordinate::digests::Answering;
-use crate::coordinate::get::{self, Begun, Found, Level, Outcomes, Reader};
+use crate::coordinate::get::{self, Begun, Found, Level, Mode, Outcomes, Reader};
 use crate::coordinate::scope::{OwnedScope, Stages};
 use crate::coordinate::{needed, policy, ring};
 use crate::record;
@@ -66,7 +66,8 @@ impl Look {
         let began = Instant::now();
         let place = coordinator.places.of(&request.namespace, key);
         let ring = ring(&view, &request.namespace).ok()?;
-        let level = Level::choose(coordinator, &view, request, Reader::Native, place.position, needed).ok()?;
+        let level = Level::choose(coordinator, &view, request, Reader::Native, place.position, needed);
+        let level = level.ok().filter(|level| level.mode != Mode::Joint)?;
         let (candidates, trip) = get::candidates(coordinator, ring, policy, &place.storage_key, level);
         let is_first = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
         if !is_first || !get::are_owners(&candidates, needed) || coordinator.read_hedge.is_far(trip) {

@@ -78,6 +78,7 @@ impl Serve {
         let (served, scope) = Served::begin(&self.0, &asker, Some(&traced));
         let _entered = asker.span(&traced).entered();
 
+        let resolves_duplicates = asker.resolves_duplicates();
         let peer = incoming.peer;
         let answer = move |reply: Result<Reply, ServeError>, stages: &Stages| {
             drop(admitted);
@@ -90,7 +91,8 @@ impl Serve {
         match traced.request {
             Request::Put(request) | Request::Set(request) => {
                 let mode = WriteMode { replaces, until: None };
-                let put = Put { request, mode, is_forwarded: false, age: None, reader: Reader::Native };
+                let put =
+                    Put { request, mode, is_forwarded: false, age: None, resolves_duplicates, reader: Reader::Native };
                 let answer = move |outcomes: Outcomes, stages: &Stages| answer(outcomes.map(Reply::Put), stages);
                 coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
             }
@@ -262,7 +264,14 @@ impl Serve {
         scope: RequestScope<'_>,
     ) -> Result<Reply, ServeError> {
         let is_forwarded = matches!(asker.identity, Identity::Node(_));
-        let put = Put { request, mode, is_forwarded, age, reader: asker.reader() };
+        let put = Put {
+            request,
+            mode,
+            is_forwarded,
+            age,
+            resolves_duplicates: asker.resolves_duplicates(),
+            reader: asker.reader(),
+        };
         Box::pin(coordinate::put(&self.0.puts, put, scope)).await.map(Reply::Put)
     }
 

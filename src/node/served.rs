@@ -10,7 +10,7 @@ use tracing::Span;
 use crate::coordinate::Reader;
 use crate::coordinate::scope::{Numbers, OwnedScope, Stages};
 use crate::env::millis;
-use crate::net::{Identity, Incoming, Peer};
+use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
 use crate::replica::in_flight::{InFlight, Work};
 use crate::stats::Outcome;
@@ -54,6 +54,11 @@ impl<'a> Asker<'a> {
     /// Returns the kind of client. Clients of a listener have no QUIC connection.
     pub(super) fn reader(&self) -> Reader {
         if self.peer.is_some() { Reader::Native } else { Reader::SingleValue }
+    }
+
+    /// Checks whether the client waits for the result of a retry before it reports success.
+    pub(super) fn resolves_duplicates(&self) -> bool {
+        self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }
 
     /// When to answer with whatever there is: an error that says who did not answer must arrive while it is waited for.

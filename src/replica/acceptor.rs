@@ -264,6 +264,9 @@ impl Acceptor {
         let mut state = self.state();
         if state.corrupt.len() < limits::PROMISES_MAX {
             state.corrupt.insert(key.detached());
+            // A delayed proposal that is older than the lost one must not end this state.
+            let ballot = state.highest.plus(1);
+            state.promise(key, ballot);
         }
     }
 

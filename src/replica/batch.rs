@@ -436,7 +436,7 @@ impl Batch<'_, '_> {
     /// of that.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |name: &RequestId| {
-            state.has_done(*name) || self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, *name)
+            state.applies(name.plain()) || self.minter.replaced.vouches(self.minter.hash, &mint.storage_key, *name)
         };
         !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
     }
@@ -564,8 +564,11 @@ impl Batch<'_, '_> {
             _ => (incoming, None),
         };
         let is_intact = cell.before != Before::Unreadable;
-        let corrected =
-            state.forget_replaced(|request| is_intact && replaced.vouches(hash, &apply.storage_key, request));
+        // A delayed duplicate has a dot that is new here. A known dot returns only if the proposal that replaced it lost.
+        let is_new = |version: &Version| cell.state.as_ref().is_none_or(|here| !here.context().covers(version.dot));
+        let corrected = state.forget_replaced(|version| {
+            is_intact && is_new(version) && replaced.vouches(hash, &apply.storage_key, version.request)
+        });
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
             return Err(ServeError::Limit("the merged record of this key is beyond the limits of a record".to_owned()));
         }

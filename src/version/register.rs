@@ -135,7 +135,9 @@ impl Siblings {
 
     /// Checks whether the record lists every request that was ever applied to the key.
     pub fn lists_all_requests(&self) -> bool {
-        self.versions().iter().all(|version| version.supersedes.len() < limits::SUPERSEDED_MAX)
+        // A `put` that replaces a proposal does not take over its list.
+        let is_continuous = self.proposal().is_some() || self.ballot() == Ballot::NONE;
+        is_continuous && self.versions().iter().all(|version| version.supersedes.len() < limits::SUPERSEDED_MAX)
     }
 
     /// Turns the proposal of another cluster into an ordinary version, because its ballot means nothing here. `origin`
@@ -261,6 +263,16 @@ mod tests {
         assert!(!both.forget_replaced(|_| false));
         assert_eq!(values(&both), ["2"]);
         assert_eq!(values(&merged(&both, &base.propose_again(Ballot(3)))), ["2"]);
+    }
+
+    #[test]
+    fn lost_proposal_does_not_remove_ordinary_versions() {
+        let mut old = Siblings::new();
+        put_after(&Siblings::new(), &mut old, 1);
+        let (lost, chosen) = (propose(&old, 5, 2), old.propose_again(Ballot(6)));
+        assert!(chosen.includes(&lost) && !lost.includes(&chosen));
+        assert_eq!(merged(&lost, &chosen), chosen);
+        assert_eq!(values(&merged(&old, &propose(&chosen, 7, 3))), ["3"]);
     }
 
     #[test]

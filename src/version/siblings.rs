@@ -304,17 +304,28 @@ impl Siblings {
     /// superseded there.
     pub fn includes(&self, other: &Self) -> bool {
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        self.context.includes(&other.context)
-            && self.versions.iter().all(|one| !other.context.covers(one.dot) || is_in(&other.versions, one.dot))
+        let survives = |one: &Version| !other.context.covers(one.dot) || is_in(&other.versions, one.dot);
+        self.context.includes(&other.context) && (other.is_outvoted_by(self) || self.versions.iter().all(survives))
+    }
+
+    /// Checks whether this record holds a proposal with a lower ballot than the other record.
+    fn is_outvoted_by(&self, other: &Self) -> bool {
+        self.proposal().is_some() && self.ballot() < other.ballot()
     }
 
     /// Joins with the state of another replica: commutative, associative and idempotent. A version survives when
     /// both have it, or when the side that lacks it has not seen it.
+    ///
+    /// The exception is a side whose proposal has the lower ballot. That proposal may never have been chosen, so it must
+    /// not remove the versions that the higher ballot has kept.
     pub fn merge(&mut self, other: &Self) {
         let (mine, theirs) = (&self.versions, &other.versions);
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        let survives_mine = |version: &&Version| has(theirs, version.dot) || !other.context.covers(version.dot);
-        let survives_theirs = |version: &&Version| !has(mine, version.dot) && !self.context.covers(version.dot);
+        let (keeps_mine, keeps_theirs) = (other.is_outvoted_by(self), self.is_outvoted_by(other));
+        let survives_mine =
+            |version: &&Version| keeps_mine || has(theirs, version.dot) || !other.context.covers(version.dot);
+        let survives_theirs =
+            |version: &&Version| !has(mine, version.dot) && (keeps_theirs || !self.context.covers(version.dot));
 
         let mut versions: Vec<Version> = mine.iter().filter(survives_mine).cloned().collect();
         versions.extend(theirs.iter().filter(survives_theirs).cloned());
@@ -382,6 +393,10 @@ impl Siblings {
         // A proposal that is gone may have lost to a competitor. Only a later proposal can tell that it was applied.
         let gone = gone.filter(|version| !version.is_proposal());
         let mut replaced: Vec<RequestId> = gone.map(|version| version.request).collect();
+        // If a `put` has replaced the proposal, no later proposal lists its requests.
+        let is_replaced_by_put = |before: &&Self| self.proposal().is_none() && before.ballot() == self.ballot();
+        replaced
+            .extend(before.filter(is_replaced_by_put).and_then(Self::proposal).map_or(&[][..], Version::own_requests));
 
         for version in self.versions.iter().filter(|version| !is_in(old, version.dot)) {
             let earlier = version.earlier_requests().iter().map(|name| name.plain());
@@ -406,9 +421,8 @@ impl Siblings {
 
     /// Removes the versions whose requests were superseded under another of their dots: by what the others say, or as
     /// `replaced` knows. They stay seen, so that they go everywhere. Returns whether there were any.
-    pub fn forget_replaced(&mut self, replaced: impl Fn(RequestId) -> bool) -> bool {
-        let is_replaced =
-            |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version.request);
+    pub fn forget_replaced(&mut self, replaced: impl Fn(&Version) -> bool) -> bool {
+        let is_replaced = |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version);
         let gone: Vec<Dot> = self.versions.iter().filter(is_replaced).map(|version| version.dot).collect();
         !gone.is_empty() && self.forget(&gone)
     }

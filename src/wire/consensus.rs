@@ -119,6 +119,9 @@ pub struct Write {
     pub request: RequestId,
     /// Whether another copy of the request may exist.
     pub retry: bool,
+    /// Whether the client reports success only after a retry has succeeded, once it has sent one. Clients of protocol 1
+    /// report success for any copy.
+    pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
     /// The expiry, in milliseconds since the Unix epoch.

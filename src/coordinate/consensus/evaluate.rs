@@ -56,7 +56,7 @@ pub(super) fn evaluate<'a>(
     operations: impl Iterator<Item = (&'a Operation, History)>,
     environment: Environment<'_>,
 ) -> Evaluation {
-    let mut batch = Batch { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
+    let mut evaluator = Evaluator { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
     let mut outcomes = Vec::with_capacity(operations.size_hint().0);
     // Whether the previous operation was an overwrite that nobody can have observed yet.
     let mut follows_overwrite = false;
@@ -66,9 +66,9 @@ pub(super) fn evaluate<'a>(
             Operation::Read => Outcome::Read,
             Operation::Command(command) => {
                 follows_overwrite = false;
-                batch.command(&command.0, outcomes.len())
+                evaluator.command(&command.0, outcomes.len())
             }
-            Operation::Write(write) => match batch.without_effect(write, history) {
+            Operation::Write(write) => match evaluator.without_effect(write, history) {
                 Some(outcome) => {
                     follows_overwrite = false;
                     outcome
@@ -77,21 +77,21 @@ pub(super) fn evaluate<'a>(
                     if follows_overwrite && write.condition.is_none() {
                         // A value that is overwritten unseen needs no ID: applying a copy of it later is the first time
                         // that it has an effect. This lets any number of overwrites share a round.
-                        batch.requests.pop();
-                    } else if batch.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
+                        evaluator.requests.pop();
+                    } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;
                     }
-                    follows_overwrite = write.condition.is_none() && !write.retry;
-                    batch.write(write)
+                    follows_overwrite = write.condition.is_none() && !write.retry && write.resolves_duplicates;
+                    evaluator.write(write)
                 }
             },
         };
         outcomes.push(outcome);
     }
-    batch.finish(outcomes)
+    evaluator.finish(outcomes)
 }
 
-struct Batch<'a> {
+struct Evaluator<'a> {
     base: &'a Siblings,
     environment: Environment<'a>,
     /// The latest change of the batch.
@@ -107,7 +107,7 @@ struct Written {
     is_by_command: bool,
 }
 
-impl Batch<'_> {
+impl Evaluator<'_> {
     /// Returns the key's live value. Of several siblings the newest counts, even if it is deleted or expired.
     fn current(&self) -> Option<Entry> {
         let now_ms = self.environment.now_ms;
@@ -235,7 +235,16 @@ mod tests {
     fn write(sequence: u64, condition: Option<Condition>, context: KeyContext) -> Operation {
         let value = Some(Blob(Bytes::from(sequence.to_string())));
         let (request, retry, sees_newest_only) = (id(sequence), false, false);
-        Operation::Write(Write { request, retry, value, expires_at: None, condition, context, sees_newest_only })
+        Operation::Write(Write {
+            request,
+            retry,
+            value,
+            expires_at: None,
+            condition,
+            context,
+            sees_newest_only,
+            resolves_duplicates: true,
+        })
     }
 
     fn set(sequence: u64) -> Operation {

@@ -50,11 +50,11 @@ pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Su
     Ok(Some(Submission { namespace, key, operation: Operation::Command(command), replicas, sloppy: false, age_ms: 0 }))
 }
 
-/// Runs an operation and waits for its result. An operation that `is_forwarded` is not forwarded again.
+/// Runs an operation and waits for its result. An operation that `is_pinned` is not forwarded.
 pub(crate) async fn run(
     coordinator: &Arc<Coordinator>,
     submission: Submission,
-    is_forwarded: bool,
+    is_pinned: bool,
     scope: RequestScope<'_>,
 ) -> Result<Applied, ServeError> {
     rpc::check_key(&submission.key)?;
@@ -63,6 +63,6 @@ pub(crate) async fn run(
 
     let (sender, result) = oneshot::channel();
     let respond = Box::new(move |result| drop(sender.send(result)));
-    submit(coordinator, key, Pending { is_forwarded, ..Pending::new(submission, scope, respond) });
+    submit(coordinator, key, Pending { is_pinned, ..Pending::new(submission, scope, respond) });
     result.await.map_err(|_| stopped_midway())?
 }

@@ -37,7 +37,7 @@ const BALLOT_STEPS_MAX: u64 = 1024;
 
 /// Submits an operation, and calls its responder when it is decided.
 pub(crate) fn submit(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
-    if !pending.is_forwarded {
+    if !pending.is_pinned {
         let view = coordinator.view();
         let owners = Owners::at(&view, &key.namespace, key.place.position).read;
         let is_contended = coordinator.queues.is_contended(&key) && prefers_another(coordinator, owners);
@@ -57,7 +57,7 @@ fn spawn_forward(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
     let forward = async move {
         match forward(&forwarder, &key, &pending).await {
             Forwarded::Done(result) => (pending.respond)(result),
-            Forwarded::RunHere => submit(&forwarder, key, Pending { is_forwarded: true, ..pending }),
+            Forwarded::RunHere => submit(&forwarder, key, Pending { is_pinned: true, ..pending }),
         }
     };
     // Boxed, because the task can start another task of its own kind.
@@ -195,7 +195,7 @@ struct Attempt {
 }
 
 /// The result of a round that did not fail.
-enum Step {
+enum Progress {
     Decided(Decision),
     /// The fast round met a write in progress and has sent no proposal.
     Busy,
@@ -223,14 +223,14 @@ impl Batch<'_> {
             };
 
             match step {
-                Ok(Step::Decided(decision)) => return Some((round, decision)),
-                Ok(Step::NeedsFullRound) => is_fast = false,
-                Ok(Step::Repaired) => is_fast = true,
-                Ok(Step::Busy) if fast_retries < FAST_RETRIES => {
+                Ok(Progress::Decided(decision)) => return Some((round, decision)),
+                Ok(Progress::NeedsFullRound) => is_fast = false,
+                Ok(Progress::Repaired) => is_fast = true,
+                Ok(Progress::Busy) if fast_retries < FAST_RETRIES => {
                     fast_retries += 1;
                     sleep(BACKOFF_MIN).await;
                 }
-                Ok(Step::Busy) | Err(Failure::Conflict) => {
+                Ok(Progress::Busy) | Err(Failure::Conflict) => {
                     self.coordinator.meters.consensus_conflicts.one();
                     self.coordinator.queues.mark_contended(self.key);
                     if self.exposed == 0 && prefers_another(self.coordinator, round.owners().read) {
@@ -292,7 +292,7 @@ impl Batch<'_> {
 
     /// Forwards the operations that have not been forwarded before.
     fn forward(&mut self) {
-        for pending in self.operations.extract_if(.., |pending| !pending.is_forwarded) {
+        for pending in self.operations.extract_if(.., |pending| !pending.is_pinned) {
             spawn_forward(self.coordinator, Key::clone(self.key), pending);
         }
     }
@@ -358,33 +358,33 @@ impl Batch<'_> {
     }
 
     /// Tries to decide the batch in one round trip, with the local record as the base.
-    async fn fast_round(&mut self, round: &Round) -> Result<Step, Failure> {
+    async fn fast_round(&mut self, round: &Round) -> Result<Progress, Failure> {
         let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
         if is_overwrite && !round.can_skip_prepare() || self.writes().any(|(write, _)| write.retry) {
-            return Ok(Step::NeedsFullRound);
+            return Ok(Progress::NeedsFullRound);
         }
         // If the local record is unreadable, the other owners can still form a majority.
         let Ok(Ok(local)) = timeout_at(round.deadline(), replica.read_base(key, is_overwrite)).await else {
-            return Ok(Step::NeedsFullRound);
+            return Ok(Progress::NeedsFullRound);
         };
 
         let age = self.writes().map(|(_, pending)| pending.age()).max().unwrap_or_default();
         let is_new = |request| !local.state.applies(request) && replica.was_replaced(key, request) == Ok(false);
         if !self.writes().all(|(write, _)| is_new(write.request)) || age > replica.history() {
-            return Ok(Step::NeedsFullRound);
+            return Ok(Progress::NeedsFullRound);
         }
 
         let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New);
         let Some(new) = new else {
             return match round.confirm(&local).await {
-                Ok(()) => Ok(Step::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
-                Err(Failure::Conflict) => Ok(Step::Busy),
+                Ok(()) => Ok(Progress::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
+                Err(Failure::Conflict) => Ok(Progress::Busy),
                 Err(failure) => Err(failure),
             };
         };
         if !round.can_skip_prepare() {
-            return Ok(Step::NeedsFullRound);
+            return Ok(Progress::NeedsFullRound);
         }
 
         let base = local.state.ballot();
@@ -392,8 +392,8 @@ impl Batch<'_> {
         let state = self.apply(&local.state, ballot, new)?;
         match replica.acceptor().promise_locally(key, local.ticket, base, ballot) {
             Ok(()) => {}
-            Err(Unconfirmed::Contended) => return Ok(Step::Busy),
-            Err(Unconfirmed::Unsettled) => return Ok(Step::NeedsFullRound),
+            Err(Unconfirmed::Contended) => return Ok(Progress::Busy),
+            Err(Unconfirmed::Unsettled) => return Ok(Progress::NeedsFullRound),
         }
 
         self.coordinator.meters.consensus_fast_rounds.one();
@@ -406,7 +406,7 @@ impl Batch<'_> {
     }
 
     /// Runs both phases of Paxos.
-    async fn full_round(&mut self, round: &Round) -> Result<Step, Failure> {
+    async fn full_round(&mut self, round: &Round) -> Result<Progress, Failure> {
         self.coordinator.meters.consensus_full_rounds.one();
         let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
         let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
@@ -430,18 +430,18 @@ impl Batch<'_> {
                 self.commit(round, round.propose(state, base.ballot(), None), id, outcomes).await
             }
             None if base.is_empty() && self.undecided.is_empty() => {
-                Ok(Step::Decided(Decision::unchanged(outcomes, None, base)))
+                Ok(Progress::Decided(Decision::unchanged(outcomes, None, base)))
             }
             // Proposing the base again makes it chosen, rules out the undecided attempts and fulfils the promises.
             _ => {
                 let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
                 round.await_majority(&mut proposed).await?;
                 if new.is_none() {
-                    return Ok(Step::Decided(Decision::proposed(outcomes, proposed)));
+                    return Ok(Progress::Decided(Decision::proposed(outcomes, proposed)));
                 }
                 self.undecided.clear();
                 round.await_local_vote(&mut proposed).await;
-                Ok(Step::Repaired)
+                Ok(Progress::Repaired)
             }
         }
     }
@@ -452,7 +452,7 @@ impl Batch<'_> {
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
         }
         let is_ruled_out = |attempt: &Attempt| {
-            promises.base.ballot() < attempt.ballot || promises.remember(round, attempt.sent.elapsed())
+            promises.base.ballot() < attempt.ballot || promises.history_covers(round, attempt.sent.elapsed())
         };
         if !self.undecided.iter().all(is_ruled_out) {
             let text = "the owners have restarted and cannot tell whether the write was applied";
@@ -461,13 +461,18 @@ impl Batch<'_> {
 
         Ok(self.evaluate(round, &promises.base, |write, pending| match () {
             () if promises.is_applied(write.request) => History::Applied,
-            () if promises.remember(round, pending.age()) => History::New,
+            () if promises.history_covers(round, pending.age()) => History::New,
             () => History::Unknown,
         }))
     }
 
     /// Lets an overwrite replace a corrupt record that has no other copy to be repaired from. Otherwise returns `error`.
-    async fn overwrite_sole_copy(&mut self, round: &Round, ballot: Ballot, error: ServeError) -> Result<Step, Failure> {
+    async fn overwrite_sole_copy(
+        &mut self,
+        round: &Round,
+        ballot: Ballot,
+        error: ServeError,
+    ) -> Result<Progress, Failure> {
         let (replica, key) = (&self.coordinator.replica, &self.key.place.storage_key);
         let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
         if is_overwrite
@@ -507,10 +512,10 @@ impl Batch<'_> {
         mut proposed: Proposed,
         id: RequestId,
         outcomes: Vec<Outcome>,
-    ) -> Result<Step, Failure> {
+    ) -> Result<Progress, Failure> {
         let sent = Instant::now();
         let Err(failure) = round.await_majority(&mut proposed).await else {
-            return Ok(Step::Decided(Decision::proposed(outcomes, proposed)));
+            return Ok(Progress::Decided(Decision::proposed(outcomes, proposed)));
         };
         if proposed.tally.may_be_stored() {
             self.exposed = self.exposed.max(outcomes.len());

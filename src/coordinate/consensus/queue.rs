@@ -45,8 +45,8 @@ pub(crate) struct Pending {
     pub(super) deadline: Instant,
     pub(super) trace: TraceId,
     pub(super) span: Span,
-    /// Whether the operation must run on this node.
-    pub(super) is_forwarded: bool,
+    /// Whether the operation must run on this node, because it has been forwarded already.
+    pub(super) is_pinned: bool,
     pub(super) respond: Responder,
 }
 
@@ -54,7 +54,7 @@ impl Pending {
     pub(in crate::coordinate) fn new(submission: Submission, scope: RequestScope<'_>, respond: Responder) -> Self {
         let sent = scope.sent.unwrap_or(scope.arrived);
         let RequestScope { deadline, trace, .. } = scope;
-        Self { submission, sent, deadline, trace, span: Span::current(), is_forwarded: false, respond }
+        Self { submission, sent, deadline, trace, span: Span::current(), is_pinned: false, respond }
     }
 
     pub(super) fn operation(&self) -> &Operation {

@@ -199,10 +199,10 @@ impl Round {
     /// Checks that enough owners hold and confirm this node's record, which makes it chosen. Nothing is written.
     pub(super) async fn confirm(&self, local: &LocalRecord) -> Result<(), Failure> {
         let coordinator = &self.coordinator;
-        let owners = Owners { other: &[], ..self.owners() };
+        let owners = self.owners();
         let (voters, mut misses) = self.voters();
         let mut responses = Responses::new();
-        for node in voters.into_iter().filter(|node| *node != coordinator.id && owners.contains(*node)) {
+        for node in voters.into_iter().filter(|node| *node != coordinator.id) {
             let (outbox, key, options) =
                 (coordinator.digests(true).clone(), key_ref(self.storage_key()), self.options());
             responses.add(node, async move { outbox.digest(node, key, true, options).await });
@@ -263,7 +263,7 @@ impl Round {
             // Once there are enough promises, one more may still save a round or an uncertain result.
             let has_enough = is_enough(&|node| promises.has(node));
             let is_ideal =
-                has_enough && promises.is_base_chosen(self) && promises.remember(self, age + began.elapsed());
+                has_enough && promises.is_base_chosen(self) && promises.history_covers(self, age + began.elapsed());
             if is_ideal || !is_enough(&|node| promises.has(node) || responses.waits_for(node)) {
                 break;
             }
@@ -459,7 +459,7 @@ impl Promises {
     }
 
     /// Checks whether [`Self::is_applied`] would know of any request that was applied up to `age` ago.
-    pub(super) fn remember(&self, round: &Round, age: Duration) -> bool {
+    pub(super) fn history_covers(&self, round: &Round, age: Duration) -> bool {
         self.base.lists_all_requests() || self.majority_has(round, |_, promise| promise.history_ms >= millis(age))
     }
 }
