@@ -1,7 +1,7 @@
-//! What is claimed of members: records, accusations, deaths, and what follows from each.
+//! State transitions caused by records, suspicions and death claims.
 //!
-//! A member's record counts by its edition and only with its own signature. An accusation counts only against the
-//! edition it names.
+//! A record is accepted only if it is newer than the known one and is signed by its member. An accusation applies only
+//! to the record version (`Edition`) that it names, so any newer record refutes it.
 
 use std::time::Duration;
 
@@ -23,20 +23,20 @@ use crate::swim::record::Signed;
 use crate::swim::timers::Timer;
 use crate::types::NodeId;
 
-/// Tenths of a second after which a claim of death no longer counts against who is held alive: its side of a split
-/// may be the one that was cut off.
+/// Maximum age, in tenths of a second, of a death claim that can apply to a reachable member. An older claim may come
+/// from the side of a network partition that was itself cut off.
 const FRESH: u32 = 100;
-/// Members before the accused, in the order of identifiers, that look at once whether an accusation is right.
+/// Number of a suspect's predecessors in ID order that probe it immediately to confirm a suspicion.
 const WATCHERS: usize = 3;
-/// Accusers that saw a closed port, among those that are enough, after whom nobody else need see it: hosts say so
-/// rarely.
+/// Number of accusers that must have found the port closed for the short suspicion timeout to apply. Hosts rate-limit
+/// ICMP errors, so not every accuser receives one.
 const REFUSALS_ENOUGH: usize = 2;
-/// How long after a probe or relayed ping that failed an accusation makes this member look again.
+/// Time after a failed probe or relayed ping during which a peer's accusation triggers a new local probe.
 const FAILURE_COUNTS: Duration = Duration::from_secs(3);
 
 impl Swim {
-    /// Takes a record, if it is news and genuine. A new member enters as dead if `dead` says so. Returns whether it
-    /// was news.
+    /// Applies a record if it is newer than the known one and correctly signed, and returns whether it was applied.
+    /// `dead` means that the sender considers this version of the record dead.
     pub(super) fn on_record(&mut self, now: Duration, envelope: &Envelope<'_>, dead: bool) -> bool {
         let record = match envelope.open(self.own.record().cluster) {
             Ok(record) => record,
@@ -149,7 +149,8 @@ impl Swim {
         true
     }
 
-    /// Makes room for one more member by forgetting the one that is gone longest. `false` when all are there.
+    /// Ensures that the table has space for another member, evicting the longest-absent member if necessary. Returns
+    /// `false` if the limit on reachable members is reached or no member can be evicted.
     fn make_room(&mut self) -> bool {
         if self.table.reachable().len() + 1 >= limits::MEMBERS_MAX {
             return false;
@@ -176,7 +177,8 @@ impl Swim {
         }
     }
 
-    /// A member that was dead, gone or unverified has a newer record.
+    /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the same
+    /// process refuted its death, which is the only case in which flap damping applies.
     fn returned(&mut self, now: Duration, node: NodeId, refuted: bool) {
         self.enter_round(node);
         let Some(member) = self.table.get_mut(node) else { return };
@@ -223,7 +225,7 @@ impl Swim {
         }
     }
 
-    /// Takes an accusation from another member; with an age it is a claim of death.
+    /// Applies an accusation received from `from`. It is a death claim if `age` is set, and a suspicion otherwise.
     pub(super) fn on_accusation(&mut self, now: Duration, from: NodeId, accusation: Accusation, age: Option<u32>) {
         let Accusation { node, edition, accusers } = accusation;
         if node == self.me {
@@ -265,13 +267,13 @@ impl Swim {
         }
     }
 
-    /// Accusers that are enough, as many members as there are.
+    /// Returns the number of accusers needed to confirm a suspicion at the current cluster size.
     fn enough(&self) -> usize {
-        // The accused is among those that are reachable, and this member is not.
+        // The list includes the suspect but not the local member, so its length is the number of observers.
         self.config.enough(self.table.reachable().len())
     }
 
-    /// Holds a member suspect, on the word of these.
+    /// Marks a member as suspect, or adds `accusers` to an existing suspicion and recomputes its deadline.
     pub(super) fn suspect(&mut self, now: Duration, node: NodeId, accusers: &[Accuser]) {
         let Some(member) = self.table.get(node) else { return };
         let shown = member.standing();
@@ -313,7 +315,8 @@ impl Swim {
         }
     }
 
-    /// Looks whether an accusation that came from others is right, if it is this member's turn.
+    /// Tries to confirm a peer's accusation. The local member takes part only if it recently failed to reach the
+    /// suspect or is one of the suspect's closest predecessors.
     fn confirm(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let since_failure = member.failed_probe.map(|(at, refused)| (now.saturating_sub(at), refused));
@@ -323,7 +326,7 @@ impl Swim {
             Some((since, _)) if since < FAILURE_COUNTS => self.recheck(now, node),
             _ => {
                 let up = self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
-                // This member is in the order, too, though not in the table.
+                // The local member is not in the table, so count the members between it and the suspect.
                 let between = up.take(WATCHERS).filter(|(other, _)| closer(*other, self.me, node)).count();
                 if between < WATCHERS {
                     self.recheck(now, node);
@@ -332,7 +335,7 @@ impl Swim {
         }
     }
 
-    /// Accuses a member, since this member's own probe of it failed.
+    /// Accuses a member after a local probe failed. `refused` means that the member's port was closed.
     pub(super) fn raise_suspicion(&mut self, now: Duration, node: NodeId, refused: bool) {
         if !self.left {
             self.counters.accusations += 1;
@@ -340,7 +343,7 @@ impl Swim {
         }
     }
 
-    /// Withdraws this member's own accusation: there was an answer.
+    /// Withdraws the local member's accusation after the suspect responded.
     pub(super) fn withdraw(&mut self, now: Duration, node: NodeId) {
         let Some(State::Suspect(mut suspicion)) = self.table.get(node).map(|member| member.state.clone()) else {
             return;
@@ -362,7 +365,7 @@ impl Swim {
         }
     }
 
-    /// The time of a suspicion is over, or should be.
+    /// Handles a suspicion timer. The timer is ignored if the deadline has since been extended.
     pub(super) fn on_suspicion_timer(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let State::Suspect(suspicion) = &member.state else { return };
@@ -375,7 +378,7 @@ impl Swim {
             self.counters.declared += 1;
             self.declare_dead(now, node, accusers);
         } else {
-            // Whoever raised it has neither proved it nor heard the refutation.
+            // Neither a death claim nor a refutation has arrived. Only accusers may declare a death, so probe.
             let mut suspicion = suspicion.clone();
             suspicion.deadline = now + self.config.suspicion_max;
             self.timers.at(suspicion.deadline, Timer::Suspicion(node));
@@ -384,7 +387,7 @@ impl Swim {
         }
     }
 
-    /// Holds a member dead.
+    /// Marks a member as dead, gossips the death and schedules retries.
     fn declare_dead(&mut self, now: Duration, node: NodeId, accusers: Vec<Accuser>) {
         let Some(shown) = self.table.get(node).map(Member::standing) else { return };
         let wait = self.config.retry_interval;
@@ -406,13 +409,13 @@ impl Swim {
         }
     }
 
-    /// Gives up on a member that is known from before the start only.
+    /// Declares a restored member dead because it has not responded since startup.
     pub(super) fn give_up(&mut self, now: Duration, node: NodeId) {
         self.declare_dead(now, node, vec![Accuser { node: self.me, refused: false }]);
         self.events.push(Event::Failed(node));
     }
 
-    /// Tells a member that is held alive here what others say of it, so that it can refute.
+    /// Tells a member that is reachable from here that `by` considers it dead, so that it can refute the claim.
     pub(super) fn tell_accused(&mut self, now: Duration, node: NodeId, by: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let accusation =
@@ -421,7 +424,7 @@ impl Swim {
     }
 }
 
-/// Adds accusers that are not there yet, or that saw more. Returns whether anything changed.
+/// Merges `others` into `accusers`, including their closed-port flags. Returns whether anything changed.
 fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     let mut changed = false;
     for other in others {
@@ -440,7 +443,7 @@ fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     changed
 }
 
-/// Whether `one` comes after `other` on the way up to `end`, round the order of identifiers.
+/// Returns whether `one` is a closer predecessor of `end` than `other` is, in wrapping ID order.
 fn closer(one: NodeId, other: NodeId, end: NodeId) -> bool {
     end.0.wrapping_sub(one.0) < end.0.wrapping_sub(other.0)
 }

@@ -1,47 +1,47 @@
-//! The pace of gossip: intervals, time-outs and counts, with presets, and the formulas that follow from them.
+//! Protocol intervals, timeouts and counts, with presets and derived values.
 
 use std::time::Duration;
 
 use crate::limits;
 
-/// How fast members are probed, suspected and told of.
+/// Timing parameters for probing, suspicion and dissemination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Time between two probes by a healthy member, on average. Three of four go to the next member in the order of
-    /// identifiers, the rest round robin through a shuffled list.
+    /// Average time between probes sent by a healthy member. Three out of four probes target the successor in ID order;
+    /// the rest go round-robin through a shuffled list.
     pub probe_interval: Duration,
-    /// How long a direct ping may take before relays and a stream are tried. Members that are known to be farther
-    /// away get four times their round-trip time.
+    /// Time to wait for a direct ack before trying relays and a stream. For distant members, the timeout is four times
+    /// the round-trip time, up to five times this value.
     pub ping_timeout: Duration,
-    /// How long those may take before the member is suspected.
+    /// Time to wait for the relays and the stream before suspecting the member.
     pub relay_timeout: Duration,
-    /// Members asked to ping one that did not answer.
+    /// Number of members used for indirect pings.
     pub relays: usize,
-    /// How long a suspicion lasts at least, which is when enough members confirmed it.
+    /// Suspicion timeout once there are enough accusers.
     pub suspicion_min: Duration,
-    /// How long it lasts when nobody confirms it.
+    /// Suspicion timeout when no other member confirms the suspicion.
     pub suspicion_max: Duration,
-    /// How long it lasts when enough confirm it, and two of them saw their pings refused by a closed port.
+    /// Suspicion timeout when there are enough accusers and two of them found the port closed.
     pub suspicion_refused: Duration,
-    /// Independent accusers, the first included, after whom a suspicion is as short as it gets.
+    /// Number of independent accusers, including the first, at which the suspicion timeout reaches its minimum.
     pub accusers: usize,
-    /// Time between two rounds of gossip while there is something to tell.
+    /// Time between gossip rounds while updates are pending.
     pub gossip_interval: Duration,
-    /// Members told in each round.
+    /// Number of members contacted in each gossip round.
     pub fanout: usize,
-    /// News are sent this many times the decimal logarithm of the number of members.
+    /// Retransmit multiplier: each update is sent this many times the base-10 logarithm of the cluster size.
     pub retransmit: u32,
-    /// Shortest time between two synchronisations that one member starts.
+    /// Minimum time between syncs initiated by one member.
     pub sync_interval: Duration,
-    /// First wait before a dead member is tried again, and for all members together about the time between trials.
+    /// Initial backoff before a dead member is retried. Also roughly the time between retries by the whole cluster.
     pub retry_interval: Duration,
-    /// Bytes of one datagram before sealing.
+    /// Maximum datagram size in bytes, before encryption.
     pub datagram_max: usize,
 }
 
 impl Config {
-    /// For members that reach each other within a few tens of milliseconds. Members farther away are waited for
-    /// longer, as their round-trip times say.
+    /// Returns the preset for round-trip times of up to a few tens of milliseconds. Timeouts for more distant members
+    /// scale with their measured round-trip times.
     pub fn lan() -> Self {
         Self {
             probe_interval: Duration::from_millis(1_000),
@@ -50,7 +50,7 @@ impl Config {
             relays: 3,
             suspicion_min: Duration::from_millis(1_800),
             suspicion_max: Duration::from_millis(8_000),
-            // Long enough for a round of gossip, and for each accuser's second ping.
+            // Long enough for one gossip round and for each accuser's second ping.
             suspicion_refused: Duration::from_millis(250),
             accusers: 3,
             gossip_interval: Duration::from_millis(200),
@@ -62,7 +62,7 @@ impl Config {
         }
     }
 
-    /// For members on one machine: everything sooner.
+    /// Returns the preset for members on one machine, with shorter intervals and timeouts.
     pub fn local() -> Self {
         Self {
             probe_interval: Duration::from_millis(500),
@@ -75,7 +75,7 @@ impl Config {
         }
     }
 
-    /// For members on several continents, over links that stall: everything later, and fewer bytes.
+    /// Returns the preset for intercontinental links that may stall, with longer timeouts and less traffic.
     pub fn wan() -> Self {
         Self {
             probe_interval: Duration::from_millis(3_000),
@@ -92,24 +92,24 @@ impl Config {
         }
     }
 
-    /// How often each piece of news is sent in a cluster of this many members.
+    /// Returns how many times each update is transmitted in a cluster of the given size.
     pub(super) fn sends(&self, members: usize) -> u32 {
-        // The decimal logarithm rounded up, in whole numbers: the digits of the count.
+        // The number of decimal digits is an integer approximation of the logarithm, rounded up.
         self.retransmit * (members + 1).checked_ilog10().map_or(1, |log| log + 1)
     }
 
-    /// Accusers that are enough when `observers` members could tell.
+    /// Returns the number of accusers needed to confirm a suspicion, given that `observers` members can probe.
     pub(super) fn enough(&self, observers: usize) -> usize {
         self.accusers.min(limits::ACCUSERS_MAX).min(observers).max(1)
     }
 
-    /// How long a suspicion lasts with this many accusers out of those that are enough: from the longest time down to
-    /// the shortest with the logarithm of their number, as in Lifeguard.
+    /// Returns the suspicion timeout. As in Lifeguard, it falls logarithmically from the maximum to the minimum as
+    /// `accusers` approaches `enough`.
     pub(super) fn suspicion(&self, accusers: usize, enough: usize) -> Duration {
         let min = self.suspicion_min;
         let max = self.suspicion_max.max(self.suspicion_min);
         if enough <= 1 {
-            // Nobody else can confirm it, so it is given the time of several rounds of probes instead.
+            // No other member can confirm the suspicion, so allow time for several more probes instead.
             return (2 * min).min(max);
         }
         if accusers >= enough {
@@ -121,7 +121,7 @@ impl Config {
         max - (max - min).mul_f64(share.clamp(0.0, 1.0))
     }
 
-    /// How long a ping to a member with this round-trip time may take.
+    /// Returns the ping timeout for a member with the given round-trip time.
     pub(super) fn patience(&self, rtt: Option<Duration>) -> Duration {
         let far = rtt.map_or(Duration::ZERO, |rtt| 4 * rtt);
         far.clamp(self.ping_timeout, self.patience_max())

@@ -1,60 +1,60 @@
-//! What the state machine counted since it began, for metrics.
+//! Protocol counters, exported as metrics.
 
-/// Counts since the start. Each kind of refused input has its own.
+/// Counters since startup. Each reason for rejecting input has its own counter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Datagrams taken.
+    /// Datagrams accepted.
     pub received: u64,
     /// Datagrams sent.
     pub sent: u64,
-    /// Bytes of datagrams sent, before sealing.
+    /// Bytes sent in datagrams, before encryption.
     pub sent_bytes: u64,
-    /// Probes begun.
+    /// Probes started.
     pub probes: u64,
-    /// Probes that ended without any sign of life.
+    /// Probes that received no ack.
     pub probes_failed: u64,
-    /// Probes answered only by way of a relay.
+    /// Probes answered only through a relay.
     pub probes_relayed: u64,
-    /// Probes answered only by a stream.
+    /// Probes answered only over a stream.
     pub probes_streamed: u64,
-    /// Suspicions raised by this member itself.
+    /// Accusations made by the local member.
     pub accusations: u64,
-    /// Times this member refuted being suspect or dead.
+    /// Times that the local member refuted a suspicion or death claim.
     pub refutations: u64,
-    /// Members that this one declared dead.
+    /// Members declared dead by the local member.
     pub declared: u64,
-    /// Synchronisations begun.
+    /// Syncs initiated.
     pub syncs: u64,
-    /// Times this process was found to have been stopped for a while.
+    /// Pauses detected in the local process.
     pub pauses: u64,
-    /// Returns of members that were put off because they came and went too often.
+    /// Times that a returning member was put on probation for flapping.
     pub damped: u64,
-    /// Refused: longer than a datagram may be.
+    /// Datagrams rejected for exceeding the size limit.
     pub oversized: u64,
-    /// Refused: not well-formed, or of another version.
+    /// Datagrams rejected for being malformed or having an unsupported version.
     pub malformed: u64,
-    /// Refused: of another cluster.
+    /// Datagrams and sync requests rejected for belonging to another cluster.
     pub other_cluster: u64,
-    /// Refused: from this member's own name.
+    /// Datagrams rejected for carrying the local member's ID as the sender.
     pub own_name: u64,
-    /// Refused: a ping for somebody else.
+    /// Pings rejected for targeting another member.
     pub misdirected: u64,
-    /// Refused: accusations and requests from, or about, members that are not known.
+    /// Accusations and relay requests rejected for involving unknown members.
     pub unknown: u64,
-    /// Refused: accusations of an edition that is not the current one.
+    /// Accusations rejected for not matching the current version of the member's record.
     pub stale: u64,
-    /// Refused: answers to no question.
+    /// Responses that matched no outstanding request.
     pub unasked: u64,
-    /// Refused: records that are malformed or above a limit.
+    /// Records rejected for being malformed or exceeding a limit.
     pub records_malformed: u64,
-    /// Refused: records of another cluster.
+    /// Records rejected for belonging to another cluster.
     pub records_other_cluster: u64,
-    /// Refused: records whose signature is not the member's.
+    /// Records rejected for having an invalid signature.
     pub records_forged: u64,
-    /// Refused: records for which there is no room.
+    /// Records rejected because the membership table was full.
     pub records_crowded: u64,
-    /// Refused: relaying and probing beyond what is done at once.
+    /// Probes and relay requests dropped because too many were in flight.
     pub crowded: u64,
-    /// Refused: malformed messages of a synchronisation.
+    /// Sync messages rejected for being malformed.
     pub syncs_malformed: u64,
 }

@@ -1,4 +1,4 @@
-//! What goes into the state machine and what comes out of it.
+//! The inputs and outputs of the state machine.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -7,135 +7,134 @@ use std::time::Duration;
 use crate::swim::record::Record;
 use crate::types::NodeId;
 
-/// Something that happened outside.
+/// An input from the driver.
 #[derive(Debug, Clone, Copy)]
 pub enum Input<'a> {
-    /// A datagram came, unsealed.
+    /// A datagram was received and decrypted.
     Datagram {
-        /// Where from.
+        /// The source address.
         from: SocketAddr,
-        /// What it holds.
+        /// The decrypted payload.
         bytes: &'a [u8],
     },
-    /// The network says that nothing listens at this gossip address (ICMP port unreachable).
+    /// Nothing is listening at a gossip address (ICMP port unreachable).
     Unreachable {
-        /// The address a datagram was sent to.
+        /// The destination of the rejected datagram.
         address: SocketAddr,
     },
     /// The outcome of an [`Effect::StreamPing`].
     StreamPong {
         token: u32,
-        /// The answer; `None` when there was none in time.
+        /// The response, or `None` if none arrived in time.
         reply: Option<&'a [u8]>,
     },
     /// The outcome of an [`Effect::Sync`].
     SyncReply {
-        /// The member that was asked.
+        /// The member to which the request was sent.
         peer: NodeId,
-        /// The answer; `None` when there was none in time.
+        /// The response, or `None` if none arrived in time.
         reply: Option<&'a [u8]>,
     },
-    /// The addresses of seeds, as they resolve now: replaces those given before.
+    /// The currently resolved seed addresses. They replace the previous list.
     Seeds(&'a [SocketAddr]),
-    /// Time passed: the deadline is reached.
+    /// The deadline was reached.
     Timer,
 }
 
-/// Something the driver is to do.
+/// An action that the driver must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Seal and send a datagram.
+    /// Encrypt and send a datagram.
     Send {
-        /// Where to.
+        /// The destination address.
         to: SocketAddr,
         bytes: Vec<u8>,
     },
-    /// Find out from the network whether anybody listens at the member's gossip address, and hand in
-    /// [`Input::Unreachable`] if it says that nobody does. An ordinary datagram to a closed port tells its sender
-    /// nothing, since the socket for all members is connected to none.
+    /// Check whether the member's gossip port is closed, and pass [`Input::Unreachable`] if it is. Ordinary datagrams
+    /// cannot detect this, because the shared gossip socket is unconnected and so receives no ICMP errors.
     ProbePort {
-        /// The member.
+        /// The member to check.
         peer: NodeId,
     },
-    /// Carry these bytes to the member over QUIC, have its [`crate::swim::Swim::answer_ping`] answer, and hand the
-    /// answer in as [`Input::StreamPong`]. Give up after about two seconds, at latest after five.
+    /// Send `bytes` over QUIC to the member's [`crate::swim::Swim::answer_ping`], and pass the response as
+    /// [`Input::StreamPong`]. The timeout should be about two seconds, and at most five.
     StreamPing {
-        /// The member.
+        /// The member to ping.
         peer: NodeId,
-        /// Names this ping in its outcome.
+        /// Matches the response to this ping.
         token: u32,
-        /// What to carry.
+        /// The request payload.
         bytes: Vec<u8>,
     },
-    /// Carry these bytes to the member over QUIC, have its [`crate::swim::Swim::answer_sync`] answer, and hand the
-    /// answer in as [`Input::SyncReply`]. Give up after about five seconds.
+    /// Send `bytes` over QUIC to the member's [`crate::swim::Swim::answer_sync`], and pass the response as
+    /// [`Input::SyncReply`]. The timeout should be about five seconds.
     Sync {
-        /// The member.
+        /// The member to sync with.
         peer: NodeId,
-        /// What to carry.
+        /// The request payload.
         bytes: Vec<u8>,
     },
 }
 
-/// Something about a member that others want to know.
+/// A membership change, reported to the rest of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A member that was not known is up.
+    /// A previously unknown member is up.
     Joined(Arc<Record>),
-    /// A member that was held failed or had left is up again, restarted perhaps.
+    /// A member that had failed or left is up again, possibly after a restart.
     Alive(Arc<Record>),
-    /// A member does not answer some; it may yet refute.
+    /// A member failed a probe and is now suspect. It may still refute the suspicion.
     Suspect(NodeId),
-    /// A suspected member has proved that it is there.
+    /// A suspected member proved to be alive.
     Refuted(NodeId),
-    /// A member is held dead.
+    /// A member was declared dead.
     Failed(NodeId),
-    /// A member left by itself.
+    /// A member left voluntarily.
     Left(NodeId),
-    /// A member that was gone for long is not known any more: others needed its place.
+    /// A member that had failed or left was evicted from the full membership table.
     Forgotten(NodeId),
-    /// A member's record changed otherwise.
+    /// A member's metadata changed.
     Updated(Arc<Record>),
-    /// A member answers by its data plane, and nobody is at the address that it gives for gossip.
+    /// A member responds on its data plane, but nothing is listening at its advertised gossip address.
     Elsewhere(Arc<Record>),
-    /// Two live processes use one name.
+    /// Two live processes are using the same name.
     Conflict {
-        /// The name's identifier.
+        /// The node ID derived from the name.
         node: NodeId,
-        /// Where the two are reached.
+        /// The gossip addresses of the two processes.
         addresses: [SocketAddr; 2],
-        /// Whether this very process is the one of the two that yields: it should end, with an error.
+        /// Whether the local process lost the conflict and must exit with an error.
         yields: bool,
     },
 }
 
-/// How a member is, as this one sees it.
+/// A member's liveness status, as seen by the local member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// It answers.
+    /// The member is responding.
     Alive,
-    /// It did not answer some, and has time to refute.
+    /// The member failed a probe, but still has time to refute the suspicion.
     Suspect,
-    /// It is held dead; it is tried again for ever.
+    /// The member is considered dead. It is retried indefinitely.
     Failed,
-    /// It left by itself.
+    /// The member left voluntarily.
     Left,
 }
 
-/// A member as this one sees it.
+/// A snapshot of the local view of one member.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// Its identifier.
+    /// The member's ID.
     pub node: NodeId,
-    /// What it says about itself.
+    /// The metadata that the member published.
     pub record: Arc<Record>,
     pub standing: Standing,
-    /// Since when, on the driver's clock.
+    /// Time of the last change of `standing`, on the driver's clock.
     pub since: Duration,
-    /// Smoothed round-trip time of direct pings. `None` before the first answer.
+    /// Smoothed round-trip time of direct pings, or `None` before the first ack.
     pub rtt: Option<Duration>,
-    /// When a datagram last came from its address, on the driver's clock.
+    /// Time at which a datagram last arrived from the member's address, on the driver's clock.
     pub heard: Option<Duration>,
-    /// How many probes in turn it answered through others or by a stream only.
+    /// Number of consecutive probes that were answered only through a relay or a stream.
     pub detours: u32,
 }

@@ -1,4 +1,4 @@
-//! Finding members again: the dead, those known from before the start, and the seeds.
+//! Discovery and partition healing: retries dead members, unverified restored members and seeds.
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use crate::swim::message::Writer;
 use crate::swim::timers::Timer;
 use crate::types::NodeId;
 
-/// Shortest time between two rounds in which the dead are tried.
+/// Minimum time between rounds of retrying dead members.
 const ROUND: Duration = Duration::from_millis(200);
-/// Dead members tried in one round.
+/// Maximum number of dead members retried in one round.
 const AT_ONCE: usize = 4;
-/// Longest wait before a dead member is tried again, by each of the others.
+/// Maximum backoff between one member's retries of a dead peer.
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// How long a member known from before the start may take to answer.
+/// Time for which a restored member may remain unverified before it is declared dead.
 const UNVERIFIED: Duration = Duration::from_secs(15);
-/// Dead members that are tried soon because one of them came back.
+/// Maximum number of dead members that are retried early when another one returns.
 const HURRY: usize = 32;
-/// Wait between two trials of seeds while nobody is known, at most.
+/// Maximum backoff between attempts to contact seeds while no peer is reachable.
 const ALONE_MAX: Duration = Duration::from_secs(3);
-/// Time between two trials of a seed that is no member, while there are others.
+/// Interval between attempts to contact a seed that is not a reachable member, while other peers are reachable.
 const NOT_ALONE: Duration = Duration::from_secs(20);
-/// Seeds tried at once.
+/// Number of seeds contacted per attempt while no peer is reachable.
 const SEEDS_AT_ONCE: usize = 4;
 
-/// The addresses to begin with.
+/// The seed addresses and their retry backoff.
 #[derive(Debug, Default)]
 pub(super) struct Seeds {
     addresses: Vec<SocketAddr>,
@@ -38,7 +38,8 @@ pub(super) struct Seeds {
 }
 
 impl Swim {
-    /// Tries dead members whose time has come. Each is tried by somebody about once in two retry intervals.
+    /// Pings the dead and unverified members whose retry is due. The cluster as a whole retries each of them about once
+    /// every two retry intervals.
     pub(super) fn retry_dead(&mut self, now: Duration) {
         if self.left || self.retries_due.is_none_or(|at| now < at) {
             return;
@@ -68,7 +69,7 @@ impl Swim {
         }
     }
 
-    /// Has the dead be looked through at this moment, if not before.
+    /// Schedules a scan for members to retry no later than `when`.
     pub(super) fn retry_by(&mut self, when: Duration) {
         if self.retries_due.is_none_or(|due| when < due) {
             self.retries_due = Some(when);
@@ -79,7 +80,7 @@ impl Swim {
     fn retry(&mut self, now: Duration, node: NodeId) {
         let alive = u32::try_from(self.table.reachable().len() + 1).unwrap_or(u32::MAX);
         let interval = self.config.retry_interval;
-        // All others together keep one pace, however many they are.
+        // Scale the maximum backoff with the cluster size, so that the total retry rate stays constant.
         let most = (interval / 2 * alive).clamp(2 * interval, WAIT_MAX);
 
         let Some(member) = self.table.get_mut(node) else { return };
@@ -99,7 +100,7 @@ impl Swim {
         }
     }
 
-    /// One that was held dead is back: a split may have ended, so others are tried soon.
+    /// Retries dead members early after one of them has returned, because a partition may have healed.
     pub(super) fn hurry_retries(&mut self, now: Duration) {
         let down = self.table.iter().filter(|(_, member)| matches!(member.state, State::Down(_)));
         let mut nodes: Vec<NodeId> = down.map(|(node, _)| node).collect();
@@ -126,8 +127,8 @@ impl Swim {
         self.timers.at(now, Timer::Seeds);
     }
 
-    /// Speaks to seeds: often while nobody is known, and now and then to those that are no members, because another
-    /// part of the cluster may have grown there.
+    /// Contacts seeds that are not reachable members. This happens frequently while no peer is reachable, and
+    /// occasionally otherwise, because a separate part of the cluster may have formed around such a seed.
     pub(super) fn retry_seeds(&mut self, now: Duration) {
         if now < self.seeds.next || self.left || self.seeds.addresses.is_empty() {
             return;
@@ -151,7 +152,7 @@ impl Swim {
 
         let interval = self.config.retry_interval / 2;
         self.seeds.wait = if alone { (self.seeds.wait * 2).clamp(interval, ALONE_MAX) } else { NOT_ALONE };
-        // While alone turns into not alone or back, the shorter wait applies.
+        // If the last peer has become unreachable, the clamp above replaces the long interval with the short one.
         let wait = self.chance.jitter(self.seeds.wait);
         self.seeds.next = now + wait;
         self.timers.at(self.seeds.next, Timer::Seeds);

@@ -1,26 +1,26 @@
-//! Lifeguard's local health: how far a member trusts its own sight, from how its own probes go.
+//! Lifeguard's local health multiplier, which estimates whether the local member is itself slow or isolated.
 //!
-//! It slows this member's probes and makes it wait longer for answers. It says nothing about others.
+//! A worse score makes the member probe less often and wait longer for acks. It says nothing about peers.
 
-/// Most that local health multiplies times by, less one.
+/// The worst score. The multiplier is the score plus one.
 const WORST: u32 = 8;
 
-/// Zero when all is well, up to [`WORST`].
+/// A score from zero (healthy) to [`WORST`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LocalHealth(u32);
 
 impl LocalHealth {
-    /// What intervals and time-outs are multiplied by: one in health.
+    /// Returns the multiplier for intervals and timeouts, which is 1 when healthy.
     pub(super) fn factor(self) -> u32 {
         self.0 + 1
     }
 
-    /// Something speaks for this member being slow or cut off.
+    /// Records evidence that the local member is slow or isolated.
     pub(super) fn worse(&mut self, by: u32) {
         self.0 = (self.0 + by).min(WORST);
     }
 
-    /// A probe succeeded.
+    /// Records a successful probe.
     pub(super) fn better(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }

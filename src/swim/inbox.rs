@@ -1,4 +1,7 @@
-//! What a datagram does: its header first, its records, then the rest, and one datagram in reply.
+//! Handling of incoming datagrams.
+//!
+//! Records are applied first, so that the header and the other messages are checked against the newest state. Each
+//! datagram produces at most one datagram in reply.
 
 use core::net::SocketAddr;
 use std::time::Duration;
@@ -17,23 +20,23 @@ use crate::swim::record::Edition;
 use crate::swim::timers::Timer;
 use crate::types::NodeId;
 
-/// Shortest time between two datagrams to one member that were not asked for and only correct it.
+/// Minimum time between unsolicited corrections sent to one member.
 const TELL_EVERY: Duration = Duration::from_millis(100);
-/// Records that one reply carries because they were wanted or because older ones were spoken of.
+/// Maximum number of records that one reply carries, and also that it requests.
 const RECORDS_A_REPLY: usize = 8;
 
-/// What is to be said in reply.
+/// The contents of a reply, collected while a datagram is processed.
 #[derive(Debug, Default)]
 struct Reply {
     acks: Vec<u32>,
     nacks: Vec<u32>,
-    /// Members whose records are wanted, or better than what was said.
+    /// Members whose records the sender requested or has in a stale version.
     records: Vec<NodeId>,
-    /// Members whose records are asked for.
+    /// Members whose records to request from the sender.
     want: Vec<NodeId>,
-    /// Whether this member's own record goes first.
+    /// Whether to include the local record, ahead of any other records.
     own: bool,
-    /// Whether the header alone has something to say.
+    /// Whether the reply is worth sending for its header alone, which carries the local view of the sender.
     correct: bool,
 }
 
@@ -65,7 +68,8 @@ impl Swim {
         }
     }
 
-    /// Answers a stream ping that a peer sent: the bytes to send back. `None` when they are not a member's datagram.
+    /// Handles a peer's stream ping and returns the response. Returns `None` if the ping is invalid or needs no
+    /// response.
     pub fn answer_ping(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.yielded {
             return None;
@@ -76,7 +80,7 @@ impl Swim {
         reply
     }
 
-    /// Takes a datagram and gives the one to send back, if there is something to say.
+    /// Processes a datagram and returns the reply, if one is needed.
     pub(super) fn take_datagram(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
         let Datagram { header, parts } = self.admit(bytes)?;
         let mut reply = Reply::default();
@@ -126,7 +130,7 @@ impl Swim {
         u32::from_le_bytes([a, b, c, d])
     }
 
-    /// What the sender is, and what it holds about this member.
+    /// Processes the sender's record version, its view of the local member and its view digest.
     fn on_header(&mut self, now: Duration, header: &Header, reply: &mut Reply) {
         let (own, proof) = self.heed(now, header.you);
         reply.own |= own;
@@ -185,7 +189,8 @@ impl Swim {
         }
     }
 
-    /// Has the reply say better when an edition that was spoken of is not the one that is held.
+    /// If an accusation names a record version other than the local one, makes the reply send or request the newer
+    /// record.
     fn correct(&mut self, node: NodeId, edition: Edition, reply: &mut Reply) {
         if node == self.me {
             reply.own |= edition != self.own.record().edition();
@@ -193,7 +198,7 @@ impl Swim {
         }
 
         match self.table.get(node).map(|member| (member.edition(), &member.state)) {
-            // Who is not known is learnt of by its record or a synchronisation, not by what is said against it.
+            // Unknown members are discovered through their records or a sync, never through accusations.
             None | Some((_, State::Unverified)) => {}
             Some((held, _)) if held > edition => reply.record(node),
             Some((held, _)) if held < edition => reply.want(node),
@@ -201,10 +206,10 @@ impl Swim {
         }
     }
 
-    /// Whether a datagram may be sent only to tell this member something: seldom enough that two members which
-    /// cannot agree do not flood each other.
+    /// Applies the rate limit for unsolicited corrections, and returns whether one may be sent to `node`. The limit
+    /// keeps two members that cannot agree from flooding each other.
     fn may_tell(&mut self, now: Duration, node: NodeId) -> bool {
-        // Strangers share one allowance, which is why it is a larger one.
+        // All unknown senders share one rate limit, so it is higher.
         let (told, every) = match self.table.get_mut(node) {
             Some(member) => (&mut member.told, TELL_EVERY),
             None => (&mut self.told_stranger, TELL_EVERY / 50),
@@ -247,7 +252,8 @@ impl Swim {
         self.sent(writer)
     }
 
-    /// What this member holds about another, whose present instance may be known from a datagram of its own.
+    /// Returns the local view of `node` for a datagram header. `process_id` is the peer's current process ID, if known
+    /// from the datagram being answered.
     pub(super) fn belief(&self, node: NodeId, process_id: Option<u64>) -> Belief {
         let Some(member) = self.table.get(node) else { return Belief::Unknown };
         let edition = member.edition();
@@ -264,7 +270,7 @@ impl Swim {
         }
     }
 
-    /// Somebody known from before the start is there.
+    /// Marks a restored member as up after the first datagram from it.
     fn verified(&mut self, now: Duration, node: NodeId) {
         self.table.change(node, |member| {
             member.state = State::Up;
@@ -278,7 +284,7 @@ impl Swim {
         self.effects.push(Effect::Send { to, bytes });
     }
 
-    /// Counts a finished datagram.
+    /// Finishes a datagram and counts it as sent.
     pub(super) fn sent(&mut self, writer: Writer) -> Vec<u8> {
         let bytes = writer.finish();
         self.counters.sent += 1;
@@ -286,7 +292,8 @@ impl Swim {
         bytes
     }
 
-    /// Makes sure that the timers of a member that waits for its return are kept.
+    /// Announces a flapping member as alive if its probation is over. Checks again later if the probation is still
+    /// running or the member is suspect.
     pub(super) fn on_probation_timer(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get_mut(node) else { return };
         let Some(until) = member.probation else { return };

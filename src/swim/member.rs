@@ -1,7 +1,7 @@
-//! One member as this one holds it, and the table of all others.
+//! The local state of each peer, and the membership table.
 //!
-//! The table keeps what follows from its members in step with them: who is at an address, who is reachable, and the
-//! digest by which two members notice that they hold different things.
+//! The table keeps its derived state consistent with its members: the address index, the list of reachable members, and
+//! the digest that lets two members detect that their views differ.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -15,40 +15,41 @@ use crate::swim::message::Accuser;
 use crate::swim::record::{Edition, Signed};
 use crate::types::NodeId;
 
-/// Deaths within this time count as flapping.
+/// Window in which deaths are counted to detect flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(120);
-/// Deaths within the window from which on a return is put off.
+/// Number of deaths within the window at which a member is considered to be flapping.
 const FLAPS: usize = 3;
-/// How long a return is put off at first; it doubles with each further death.
+/// Initial time for which a flapping member is still reported as failed after it returns. Doubles with each further
+/// death.
 const PROBATION: Duration = Duration::from_secs(5);
-/// How long it is put off at most: longer than a process that hardly runs needs to die again, and soon enough for one
-/// that has recovered. Another process under the name, as after a restart, is never put off.
+/// Maximum probation. It is long enough for a starved process to fail again, and short enough not to keep a recovered
+/// process out for long. A new process with the same name, as after a restart, gets no probation.
 const PROBATION_MAX: Duration = Duration::from_secs(15);
 
-/// A member that is accused.
+/// The state of an ongoing suspicion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Suspicion {
     pub(super) began: Duration,
     pub(super) accusers: Vec<Accuser>,
-    /// When this member acts on it: declares the other dead if it is an accuser itself, else has a look.
+    /// When this passes, the local member declares the suspect dead if it is an accuser, and otherwise probes it.
     pub(super) deadline: Duration,
 }
 
-/// A member that is held dead.
+/// The time at which a member was marked dead, and its accusers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Death {
     pub(super) at: Duration,
     pub(super) accusers: Vec<Accuser>,
 }
 
-/// What is held of a member's life.
+/// The local view of a member's liveness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum State {
     Up,
     Suspect(Suspicion),
     Down(Death),
     Left,
-    /// Known from before the start only, and not heard of yet. Nothing is claimed about it to others.
+    /// Restored from a snapshot and not heard from since. Members in this state are not gossiped.
     Unverified,
 }
 
@@ -56,29 +57,30 @@ pub(super) enum State {
 pub(super) struct Member {
     pub(super) signed: Signed,
     pub(super) state: State,
-    /// When its standing changed last.
+    /// Time of the last change in the member's reported status (`Standing`).
     pub(super) since: Duration,
     pub(super) rtt: Option<Duration>,
-    /// When a datagram last came from its address.
+    /// Time at which a datagram last arrived from the member's address.
     pub(super) heard: Option<Duration>,
-    /// How many probes in turn it answered through others or by a stream only.
+    /// Number of consecutive probes that were answered only through a relay or a stream.
     pub(super) detours: u32,
-    /// When a probe by this member failed last, and whether by a closed port.
+    /// Time of the last failed local probe of the member, and whether it found a closed port.
     pub(super) failed_probe: Option<(Duration, bool)>,
-    /// Number and beginning of a probe that failed, and whose answer may still come.
+    /// Sequence number and start time of a failed probe whose ack may still arrive.
     pub(super) given_up: Option<(u32, Duration)>,
-    /// When a refusal last made this member probe it.
+    /// Time of the last port-unreachable error that was not suppressed by the rate limit.
     pub(super) refused_at: Option<Duration>,
-    /// How often in turn it answered by a stream after its port had been closed: where its address is wrong.
+    /// Number of consecutive stream pings answered although the gossip port was closed, which indicates that the member
+    /// advertises the wrong address.
     pub(super) elsewhere: u32,
-    /// When it was last sent a datagram only to tell it something.
+    /// Time of the last unsolicited correction sent to the member, for rate limiting.
     pub(super) told: Option<Duration>,
-    /// When a dead one is tried next, and the wait after that.
+    /// Time of the next retry while the member is dead. `retry_wait` is the current backoff.
     pub(super) retry_at: Duration,
     pub(super) retry_wait: Duration,
-    /// When it died, lately.
+    /// Times of recent deaths, for flap detection.
     deaths: VecDeque<Duration>,
-    /// Until when its return is put off.
+    /// End of the probation during which a flapping member is still reported as failed.
     pub(super) probation: Option<Duration>,
 }
 
@@ -133,7 +135,7 @@ impl Member {
         matches!(self.state, State::Up | State::Suspect(_))
     }
 
-    /// Notes a death.
+    /// Records a death for flap detection.
     pub(super) fn died(&mut self, now: Duration) {
         self.deaths.push_back(now);
         if self.deaths.len() > FLAPS + 8 {
@@ -142,7 +144,7 @@ impl Member {
         self.probation = None;
     }
 
-    /// How long a return at this time is put off, because the member came and went too often.
+    /// Returns the probation for a member that returns at `now`, or `None` if the member is not flapping.
     pub(super) fn damping(&mut self, now: Duration) -> Option<Duration> {
         self.deaths.retain(|at| now.saturating_sub(*at) < FLAP_WINDOW);
         let beyond = self.deaths.len().checked_sub(FLAPS)?;
@@ -150,7 +152,7 @@ impl Member {
         Some(doubled.min(PROBATION_MAX))
     }
 
-    /// Forgets flapping: another process is behind the name.
+    /// Clears the flapping history, because a new process is using the name.
     pub(super) fn forgive(&mut self) {
         self.deaths.clear();
         self.probation = None;
@@ -167,12 +169,13 @@ impl Member {
     }
 }
 
-/// One member's share of the digest of a view.
+/// Returns one member's contribution to the view digest. `class` is 1 for reachable, 2 for dead and 3 for left.
+/// Contributions are combined with XOR, so the digest can be updated incrementally.
 pub(super) fn digest(node: NodeId, edition: Edition, class: u64) -> u64 {
     mix(mix(mix(node.0) ^ edition.process_id) ^ edition.incarnation) ^ mix(class)
 }
 
-/// All members but this one.
+/// The membership table. It excludes the local member.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     members: BTreeMap<NodeId, Member>,
@@ -187,7 +190,8 @@ impl Table {
         self.members.get(&node)
     }
 
-    /// A member, for changes that leave its state and its record alone.
+    /// Returns a member for modification. Use `change` instead for anything that affects the derived state: the record,
+    /// or the variant of `state`.
     pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut Member> {
         self.members.get_mut(&node)
     }
@@ -200,12 +204,12 @@ impl Table {
         self.members.iter().map(|(node, member)| (*node, member))
     }
 
-    /// Members that are up or suspect, in no order.
+    /// Returns the members that are up or suspect, in arbitrary order.
     pub(super) fn reachable(&self) -> &[NodeId] {
         &self.reachable
     }
 
-    /// How many are dead or unverified.
+    /// Returns the number of dead or unverified members.
     pub(super) fn down(&self) -> usize {
         self.down
     }
@@ -214,12 +218,12 @@ impl Table {
         self.digest
     }
 
-    /// Who is at this gossip address.
+    /// Looks up a member by its gossip address.
     pub(super) fn at(&self, address: SocketAddr) -> Option<NodeId> {
         self.addresses.get(&address).copied()
     }
 
-    /// Puts a member in, or replaces it.
+    /// Inserts or replaces a member.
     pub(super) fn insert(&mut self, node: NodeId, member: Member) {
         self.remove(node);
         self.addresses.insert(member.address(), node);
@@ -227,7 +231,6 @@ impl Table {
         self.enter(node);
     }
 
-    /// Takes a member out.
     pub(super) fn remove(&mut self, node: NodeId) {
         self.leave(node);
         if let Some(member) = self.members.remove(&node)
@@ -237,7 +240,7 @@ impl Table {
         }
     }
 
-    /// Changes a member in whatever way.
+    /// Applies an arbitrary change to a member and updates the derived state.
     pub(super) fn change(&mut self, node: NodeId, change: impl FnOnce(&mut Member)) {
         self.leave(node);
         if let Some(member) = self.members.get_mut(&node) {
@@ -255,7 +258,7 @@ impl Table {
         self.enter(node);
     }
 
-    /// Takes a member out of what is derived.
+    /// Removes a member's contribution to the digest, the reachable list and the dead count.
     fn leave(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else { return };
         self.digest ^= member.digest(node);
@@ -267,7 +270,7 @@ impl Table {
         self.down -= usize::from(matches!(member.state, State::Down(_) | State::Unverified));
     }
 
-    /// Puts it back into what is derived.
+    /// Adds a member's contribution to the digest, the reachable list and the dead count.
     fn enter(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else { return };
         self.digest ^= member.digest(node);
@@ -277,13 +280,13 @@ impl Table {
         self.down += usize::from(matches!(member.state, State::Down(_) | State::Unverified));
     }
 
-    /// The members after this identifier, round to it again.
+    /// Iterates over the members after `node` in ascending ID order, wrapping around. Excludes `node`.
     pub(super) fn after(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
         let first = self.members.range((Bound::Excluded(node), Bound::Unbounded));
         first.chain(self.members.range(..node)).map(|(node, member)| (*node, member))
     }
 
-    /// The members before this identifier, backwards round to it again.
+    /// Iterates over the members before `node` in descending ID order, wrapping around. Excludes `node`.
     pub(super) fn before(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
         let first = self.members.range(..node).rev();
         let rest = self.members.range((Bound::Excluded(node), Bound::Unbounded)).rev();

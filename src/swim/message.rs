@@ -1,6 +1,6 @@
-//! The encoding of gossip datagrams: a header about sender and receiver, then messages until the end.
+//! The wire format of gossip datagrams: a header followed by any number of messages.
 //!
-//! Decoding takes a datagram whole or not at all. It does not know who is a member.
+//! A datagram is either decoded completely or rejected. Decoding does not check membership.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,10 +8,10 @@ use crate::limits;
 use crate::swim::record::{Edition, Envelope};
 use crate::types::NodeId;
 
-/// The version of the encoding.
+/// The wire format version.
 pub(super) const VERSION: u8 = 1;
 
-/// An identifier in eight bytes, where a variable length would take ten.
+/// Serializes a node ID as eight fixed bytes. A varint would take up to ten.
 mod id {
     use serde::{Deserializer, Serializer};
 
@@ -26,49 +26,50 @@ mod id {
     }
 }
 
-/// What the sender holds about the receiver: whoever is wrongly held dead learns it from every datagram.
+/// The sender's view of the receiver. Every datagram carries it, so a member that is wrongly considered dead finds out
+/// quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Belief {
-    /// Nothing.
+    /// The sender has no verified record of the receiver.
     Unknown,
-    /// A record of another instance, with this incarnation.
+    /// The sender has a record from another process with the receiver's name, at this incarnation.
     Other(u64),
-    /// It is up, with this incarnation.
+    /// The receiver is up at this incarnation.
     Up(u64),
-    /// It is suspected in this incarnation.
+    /// The receiver is suspect at this incarnation.
     Suspect(u64),
-    /// It is dead in this incarnation.
+    /// The receiver is dead at this incarnation.
     Dead(u64),
-    /// It has left.
+    /// The receiver left at this incarnation.
     Left(u64),
 }
 
-/// What every datagram begins with.
+/// The header of every datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) version: u8,
-    /// The lower half of the cluster's identifier.
+    /// The low 32 bits of the cluster ID.
     #[serde(with = "postcard::fixint::le")]
     pub(super) cluster: u32,
     #[serde(with = "id")]
     pub(super) from: NodeId,
     pub(super) edition: Edition,
-    /// A digest of all members as the sender holds them: members that differ for long synchronise.
+    /// The low 32 bits of the sender's view digest. Members whose digests keep differing start a sync.
     #[serde(with = "postcard::fixint::le")]
     pub(super) view: u32,
     pub(super) you: Belief,
 }
 
-/// One who accuses.
+/// A member whose own probe of the suspect failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Accuser {
     #[serde(with = "id")]
     pub(super) node: NodeId,
-    /// Whether it saw a closed port, rather than silence.
+    /// Whether the probe found a closed port, as opposed to timing out.
     pub(super) refused: bool,
 }
 
-/// Who is accused of not answering, in which edition, and by whom.
+/// A claim by `accusers` that `node` is unresponsive. It applies only to the given version of the node's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Accusation {
     #[serde(with = "id")]
@@ -77,36 +78,37 @@ pub(super) struct Accusation {
     pub(super) accusers: Vec<Accuser>,
 }
 
-/// A message.
+/// One message within a datagram.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Part<'a> {
-    /// Answer with an `Ack`, if this is you.
+    /// Requests an `Ack`. The receiver acknowledges only if it is `target`.
     Ping {
         seq: u32,
         #[serde(with = "id")]
         target: NodeId,
     },
-    /// The answer.
+    /// Acknowledges a `Ping`, or reports the success of a `Relay`.
     Ack { seq: u32 },
-    /// Ping the target for me. `held` is the incarnation that the sender knows of it.
+    /// Requests an indirect ping of `target` (SWIM's `ping-req`). `held` is the target's incarnation as known to the
+    /// sender.
     Relay {
         seq: u32,
         #[serde(with = "id")]
         target: NodeId,
         held: u64,
     },
-    /// I am here, but the target does not answer me, or refuses.
+    /// A relay's report that the target has not responded. `refused` is set if the target's port was closed.
     Nack { seq: u32, refused: bool },
-    /// Whoever hears this: who are you?
+    /// Requests the receiver's record. Sent to seeds, whose IDs are not known in advance.
     Hello,
     /// A member's signed record.
     #[serde(borrow)]
     Record(Envelope<'a>),
-    /// A member does not answer.
+    /// Reports that a member is suspect.
     Suspect(Accusation),
-    /// A member is dead, for this many tenths of a second.
+    /// Reports that a member is dead. `age` is the time since its death, in tenths of a second.
     Dead { accusation: Accusation, age: u32 },
-    /// Send me this member's record.
+    /// Requests the record of `node`.
     Want {
         #[serde(with = "id")]
         node: NodeId,
@@ -120,7 +122,7 @@ pub(super) struct Datagram<'a> {
     pub(super) parts: Vec<Part<'a>>,
 }
 
-/// Decodes a datagram that is well-formed to its end. `None` for any other, and for other versions of the encoding.
+/// Decodes a datagram. Returns `None` if any part is malformed or exceeds a limit, or if the version differs.
 pub(super) fn decode(bytes: &[u8]) -> Option<Datagram<'_>> {
     let (header, mut rest) = postcard::take_from_bytes::<Header>(bytes).ok()?;
     if header.version != VERSION {
@@ -150,7 +152,7 @@ impl Part<'_> {
     }
 }
 
-/// A datagram being filled up to its limit.
+/// Builds a datagram of bounded size.
 #[derive(Debug)]
 pub(super) struct Writer {
     bytes: Vec<u8>,
@@ -159,13 +161,13 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Begins with the header.
+    /// Starts a datagram of at most `max` bytes with `header`.
     pub(super) fn new(header: &Header, max: usize) -> Self {
         let bytes = postcard::to_stdvec(header).expect("numbers always encode");
         Self { bytes, parts: 0, max }
     }
 
-    /// Adds a message, if there is room for it.
+    /// Appends a message if it fits, and returns whether it did.
     pub(super) fn push(&mut self, part: &Part<'_>) -> bool {
         let encoded = postcard::to_stdvec(part).expect("numbers and byte strings always encode");
         let fits = self.bytes.len() + encoded.len() <= self.max && self.parts < limits::GOSSIP_PARTS_MAX;
@@ -176,7 +178,7 @@ impl Writer {
         fits
     }
 
-    /// Bytes that are free.
+    /// Returns the remaining capacity in bytes.
     pub(super) fn room(&self) -> usize {
         self.max - self.bytes.len()
     }
@@ -186,7 +188,7 @@ impl Writer {
     }
 }
 
-/// What one side of a synchronisation holds of a member.
+/// A summary of one member's state, as exchanged during a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Holding {
     #[serde(with = "id")]
@@ -195,7 +197,8 @@ pub(super) struct Holding {
     pub(super) dead: bool,
 }
 
-/// The request of a synchronisation: all that the asker holds, in short, and the records that it was asked for.
+/// A sync request: a summary of the sender's whole view, its own record, and the records that the peer requested in the
+/// previous round.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SyncRequest<'a> {
     pub(super) version: u8,
@@ -208,7 +211,7 @@ pub(super) struct SyncRequest<'a> {
     pub(super) held: Vec<Holding>,
 }
 
-/// The answer: what the asker lacks, what it holds dead or alive otherwise, and what the answerer lacks.
+/// A sync response: the records and deaths that the requester is missing, and the records that the responder needs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SyncReply<'a> {
     pub(super) version: u8,
@@ -220,6 +223,6 @@ pub(super) struct SyncReply<'a> {
     pub(super) records: Vec<Envelope<'a>>,
     pub(super) dead: Vec<(Accusation, u32)>,
     pub(super) wanted: Vec<Holding>,
-    /// Whether there are more records than fitted.
+    /// Whether records were omitted because of the size limit.
     pub(super) more: bool,
 }

@@ -1,83 +1,108 @@
-//! Who is a member of the cluster and who answers: SWIM with Lifeguard, as a state machine without a world.
+//! Cluster membership and failure detection: SWIM with the Lifeguard extensions, as a sans-I/O state machine.
 //!
-//! Datagrams, time and a seed for random numbers go in; datagrams, events and the next deadline come out. It opens no
-//! socket, seals nothing, resolves no names, keeps nothing on disk, and decides nothing about data.
+//! The inputs are datagrams, the current time and a random seed. The outputs are datagrams, events and the next
+//! deadline. Sockets, encryption, name resolution and persistence belong to the driver, and this module makes no
+//! decisions about data placement.
 //!
-//! # How a driver uses it
+//! # Protocol
 //!
-//! One task owns a [`Swim`]. Its clock is any monotonic one, as a [`Duration`] since a moment of the driver's choice.
+//! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `Edition`: the
+//!    incarnation number, then the process ID.
+//! 2. Each member periodically probes others: first with direct pings, then through relays (SWIM's `ping-req`) and over
+//!    a QUIC stream (`probe`).
+//! 3. A member whose probe fails marks the target as suspect and gossips the suspicion. That member is an *accuser*.
+//!    Each additional accuser shortens the suspicion timeout (`claims`).
+//! 4. The suspect refutes the suspicion by publishing its record with a higher incarnation (`own`). Otherwise an
+//!    accuser declares the suspect dead when the timeout expires.
+//! 5. Updates are piggybacked on other datagrams and sent in gossip rounds (`spread`). A full state sync repairs any
+//!    differences that remain (`sync`), and dead members and seeds are retried so that network partitions heal
+//!    (`heal`).
 //!
-//! - [`Swim::new`] with a [`Config`], this member's [`Record`] and the records that were on disk ([`Restored`]). The
-//!   record's `process_id` is drawn at each start. Its `incarnation` may be what was on disk or zero: a member that
-//!   comes back with a lower one than others hold is told so, and rises above it.
-//! - [`Input::Seeds`] with the addresses of the seeds, again whenever names resolve otherwise. Retries are made here.
-//! - In a loop: wait for [`Swim::deadline`] or an input, call [`Swim::handle`], carry out [`Swim::take_effects`], look
-//!   at [`Swim::take_events`]. Unsealing, replay protection and the socket's error queue come before `handle`.
-//! - A peer's stream ping is answered with [`Swim::answer_ping`], its synchronisation with [`Swim::answer_sync`];
-//!   effects and events are to be taken after these, too.
-//! - [`Swim::update`] when something about this member changes (storage health, certificate, addresses).
-//! - [`Swim::leave`] at a graceful end; then go on until the moment it returns.
-//! - [`Swim::members`] for routing and for the disk: [`Swim::snapshot`] is what [`Swim::new`] takes back.
-//! - After [`Event::Conflict`] that `yields`, the state machine is silent: end the process with an error.
+//! # Driving the state machine
 //!
-//! # What differs from the papers
+//! One task owns the [`Swim`]. Time is a [`Duration`] on any monotonic clock, measured from an origin that the driver
+//! chooses.
 //!
-//! - *Only who looked itself declares.* A suspicion that is heard of starts no timer of death. Those who probed in vain
-//!   accuse; the three members before the accused in the order of identifiers, and relays that failed, look at once
-//!   and confirm. Accusers go on probing until the end, and one answer withdraws the accusation. A claim of death
-//!   counts where it names enough accusers; otherwise it is a suspicion.
-//! - *Every datagram says what its sender holds about its receiver*, so whoever is wrongly suspected, held dead, or
-//!   known by an old record, learns it from whoever speaks to it and answers with its record.
-//! - *Every datagram carries a digest of its sender's view.* Members that differ for long synchronise over QUIC; those
-//!   that agree never do.
-//! - *Three of four probes go to the next member in the order of identifiers*, in even turns, so that each member is
-//!   looked at in each turn for certain, not only on average. The others go round robin through a shuffled list.
-//! - *A closed port is evidence*: it starts a short round of all kinds of probes at once, and a suspicion which enough
-//!   members confirm, two of whom saw it, is short. One forged refusal leads to one answered ping.
-//! - *A process that was stopped does not blame others*: when deadlines are found long past, probes are dropped and
-//!   suspicions prolonged by the time lost.
-//! - *The dead are tried for ever*, about once a second or two by all others together, and all soon when one returns,
-//!   because a split may have ended. Members that die and return again and again are held dead a while longer.
+//! - Call [`Swim::new`] with a [`Config`], the local [`Record`] and the persisted records ([`Restored`]). The record's
+//!   `process_id` must be new on every start. Its `incarnation` may be the persisted value or zero: if peers know a
+//!   higher incarnation, they report it and the member moves past it.
+//! - Pass the seed addresses in [`Input::Seeds`], and again whenever name resolution changes them. The state machine
+//!   retries the seeds itself.
+//! - In a loop, wait for [`Swim::deadline`] or an input, call [`Swim::handle`], execute [`Swim::take_effects`] and
+//!   process [`Swim::take_events`]. The driver decrypts datagrams, rejects replays and reads the socket's error queue
+//!   before it calls `handle`.
+//! - Pass a peer's stream ping to [`Swim::answer_ping`] and its sync request to [`Swim::answer_sync`]. Drain effects
+//!   and events after these calls too.
+//! - Call [`Swim::update`] when local metadata changes (storage health, certificate, addresses).
+//! - Call [`Swim::leave`] on graceful shutdown, and keep driving the state machine until the time that it returns.
+//! - Use [`Swim::members`] for routing. Persist [`Swim::snapshot`], and pass it to [`Swim::new`] on the next start.
+//! - After an [`Event::Conflict`] with `yields` set, the state machine stops. Exit the process with an error.
 //!
-//! # What was chosen, and why
+//! # Differences from the papers
 //!
-//! Times are those of [`Config::lan`]; figures are of `tests/sim/gossip` in a release build (`figures`, which prints
-//! them).
+//! - *Only an accuser declares a member dead.* A suspicion received through gossip never expires into a death. The
+//!   three members that precede the suspect in ID order, and relays whose pings failed, probe the suspect immediately
+//!   to confirm it. Accusers keep probing until the suspicion ends, and withdraw their accusation after a single ack. A
+//!   death claim is accepted only if it lists enough accusers; otherwise it is treated as a suspicion.
+//! - *Every datagram carries the sender's view of the receiver.* A member that is wrongly suspected, considered dead or
+//!   known by a stale record learns this from any datagram, and replies with its current record.
+//! - *Every datagram carries a digest of the sender's membership view.* Members sync over QUIC only when their digests
+//!   keep differing.
+//! - *Three out of four probes target the sender's successor in ID order*, at regular intervals. Every member is
+//!   therefore probed in every protocol period, not only on average. The remaining probes go round-robin through a
+//!   shuffled list.
+//! - *A closed port (ICMP port unreachable) counts as evidence.* It triggers a short probe over all paths at once. A
+//!   suspicion has a short timeout if it has enough accusers and two of them saw the closed port. A forged ICMP error
+//!   costs only one acknowledged ping.
+//! - *A paused process does not accuse others.* When deadlines are found to be long overdue, probes and suspicions are
+//!   extended by the length of the pause.
+//! - *Dead members are retried indefinitely*, about once every second or two by the cluster as a whole. When one
+//!   returns, the others are retried early, because a partition may have healed. A flapping member is reported as
+//!   failed for a while after it returns.
 //!
-//! A host that falls silent must be seen by all within 5 s at any size. The first probe comes within 1.5 s (a turn
-//! takes 1.3 s), fails after 0.7 s, and the suspicion lasts 1.8 s where three confirm it, which they do within it;
-//! fresh news are sent on at once. Only the last grows with the size: a thousand know 0.4 s later than three. The
-//! shortest suspicion could be 1.4 s or less without a false death in simulation; the rest of the five seconds is given
-//! to processes that are woken late.
+//! # Choice of parameters
 //!
-//! A probe sends up to four direct pings, asks three relays, of which each pings twice, and tries a stream, because at
-//! 40 % loss each way one ping with its answer fails in 64 of 100 cases. While a suspicion lasts, each accuser repeats
-//! that every 0.4 s, so a healthy member has about nine direct and two dozen relayed chances to answer each of them,
-//! beside its refutation.
+//! The times below are those of [`Config::lan`]. The measurements are printed by `figures` in `tests/sim/gossip`, in a
+//! release build.
 //!
-//! | members | killed: seen by all, median and worst | silent: seen by all, median and worst | runs |
+//! The goal is that all members detect an unresponsive host within 5 s, at any cluster size. The first probe starts
+//! within 1.5 s (a protocol period is 1.3 s) and fails after 0.7 s. The suspicion lasts 1.8 s with three accusers,
+//! which confirm it within that time, and new updates are forwarded immediately. Only dissemination depends on the
+//! cluster size: it takes 0.4 s longer with 1,000 members than with three. In simulation, the minimum suspicion timeout
+//! could be 1.4 s or less without false positives; the rest of the 5 s is a margin for scheduling delays.
+//!
+//! A probe sends up to four direct pings, uses three relays that each ping twice, and tries a stream, because at 40%
+//! loss in each direction a single round trip fails 64% of the time. During a suspicion, each accuser repeats its probe
+//! every 0.4 s. A healthy member thus has about nine direct and two dozen relayed chances to answer each accuser, in
+//! addition to its refutation.
+//!
+//! Time until all members have detected a failure:
+//!
+//! | members | killed process (median, worst) | unresponsive host (median, worst) | runs |
 //! |---|---|---|---|
 //! | 3 | 1.74 s, 2.94 s | 3.08 s, 3.94 s | 300 |
 //! | 16 | 1.62 s, 2.60 s | 3.10 s, 4.56 s | 300 |
 //! | 128 | 1.92 s, 2.74 s | 3.40 s, 4.26 s | 100 |
 //! | 1000 | 2.02 s, 2.76 s | 3.50 s, 4.20 s | 10 |
 //!
-//! Simulated hosts are as terse as Linux, which says only about once a second to each other host that a port is closed.
-//! Real processes are in `netem/README.md`. The other presets, 200 runs each (`presets::figures`):
+//! Like Linux, simulated hosts rate-limit port-unreachable errors to about one per second per peer. `netem/README.md`
+//! has measurements of real processes. The other presets give these results over 200 runs each (`presets::figures`):
 //!
-//! | preset, members, surroundings | killed: median and worst | silent: median and worst |
+//! | preset, members, network | killed process (median, worst) | unresponsive host (median, worst) |
 //! |---|---|---|
-//! | local, 5, below 2 ms | 1.16 s, 1.68 s | 1.72 s, 2.18 s |
-//! | wan, 16, 150 ms there and back and 1 % lost each way | 5.70 s, 8.42 s | 9.42 s, 11.92 s |
+//! | local, 5, latency below 2 ms | 1.16 s, 1.68 s | 1.72 s, 2.18 s |
+//! | wan, 16, 150 ms round trip and 1% loss in each direction | 5.70 s, 8.42 s | 9.42 s, 11.92 s |
 //!
-//! In the latter surroundings nobody was suspected in 600 s.
+//! On the WAN network, no healthy member was suspected in 600 s.
 //!
-//! With every path losing 40 %, in 300 s: no false death in 10 runs of 16 members, 5 of 32 and one of 128.
+//! With 40% loss on every path for 300 s, no member was falsely declared dead in 10 runs with 16 members, 5 runs with
+//! 32 and one run with 128.
 //!
-//! An idle member sends 211 B/s, sealing and headers included (40 and 28 bytes a datagram), whatever the size. At 40 %
-//! loss it sends 2.5 kB/s among 16, 3.6 kB/s among 32 and 13 kB/s among 128, since each refutation is a signed record
-//! that all tell each other. Rounds of gossip bound it: three datagrams each 200 ms, 20 kB/s, beside what probes carry.
-//! The core takes about 16 microseconds of CPU a second for an idle member.
+//! An idle member sends 211 B/s at any cluster size, including encryption overhead and packet headers (40 and 28 bytes
+//! per datagram). At 40% loss it sends 2.5 kB/s with 16 members, 3.6 kB/s with 32 and 13 kB/s with 128, because each
+//! refutation is a signed record that every member gossips. Gossip rounds cap this at three datagrams per 200 ms (20
+//! kB/s), plus the updates piggybacked on probes. The state machine of an idle member uses about 16 microseconds of CPU
+//! time per second.
 
 mod chance;
 mod claims;
@@ -133,27 +158,27 @@ use self::timers::Timers;
 use crate::limits;
 use crate::types::NodeId;
 
-/// Timers run at most in one call; the rest are due at once again.
+/// Maximum number of timers fired in one call. Any others remain due, so the driver calls again immediately.
 const TIMERS_AT_ONCE: usize = 4 * limits::MEMBERS_REMEMBERED_MAX;
 
-/// A member known from before the start.
+/// A member restored from a persisted snapshot.
 #[derive(Debug, Clone)]
 pub struct Restored {
-    /// Its signed record, as it was kept.
+    /// The member's signed record, as persisted.
     pub signed: Signed,
-    /// Whether to hold it alive until it proves dead, which is for snapshots of the last half a minute in which it was
-    /// alive. Otherwise it is held failed until it proves alive.
+    /// Whether to treat the member as alive until a probe fails. Set this only if the member was alive in a snapshot
+    /// taken within the last 30 seconds. Otherwise the member is treated as failed until it responds.
     pub alive: bool,
 }
 
-/// This member's view of the cluster.
+/// The SWIM state machine, which holds the local member's view of the cluster.
 pub struct Swim {
     config: Config,
     notary: Arc<dyn Notary>,
     me: NodeId,
     own: Signed,
     left: bool,
-    /// The instance that won this name.
+    /// Whether this process lost a name conflict. If so, the state machine ignores all further input.
     yielded: bool,
     table: Table,
     health: LocalHealth,
@@ -162,16 +187,16 @@ pub struct Swim {
     probes: BTreeMap<u32, Probe>,
     relayed: BTreeMap<u32, Relayed>,
     last_seq: u32,
-    /// Members still to be probed in this round.
+    /// Members not yet probed in the current pass through the shuffled list.
     round: Vec<NodeId>,
-    /// Turns of probing so far.
+    /// Number of protocol periods so far.
     turns: u32,
     news: News,
     sync: SyncState,
     seeds: Seeds,
-    /// When the dead are looked through next.
+    /// Time of the next scan for dead members to retry.
     retries_due: Option<Duration>,
-    /// When a datagram was last sent only to tell a stranger something.
+    /// Time of the last unsolicited correction sent to any unknown member, for rate limiting.
     told_stranger: Option<Duration>,
     counters: Counters,
     effects: Vec<Effect>,
@@ -185,10 +210,11 @@ impl std::fmt::Debug for Swim {
 }
 
 impl Swim {
-    /// A member that knows what is restored, and begins at `now`. Equal seeds and inputs give equal outputs.
+    /// Creates a state machine that starts at `now` with the `restored` members. Its output is a deterministic function
+    /// of `seed` and the inputs.
     ///
     /// # Errors
-    /// [`RecordError::TooLarge`] when this member's record is above a limit.
+    /// [`RecordError::TooLarge`] if the local record exceeds a limit.
     pub fn new(
         config: Config,
         record: Record,
@@ -251,7 +277,7 @@ impl Swim {
         self.tell(now, self.me);
     }
 
-    /// Takes an input, and runs what is due. Effects and events are to be taken afterwards.
+    /// Processes an input and fires any due timers. The caller must drain effects and events afterwards.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
         if self.yielded {
             return;
@@ -290,8 +316,8 @@ impl Swim {
         }
     }
 
-    /// A process that was stopped finds its deadlines long past. What it did not hear meanwhile is nobody's fault, so
-    /// that everything it waits for has as much time left as when it was stopped.
+    /// Detects that this process was paused, from a deadline that is overdue by more than the ping timeout. Peers are
+    /// not to blame for responses missed during the pause, so every probe and suspicion is extended by its length.
     fn notice_pause(&mut self, now: Duration) {
         let Some(due) = self.timers.next() else { return };
         let late = now.saturating_sub(due);
@@ -314,64 +340,64 @@ impl Swim {
         }
     }
 
-    /// When [`Input::Timer`] is due.
+    /// Returns the time at which the driver must pass [`Input::Timer`].
     pub fn deadline(&self) -> Option<Duration> {
         if self.yielded { None } else { self.timers.next() }
     }
 
-    /// What the driver is to do, in order.
+    /// Drains the effects that the driver must execute, oldest first.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// What happened, in order.
+    /// Drains the membership events, oldest first.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// All other members that are remembered, in the order of their identifiers.
+    /// Returns all known members except the local one, in ID order.
     pub fn members(&self) -> impl Iterator<Item = Seen> {
         self.table.iter().map(|(node, member)| seen(node, member))
     }
 
-    /// One other member. `None` when it is not known.
+    /// Returns the state of a peer, or `None` if the peer is unknown.
     pub fn member(&self, node: NodeId) -> Option<Seen> {
         self.table.get(node).map(|member| seen(node, member))
     }
 
-    /// What to keep on disk: all other members that did not leave, and whether each is alive.
+    /// Returns the state to persist: every peer that has not left, and whether it is alive.
     pub fn snapshot(&self) -> Vec<Restored> {
         let kept = self.table.iter().filter(|(_, member)| !matches!(member.state, State::Left));
         kept.map(|(_, member)| Restored { signed: member.signed.clone(), alive: member.is_reachable() }).collect()
     }
 
-    /// This member's own record, as it is spread.
+    /// Returns the local member's signed record, as it is gossiped.
     pub fn own(&self) -> &Signed {
         &self.own
     }
 
-    /// This member's identifier.
+    /// Returns the local member's ID.
     pub fn me(&self) -> NodeId {
         self.me
     }
 
-    /// A number that is equal where members hold the same records and deaths.
+    /// Returns a digest of the membership view. Members that agree on all records and deaths have equal digests.
     pub fn view_digest(&self) -> u64 {
         self.table.digest() ^ self.own_digest()
     }
 
-    /// What this member multiplies its times by, because its own probes go badly: one in health, nine at worst.
+    /// Returns the Lifeguard multiplier for probe intervals and timeouts, from 1 (healthy) to 9.
     pub fn health_factor(&self) -> u32 {
         self.health.factor()
     }
 
-    /// Counts since the start.
+    /// Returns the counters accumulated since startup.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
     fn next_seq(&mut self) -> u32 {
-        // Zero stands for pings whose answers nobody waits for.
+        // Zero is reserved for pings whose acks are not awaited.
         self.last_seq = self.last_seq.wrapping_add(1).max(1);
         self.last_seq
     }

@@ -1,4 +1,4 @@
-//! This member's own record: changes, refutations, leaving, and who else uses its name.
+//! The local member's record: updates, refutation, leaving and name conflicts.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::swim::record::RecordError;
 use crate::swim::record::Signed;
 use crate::swim::record::StorageHealth;
 
-/// How long a leaving member goes on, so that others learn of it.
+/// Time for which a leaving member keeps gossiping, so that peers learn of its departure.
 const FAREWELL: Duration = Duration::from_millis(1_500);
 
-/// Whether this process ends, of two alive under one name: the one that lacks what the member held, else the one whose
-/// instance is larger. Both judge alike.
+/// Returns whether the local process loses a name conflict. If exactly one process is catching up, it loses, because it
+/// lacks the member's data. Otherwise the higher process ID loses. Both processes reach the same decision.
 fn yields(own: &Record, other: &Record) -> bool {
     let lacks = |record: &Record| record.storage == StorageHealth::CatchingUp;
     match (lacks(own), lacks(other)) {
@@ -28,11 +28,11 @@ fn yields(own: &Record, other: &Record) -> bool {
 }
 
 impl Swim {
-    /// Changes what this member says about itself, and spreads it. Returns whether anything changed. Name, cluster,
-    /// instance, incarnation, rival and departure are kept as they are.
+    /// Applies `change` to the local record and gossips the result. Returns whether the record changed. Changes to
+    /// `name`, `cluster`, `process_id`, `incarnation`, `rival` and `left` are ignored.
     ///
     /// # Errors
-    /// [`RecordError::TooLarge`] when the changed record is above a limit; nothing is changed then.
+    /// [`RecordError::TooLarge`] if the new record exceeds a limit. The old record then remains in effect.
     pub fn update(&mut self, now: Duration, change: impl FnOnce(&mut Record)) -> Result<bool, RecordError> {
         let before = self.own.record();
         let mut record = before.clone();
@@ -54,7 +54,8 @@ impl Swim {
         Ok(true)
     }
 
-    /// Leaves for good: tells the others, and no longer refutes anything. Returns until when the driver should go on.
+    /// Announces that the local member is leaving, and stops probing and refuting. Returns the time until which the
+    /// driver should keep running.
     pub fn leave(&mut self, now: Duration) -> Duration {
         if !self.left {
             self.left = true;
@@ -68,21 +69,22 @@ impl Swim {
         digest(self.me, self.own.record().edition(), if self.left { 3 } else { 1 })
     }
 
-    /// Spreads a record with a higher incarnation.
+    /// Applies `change`, increments the incarnation and gossips the new record.
     fn publish(&mut self, now: Duration, change: impl FnOnce(&mut Record)) {
         let mut record = self.own.record().clone();
         change(&mut record);
         record.incarnation = (record.incarnation + 1).min(limits::INCARNATION_MAX);
 
-        // The notary may need longer signatures than it did before; then the old record has to do.
+        // Signing can fail if the signature has grown beyond the size limit. In that case, keep the old record.
         if let Ok(signed) = Signed::new(record, &*self.notary) {
             self.own = signed;
         }
         self.tell(now, self.me);
     }
 
-    /// Looks at what another member holds about this one. Returns whether it should be sent this member's record, and
-    /// whether to ask it for the record that it holds instead, as a proof.
+    /// Processes a peer's view of the local member, and refutes it if necessary. Returns whether to send the local
+    /// record to the peer, and whether to request the peer's copy. The peer's claim of a higher incarnation is not
+    /// signed, so only that copy can prove it.
     pub(super) fn heed(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
         let mine = self.own.record().incarnation;
         match belief {
@@ -99,7 +101,7 @@ impl Swim {
         }
     }
 
-    /// Proves that this member is alive, by an incarnation above the one that is accused.
+    /// Refutes a suspicion or death claim by publishing a higher incarnation.
     pub(super) fn refute(&mut self, now: Duration) {
         if !self.left {
             self.counters.refutations += 1;
@@ -108,7 +110,7 @@ impl Swim {
         }
     }
 
-    /// A record under this member's own name: of its life before, or of another process.
+    /// Handles a record with the local member's name, which may come from an earlier run or from a concurrent process.
     pub(super) fn on_own_record(&mut self, now: Duration, envelope: &Envelope<'_>, record: Record) {
         let own = self.own.record();
         let conflict = record.rival == Some(own.process_id) && record.process_id != own.process_id;
@@ -127,7 +129,7 @@ impl Swim {
         let own = self.own.record();
         let other = other.record();
         if conflict {
-            // Only a process that lived after this one began can name this one's instance.
+            // The other process knows this process's ID, so it cannot be a run that ended before this one started.
             let yields = yields(own, other);
             let addresses = [own.gossip, other.gossip];
             self.yielded = yields;

@@ -1,4 +1,15 @@
-//! Probes: a ping, relays and a stream when it is not answered, and what this member does as a relay of others.
+//! Failure detection: probing peers, and relaying pings for them.
+//!
+//! A probe escalates through these steps until an ack arrives:
+//!
+//! 1. Send a direct ping.
+//! 2. When the ack is overdue, ping again and check whether the target's port is closed.
+//! 3. After the ping timeout, ping again, request indirect pings from relays, and ping over a QUIC stream.
+//! 4. Halfway through the relay timeout, send a last direct ping.
+//! 5. After the relay timeout, accuse the target and probe it again, starting from step 3.
+//!
+//! A port-unreachable error (a *refusal*) skips ahead to step 3. If all relays then send nacks and one of them was also
+//! refused, the probe fails early.
 
 use std::time::Duration;
 
@@ -15,75 +26,75 @@ use crate::swim::message::decode;
 use crate::swim::timers::Timer;
 use crate::types::NodeId;
 
-/// Shortest time between two rounds of probes of one member that begin with a refusal.
+/// Minimum time between probes of one member that are triggered by port-unreachable errors.
 const REFUSAL_EVERY: Duration = Duration::from_millis(200);
 
-/// How long a refusal that this member saw itself counts.
+/// Time for which a locally observed port-unreachable error counts as evidence.
 pub(super) const REFUSAL_COUNTS: Duration = Duration::from_secs(2);
 
-/// After so many answers by a stream in turn, a closed port says nothing about a member.
+/// Number of consecutive stream acks despite a closed port after which the member's closed port is ignored.
 const ELSEWHERE: u32 = 3;
 
-/// A ping is overdue after so many round trips of its member, and no sooner than this.
+/// An ack is overdue after this many round-trip times, but no sooner than `OVERDUE_MIN`.
 const OVERDUE_TRIPS: u32 = 8;
 const OVERDUE_MIN: Duration = Duration::from_millis(30);
 
-/// In one turn out of so many, another member is probed beside the next in order.
+/// Once in this many protocol periods, a member of the shuffled list is probed in addition to the successor.
 const DRAWN_EVERY: u32 = 3;
 
-/// What comes next in a probe.
+/// The next step of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// A second direct ping.
+    /// Send a second direct ping.
     Again,
-    /// Relays, a stream and one more direct ping.
+    /// Send another direct ping, and also try relays and a stream.
     Widen,
-    /// The last direct ping.
+    /// Send the last direct ping.
     Last,
-    /// Nobody answered.
+    /// Fail the probe.
     Fail,
 }
 
-/// A member that is being probed.
+/// A probe in flight.
 #[derive(Debug)]
 pub(super) struct Probe {
     target: NodeId,
     next: Step,
-    /// When that is due.
+    /// Time at which the next step is due.
     at: Duration,
     began: Duration,
-    /// How long the first ping is waited for.
+    /// Time to wait before the second ping.
     overdue: Duration,
-    /// How long pings alone are waited for.
+    /// Time to wait for a direct ack before trying relays and a stream.
     direct: Duration,
     indirect: Duration,
     pings: u32,
     asked: Vec<NodeId>,
     nacked: Vec<NodeId>,
     refused: bool,
-    /// Whether a relay was refused, too.
+    /// Whether a relay reported that the target's port is closed.
     relay_refused: bool,
-    /// Whether it was begun in turn; others do not tell how this member itself fares.
+    /// Whether this is a periodic probe. Only periodic probes affect the local health score.
     in_turn: bool,
 }
 
-/// A ping on behalf of another member.
+/// An indirect ping in flight on behalf of another member.
 #[derive(Debug)]
 pub(super) struct Relayed {
     asker: NodeId,
     seq: u32,
     target: NodeId,
-    /// The incarnation of the target that the asker knows.
+    /// The target's incarnation as known to the requester.
     held: u64,
-    /// What is done next: ping again, say that there was no answer, forget.
+    /// The next step: 0 pings again, 1 sends a nack and 2 discards this entry.
     steps: u8,
     at: Duration,
 }
 
 impl Swim {
-    /// The next probes in turn.
+    /// Starts the probes of one protocol period and schedules the next period.
     pub(super) fn tick(&mut self, now: Duration) {
-        // Turns are that much longer, so that there are as many probes as the interval says.
+        // Some periods have two probes, so lengthen the period to average one probe per `probe_interval`.
         let turn = self.config.probe_interval * (DRAWN_EVERY + 1) / DRAWN_EVERY;
         let interval = self.chance.jitter(turn) * self.health.factor();
         self.timers.at(now + interval, Timer::Tick);
@@ -104,12 +115,12 @@ impl Swim {
         }
     }
 
-    /// The first member after this one that is up and not accused: accusers look at those.
+    /// Returns the first successor in ID order that is up. Suspects are skipped because their accusers probe them.
     fn next_in_order(&self) -> Option<NodeId> {
         self.table.after(self.me).find(|(_, member)| member.is_up()).map(|(node, _)| node)
     }
 
-    /// The next of the shuffled members, but for the one that is probed anyway.
+    /// Returns the next member of the shuffled list, reshuffling if needed. Skips `next`, which is probed anyway.
     fn next_in_round(&mut self, next: Option<NodeId>) -> Option<NodeId> {
         for _ in 0..2 {
             while let Some(node) = self.round.pop() {
@@ -124,7 +135,7 @@ impl Swim {
         None
     }
 
-    /// Gives a new member a place in the round.
+    /// Inserts a member at a random position in the shuffled list.
     pub(super) fn enter_round(&mut self, node: NodeId) {
         if self.round.len() < limits::MEMBERS_REMEMBERED_MAX {
             let at = self.chance.below(self.round.len() + 1);
@@ -132,7 +143,7 @@ impl Swim {
         }
     }
 
-    /// Probes an accused member by all ways at once.
+    /// Probes a member over all paths at once, skipping the direct-only phase.
     pub(super) fn recheck(&mut self, now: Duration, node: NodeId) {
         let patience = self.config.patience(self.table.get(node).and_then(|member| member.rtt));
         let indirect = self.config.relay_timeout.max(patience) * self.health.factor();
@@ -150,7 +161,7 @@ impl Swim {
 
         self.counters.probes += 1;
         let seq = self.next_seq();
-        // Unless the port is closed, a second ping and a knock change nothing: they need not wait as long as relays do.
+        // The second ping and the port check are harmless if the port is open, so they can precede the ping timeout.
         let rtt = self.table.get(target).and_then(|member| member.rtt);
         let overdue = rtt.map_or(direct, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct / 2);
         let probe = Probe {
@@ -201,7 +212,7 @@ impl Swim {
         match step {
             Step::Again => {
                 self.ping(now, seq);
-                // Early, since it may take a second until the host may say again that the port is closed.
+                // Check early: the target's ICMP rate limit may suppress the error for up to a second.
                 self.probe_port(seq);
             }
             Step::Last => self.ping(now, seq),
@@ -213,7 +224,7 @@ impl Swim {
         }
     }
 
-    /// Asks relays, and pings by a stream.
+    /// Escalates a probe to relays and a stream ping.
     fn widen(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
         let Some(held) = self.table.get(target).map(|member| member.edition().incarnation) else { return };
@@ -222,7 +233,7 @@ impl Swim {
         let usable = |node: NodeId| node != target && table.get(node).is_some_and(|member| member.is_up());
         let relays = self.chance.sample(table.reachable(), self.config.relays, usable);
 
-        // Whoever relays tells the accused, too, since it learns of the accusation first.
+        // Include any suspicion, so that the relay's ping informs the suspect and lets it refute.
         let accusation = self.accusation(target);
         for relay in &relays {
             let mut parts = vec![Part::Relay { seq, target, held }];
@@ -237,7 +248,7 @@ impl Swim {
         self.stream_ping(now, seq, target);
     }
 
-    /// Has the network asked whether the target's port is closed.
+    /// Requests a check of whether the target's gossip port is closed.
     fn probe_port(&mut self, seq: u32) {
         self.effects.extend(self.probes.get(&seq).map(|probe| Effect::ProbePort { peer: probe.target }));
     }
@@ -250,7 +261,7 @@ impl Swim {
         self.effects.push(Effect::StreamPing { peer: target, token: seq, bytes: writer.finish() });
     }
 
-    /// What this member would say against another that it holds suspect.
+    /// Returns the current accusation against `node`, or `None` if it is not suspect.
     pub(super) fn accusation(&self, node: NodeId) -> Option<Accusation> {
         let member = self.table.get(node)?;
         let State::Suspect(suspicion) = &member.state else { return None };
@@ -265,22 +276,22 @@ impl Swim {
         let before = from.and_then(|from| self.table.get(from)).map_or((0, 0), |one| (one.elsewhere, one.detours));
         let in_time = self.probes.contains_key(&token);
 
-        // The acknowledgement inside ends the probe. Where it is late for that, it still says that the member is there.
-        // What this member would say back has no stream to go by; the next datagram says it, too.
+        // The ack in the response completes the probe. Even a late ack shows that the member is alive. Any reply is
+        // dropped because the stream is finished; the next datagram carries the same information.
         drop(self.take_datagram(now, bytes));
         if let Some(from) = from {
             self.answered_by_stream(now, from, before, in_time);
         }
     }
 
-    /// A member answered by a stream, perhaps while it was still probed; `before` is how often it had done so in turn
-    /// although its port was closed, and how often it had answered by detours.
+    /// Updates a member's counters after a stream ack. `in_time` means that the probe was still in flight. `before`
+    /// holds the values of `elsewhere` and `detours` from before the ack, because processing an ack resets them.
     fn answered_by_stream(&mut self, now: Duration, from: NodeId, before: (u32, u32), in_time: bool) {
         let Some(member) = self.table.get_mut(from) else { return };
         let (before, detours) = before;
         member.detours = detours.saturating_add(u32::from(in_time));
 
-        // Hosts say rarely that a port is closed, so that an answer without that changes nothing.
+        // ICMP errors are rate-limited, so a stream ack without a recent error leaves the count unchanged.
         let refused = member.refused_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_COUNTS);
         member.elsewhere = before.saturating_add(u32::from(refused));
         if refused && member.elsewhere == ELSEWHERE {
@@ -298,20 +309,20 @@ impl Swim {
         } else if self.relayed.get(&seq).is_some_and(|relayed| relayed.target == from) {
             self.forward(now, seq);
         } else if seq != 0 {
-            // Also the second answer to a ping that was sent twice, by far the most usual kind.
+            // Most of these are duplicate acks for a ping that was sent more than once.
             self.counters.unasked += 1;
             self.learn_from_late_ack(now, from, seq);
             self.answered(now, from);
         }
     }
 
-    /// A member whose round trip is longer than a probe waits answers none in time, so nothing else would tell how far
-    /// away it is, and each look at it would accuse it anew.
+    /// Takes a round-trip sample from the ack of a failed probe. Otherwise a member whose round-trip time exceeds the
+    /// probe timeout would never be measured, and every probe would accuse it again.
     fn learn_from_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(member) = self.table.get_mut(from) else { return };
         let took =
             member.given_up.take_if(|(given_up, _)| *given_up == seq).map(|(_, began)| now.saturating_sub(began));
-        // A longer time is that of a process that stood still.
+        // A longer delay indicates a paused process, not network latency.
         if let Some(took) = took.filter(|took| *took <= self.config.patience_max()) {
             member.note_round_trip(took);
         }
@@ -328,8 +339,8 @@ impl Swim {
             member.detours = if from == probe.target { 0 } else { member.detours.saturating_add(1) };
         }
 
-        // Nobody knows which of two pings is answered. But a member that has become slower must be learnt to be, or it
-        // would be pinged twice for ever.
+        // After a second ping, it is unknown which ping the ack belongs to. The sample is still used if it is short
+        // enough, because otherwise a member whose latency has risen would be pinged twice indefinitely.
         let took = now.saturating_sub(probe.began);
         let tells_round_trip = probe.pings == 1 || probe.pings == 2 && took < probe.direct / 2;
         if from != probe.target {
@@ -340,7 +351,7 @@ impl Swim {
         self.answered(now, probe.target);
     }
 
-    /// A member answered this one.
+    /// Records that a member responded, and withdraws any local accusation against it.
     fn answered(&mut self, now: Duration, node: NodeId) {
         if let Some(member) = self.table.get_mut(node) {
             member.failed_probe = None;
@@ -360,7 +371,7 @@ impl Swim {
         }
 
         let node = probe.target;
-        // A host says rarely that a port is closed, so that refusals of a moment ago and those of other accusers count.
+        // ICMP errors are rate-limited, so recent errors and those seen by other accusers also count.
         let seen = probe.refused || self.was_refused(now, node);
         let witnessed = probe.asked.is_empty()
             || probe.relay_refused
@@ -370,19 +381,19 @@ impl Swim {
 
         if !seen && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
-            // The earlier one stays while it may be answered: several can fail within one round trip.
+            // Several probes can fail within one round trip, so keep the earlier one while its ack may still arrive.
             let earlier = member.given_up.filter(|(_, began)| now < *began + self.config.patience_max());
             member.given_up = earlier.or(Some((seq, probe.began)));
         }
         self.raise_suspicion(now, node, seen && witnessed);
 
-        // Accusers go on looking until the end.
+        // Accusers keep probing until the suspicion is resolved.
         if self.accusation(node).is_some() {
             self.recheck(now, node);
         }
     }
 
-    /// Whether the port of a member was closed for this one a moment ago, and it has not answered since.
+    /// Returns whether the member's port was recently found closed and the member has not responded since.
     fn was_refused(&self, now: Duration, node: NodeId) -> bool {
         let failed = self.table.get(node).and_then(|member| member.failed_probe);
         failed.is_some_and(|(at, refused)| refused && now.saturating_sub(at) < REFUSAL_COUNTS)
@@ -401,7 +412,7 @@ impl Swim {
         }
     }
 
-    /// The network, or the member's data plane, says that nobody is there.
+    /// Handles a report that nothing is listening at the member's address.
     pub(super) fn on_refusal(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get_mut(node) else { return };
         if !member.is_reachable() {
@@ -409,12 +420,12 @@ impl Swim {
         }
 
         if member.elsewhere >= ELSEWHERE {
-            // It is there, and this is not its port. Should it end, the silence tells.
+            // The member is alive but advertises the wrong port. If it does fail, timeouts will detect that.
             member.refused_at = Some(now);
             return;
         }
 
-        // Refusals cost nothing to forge, so few of them make this member look.
+        // ICMP errors are easy to forge, so rate-limit the probes that they trigger.
         let again = member.refused_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_EVERY);
         member.failed_probe = Some((now, true));
         if !again {
@@ -445,10 +456,10 @@ impl Swim {
         }
     }
 
-    /// Ends a probe early when the port is closed for this member and all relays have given up, one by a refusal.
+    /// Fails a probe early if the port is closed and all relays have sent nacks, at least one for a closed port.
     fn fail_if_refused(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
-        // Accusers that look again do so at the pace of silence.
+        // An existing accuser waits for the full timeout. Otherwise its repeated probes would form a tight loop.
         let accused = self.accusation(target).is_some_and(|one| one.accusers.iter().any(|one| one.node == self.me));
         let Some(probe) = self.probes.get_mut(&seq) else { return };
 
@@ -461,11 +472,11 @@ impl Swim {
         }
     }
 
-    /// Gives all probes, this member's and those it relays, the time that passed while it was stopped.
+    /// Extends all probes and relayed pings by the length of a local pause.
     pub(super) fn postpone_probes(&mut self, late: Duration) {
         for (seq, probe) in &mut self.probes {
             probe.at += late;
-            // How long the answer took will not be known.
+            // Count an extra ping, so that the pause is not taken as a round-trip sample.
             probe.pings += 1;
             self.timers.at(probe.at, Timer::Probe(*seq));
         }
@@ -480,7 +491,7 @@ impl Swim {
         self.probes.retain(|_, probe| probe.target != node);
     }
 
-    /// Pings a member on behalf of another. `false` when that cannot be done.
+    /// Pings `target` on behalf of `asker`. Returns `false` if the request is rejected.
     pub(super) fn relay(&mut self, now: Duration, asker: NodeId, seq: u32, target: NodeId, held: u64) -> bool {
         if self.table.get(asker).is_none() {
             self.counters.unknown += 1;
@@ -501,7 +512,7 @@ impl Swim {
         self.timers.at(at, Timer::Relay(own));
 
         self.send_parts(now, target, &[Part::Ping { seq: own, target }]);
-        // Only relays that see the closed port themselves make a refusal count.
+        // The requester reports a closed port only if it is corroborated, so the relay checks the port too.
         self.effects.push(Effect::ProbePort { peer: target });
         true
     }
@@ -521,7 +532,7 @@ impl Swim {
                 self.timers.at(relayed.at, Timer::Relay(own));
                 self.send_parts(now, target, &[Part::Ping { seq: own, target }]);
             }
-            // At four fifths of the time that the asker waits, so that the answer is in time.
+            // Four fifths of the relay timeout have passed, which leaves time for the nack to reach the requester.
             1 => {
                 let refused = self.was_refused(now, target);
                 self.nack(now, own, refused);
@@ -532,7 +543,7 @@ impl Swim {
         }
     }
 
-    /// Tells the asker that the target did not answer yet. A later answer is still passed on.
+    /// Notifies the requester that the target has not responded yet. A later ack is still forwarded.
     fn nack(&mut self, now: Duration, own: u32, refused: bool) {
         let Some(relayed) = self.relayed.get_mut(&own) else { return };
         if relayed.steps >= 2 {

@@ -1,6 +1,6 @@
-//! What a member says about itself, and the signature under it.
+//! Member records: the metadata that each member publishes about itself, and its signature.
 //!
-//! How signing works, and how a key is bound to a name, is the [`Notary`]'s business.
+//! The [`Notary`] implements the signature scheme and binds keys to member names.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -11,41 +11,41 @@ use crate::hash::ClusterHash;
 use crate::limits;
 use crate::types::{NodeId, NodeName, Zone};
 
-/// Where a member stands in the life of the cluster, which has nothing to do with whether it answers.
+/// A member's data ownership phase, which is independent of whether the member is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterState {
-    /// It does not own data yet.
+    /// The member does not own data yet.
     Joining,
-    /// It owns its share.
+    /// The member owns its share of the data.
     Active,
-    /// It is giving up its share.
+    /// The member is handing off its data.
     Leaving,
-    /// It owns nothing any more.
+    /// The member no longer owns data.
     Removed,
 }
 
-/// How a member's storage is, from real operations.
+/// The health of a member's storage engine, as observed from real operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageHealth {
-    /// It works.
+    /// The store is healthy.
     Ok,
-    /// It works slowly.
+    /// The store works, but with high latency.
     Slow,
-    /// It takes no writes.
+    /// The store rejects writes.
     ReadOnly,
-    /// It may have lost acknowledged writes.
+    /// The store may have lost acknowledged writes.
     LosingData,
-    /// It does not answer.
+    /// The store is unresponsive.
     Down,
-    /// It went back in time, takes writes, and answers no reads until it has caught up with the others.
+    /// The store was rolled back. It accepts writes, but serves no reads until it has caught up with other replicas.
     CatchingUp,
 }
 
 impl StorageHealth {
-    /// All of them, in the order in which storages are preferred.
+    /// All variants, from most to least preferred.
     pub const ALL: [Self; 6] = [Self::Ok, Self::Slow, Self::LosingData, Self::CatchingUp, Self::ReadOnly, Self::Down];
 
-    /// The grade in a word, as in logs, output and metrics.
+    /// Returns the name used in logs, command output and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -57,7 +57,7 @@ impl StorageHealth {
         }
     }
 
-    /// Its place in [`StorageHealth::ALL`].
+    /// Returns the variant's index in [`StorageHealth::ALL`]. Lower is better.
     pub fn rank(self) -> u8 {
         match self {
             Self::Ok => 0,
@@ -69,81 +69,81 @@ impl StorageHealth {
         }
     }
 
-    /// The same for reads, to which it does not matter whether a storage takes writes.
+    /// Like `rank`, but for reads, where a read-only store is as good as a healthy one.
     pub fn read_rank(self) -> u8 {
         if self == Self::ReadOnly { Self::Ok.rank() } else { self.rank() }
     }
 }
 
-/// A certificate, in short.
+/// A summary of a member's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],
-    /// When it expires, in seconds since the Unix epoch.
+    /// Expiry time, in seconds since the Unix epoch.
     pub expires_s: u64,
 }
 
-/// What a member says about itself. Of two records under one name the one with the larger incarnation counts, then
-/// the one with the larger instance.
+/// The metadata that a member publishes about itself. Of two records with the same name, the one with the higher
+/// incarnation wins. The higher process ID breaks ties.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The cluster ([`ClusterHash::cluster_id`]); records of others are refused.
+    /// The cluster ID ([`ClusterHash::cluster_id`]). Records from other clusters are rejected.
     #[serde(with = "postcard::fixint::le")]
     pub cluster: u64,
     /// The member's name.
     pub name: NodeName,
-    /// Drawn at each start of the process, with the time of the start in its high bits. Of two live processes with one
-    /// name that hold as much, the one whose instance is larger yields.
+    /// Generated on every process start, with the start time in the high bits. If two live processes share a name and
+    /// both or neither are catching up, the one with the higher ID yields.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
-    /// Rises with each change of the record and each refutation.
+    /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
-    /// The instance under the same name over which this one had to raise its incarnation. Two instances that name
-    /// each other are alive at the same time: a name conflict. The state machine fills it in.
+    /// The ID of another process with the same name, whose incarnation this process had to exceed. Two processes that
+    /// name each other as rivals are running at the same time, which is a name conflict. Set by the state machine.
     pub rival: Option<u64>,
-    /// Whether it left for good, by itself. The state machine fills it in.
+    /// Whether the member has left voluntarily. Set by the state machine.
     pub left: bool,
-    /// Where its gossip datagrams go.
+    /// The member's UDP address for gossip.
     pub gossip: SocketAddr,
-    /// Where its data plane is reached: host and port.
+    /// The host and port of the member's data plane.
     pub quic: String,
-    /// Where its admin listener is reached, if it has one: host and port.
+    /// The host and port of the member's admin listener, if it has one.
     pub admin: Option<String>,
-    /// Its failure zone.
+    /// The member's failure zone.
     pub zone: Zone,
-    /// Its share of the data against others.
+    /// The member's relative share of the data.
     pub weight: u32,
-    /// The program's version.
+    /// The software version.
     pub software: String,
-    /// The newest version of the protocol between nodes that it speaks.
+    /// The highest inter-node protocol version that the member supports.
     pub protocol: u16,
-    /// Where it stands in the life of the cluster.
+    /// The member's data ownership phase.
     pub state: ClusterState,
     pub storage: StorageHealth,
-    /// How far its wall clock is ahead of the median of the others, in milliseconds. `None` when it does not know.
+    /// Milliseconds by which the member's wall clock is ahead of the median of its peers, or `None` if unknown.
     pub clock_offset_ms: Option<i32>,
-    /// The certificate it shows.
+    /// The certificate that the member presents.
     pub certificate: Certificate,
-    /// The public key under which the record is signed, in the notary's encoding. May be empty.
+    /// The public key that verifies the record's signature, in an encoding defined by the `Notary`. May be empty.
     pub key: Vec<u8>,
-    /// A hash of the settings that should be equal everywhere.
+    /// A hash of the settings that should be identical on all members.
     #[serde(with = "postcard::fixint::le")]
     pub config: u64,
 }
 
 impl Record {
-    /// The member's identifier.
+    /// Returns the member's ID, which is derived from its name.
     pub fn node(&self) -> NodeId {
         ClusterHash::node_id(&self.name)
     }
 
-    /// What tells this record from others of the same member; the larger counts.
+    /// Returns the record's version. A higher version supersedes a lower one.
     pub fn edition(&self) -> Edition {
         Edition { incarnation: self.incarnation, process_id: self.process_id }
     }
 
-    /// Whether the two say the same about the member, incarnation apart.
+    /// Returns whether two records are equal apart from `incarnation` and `rival`.
     pub(super) fn same_content(&self, other: &Self) -> bool {
         let mut renamed = other.clone();
         (renamed.incarnation, renamed.rival) = (self.incarnation, self.rival);
@@ -161,43 +161,43 @@ impl Record {
     }
 }
 
-/// Which record of a member is meant. Ordered by age.
+/// The version of a member's record, ordered by incarnation and then by process ID. Higher is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Edition {
-    /// Rises with each change of the record and each refutation.
+    /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
-    /// Drawn at each start of the process; decides where incarnations are equal.
+    /// Generated on every process start. Breaks ties between equal incarnations.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
 }
 
-/// Signs this member's records and checks those of others.
+/// Signs the local member's records and verifies the records of peers.
 pub trait Notary: Send + Sync {
-    /// The signature under this member's encoded record, at most [`limits::GOSSIP_SIGNATURE_MAX`] bytes.
+    /// Signs the encoded local record. The signature must not exceed [`limits::GOSSIP_SIGNATURE_MAX`] bytes.
     fn sign(&self, bytes: &[u8]) -> Vec<u8>;
-    /// Whether `signature` under `bytes`, which decode to `record`, was made by the member that the record names.
-    /// Called only for records that are news.
+    /// Returns whether the member named in `record` made `signature` over `bytes`, the encoding of `record`. Not called
+    /// for records that are already known or superseded.
     fn verify(&self, record: &Record, bytes: &[u8], signature: &[u8]) -> bool;
 }
 
-/// Why a record was refused.
+/// The reason that a record was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// It does not decode to a record, or not exactly.
+    /// The bytes do not decode to a record, or have trailing data.
     #[error("the bytes are no member's record")]
     Malformed,
-    /// A field, or the whole, is larger than the limits allow.
+    /// A field or the whole record exceeds its limit.
     #[error("a field of the record, or the whole of it, is above its limit: shorten addresses and names")]
     TooLarge,
-    /// It is of another cluster.
+    /// The record belongs to another cluster.
     #[error("the record is of another cluster")]
     OtherCluster,
-    /// The signature is not the member's.
+    /// The signature was not made by the member that the record names.
     #[error("the record is not signed by the member that it names")]
     Forged,
 }
 
-/// A record, its encoding, and the signature under that.
+/// A record together with its encoding and the signature over that encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signed {
     record: Arc<Record>,
@@ -205,7 +205,7 @@ pub struct Signed {
     signature: Arc<[u8]>,
 }
 
-/// A signed record as it travels.
+/// The wire format of a signed record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Envelope<'a> {
     pub(super) bytes: &'a [u8],
@@ -213,7 +213,7 @@ pub(super) struct Envelope<'a> {
 }
 
 impl Envelope<'_> {
-    /// The record, checked against the limits and the cluster. The signature is not checked.
+    /// Decodes the record and validates its limits and cluster ID. Does not verify the signature.
     pub(super) fn open(&self, cluster: u64) -> Result<Record, RecordError> {
         if self.bytes.len() + self.signature.len() > limits::GOSSIP_RECORD_MAX
             || self.signature.len() > limits::GOSSIP_SIGNATURE_MAX
@@ -235,7 +235,7 @@ impl Envelope<'_> {
         Ok(record)
     }
 
-    /// Takes an opened record together with its bytes, if the notary finds the signature good.
+    /// Verifies the signature and builds a `Signed` from `record`, which must be the result of `open`.
     pub(super) fn take(&self, record: Record, notary: &dyn Notary) -> Result<Signed, RecordError> {
         if !notary.verify(&record, self.bytes, self.signature) {
             return Err(RecordError::Forged);
@@ -248,7 +248,7 @@ impl Signed {
     /// Signs a record.
     ///
     /// # Errors
-    /// [`RecordError::TooLarge`] when it is above a limit.
+    /// [`RecordError::TooLarge`] if the record exceeds a limit.
     pub fn new(record: Record, notary: &dyn Notary) -> Result<Self, RecordError> {
         if !record.is_within_limits() {
             return Err(RecordError::TooLarge);
@@ -262,10 +262,10 @@ impl Signed {
         Ok(Self { record: Arc::new(record), bytes: bytes.into(), signature: signature.into() })
     }
 
-    /// Reads what [`Signed::to_bytes`] gave, from a disk perhaps, and checks all of it.
+    /// Decodes the output of [`Signed::to_bytes`] and validates its limits, cluster ID and signature.
     ///
     /// # Errors
-    /// [`RecordError`] says what is wrong.
+    /// A [`RecordError`] that identifies the failed check.
     pub fn from_bytes(bytes: &[u8], cluster: u64, notary: &dyn Notary) -> Result<Self, RecordError> {
         let (envelope, rest) = postcard::take_from_bytes::<Envelope<'_>>(bytes).map_err(|_| RecordError::Malformed)?;
         if !rest.is_empty() {
@@ -275,7 +275,7 @@ impl Signed {
         envelope.take(record, notary)
     }
 
-    /// The record with its signature, for a disk.
+    /// Encodes the record and its signature for persistence.
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_stdvec(&self.envelope()).expect("two byte strings always encode")
     }
@@ -292,7 +292,7 @@ impl Signed {
         Envelope { bytes: &self.bytes, signature: &self.signature }
     }
 
-    /// Bytes it takes in a message, at most.
+    /// Returns an upper bound on the record's encoded size in a message.
     pub(super) fn size(&self) -> usize {
         self.bytes.len() + self.signature.len() + 5
     }

@@ -1,4 +1,4 @@
-//! Spreading news: what is told, how often, in which order, and how it is packed into datagrams.
+//! Dissemination: queues membership updates, schedules gossip rounds and piggybacks updates on datagrams.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,20 +16,20 @@ use crate::swim::message::Writer;
 use crate::swim::timers::Timer;
 use crate::types::NodeId;
 
-/// How soon fresh news are sent on: late enough that those of one moment travel together.
+/// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
 const AT_ONCE: Duration = Duration::from_millis(5);
-/// Rounds of gossip ahead of the interval that may follow each other.
+/// Burst limit for gossip rounds that run ahead of the regular interval.
 const HASTE: u32 = 10;
-/// A message is not tried when fewer bytes than this are free.
+/// Minimum free space, in bytes, at which another update is tried.
 const SMALLEST: usize = 32;
 
-/// Members of whom there is something to tell, and how often each was told of.
+/// The broadcast queue: members with a pending update, and how many times each update has been sent.
 #[derive(Debug, Default)]
 pub(super) struct News {
     sends: BTreeMap<NodeId, u32>,
-    /// When the next round is due.
+    /// Time of the next gossip round.
     next: Option<Duration>,
-    /// Up to when rounds ahead of time are used up.
+    /// Rate limiter for early rounds. Each one advances this time by half a gossip interval.
     used: Duration,
 }
 
@@ -40,7 +40,8 @@ impl News {
 }
 
 impl Swim {
-    /// What is held of a member is news: it is sent on at once, and again until enough were told.
+    /// Queues the current state of `node` for dissemination. The update is sent almost immediately if the burst limit
+    /// allows, and then repeated up to the retransmit limit.
     pub(super) fn tell(&mut self, now: Duration, node: NodeId) {
         self.news.sends.insert(node, 0);
         let interval = self.config.gossip_interval;
@@ -59,7 +60,7 @@ impl Swim {
         }
     }
 
-    /// One round of gossip.
+    /// Runs one gossip round, if one is due.
     pub(super) fn gossip(&mut self, now: Duration) {
         if self.news.next.is_none_or(|next| now < next) {
             return;
@@ -90,7 +91,7 @@ impl Swim {
         }
     }
 
-    /// Sends a member these messages, and news as far as there is room.
+    /// Sends `parts` to a member, and fills the remaining space with pending updates.
     pub(super) fn send_parts(&mut self, now: Duration, to: NodeId, parts: &[Part<'_>]) {
         let Some(address) = self.table.get(to).map(|member| member.address()) else { return };
         let mut writer = Writer::new(&self.header(self.belief(to, None)), self.config.datagram_max);
@@ -103,7 +104,7 @@ impl Swim {
         self.send_raw(address, bytes);
     }
 
-    /// Adds news: those told least often first, then the largest that fits.
+    /// Appends pending updates that fit, ordered by fewest transmissions and then by largest size.
     pub(super) fn fill(&mut self, now: Duration, writer: &mut Writer, to: NodeId) {
         if self.news.sends.is_empty() {
             return;
@@ -118,7 +119,7 @@ impl Swim {
             if writer.room() < SMALLEST {
                 return;
             }
-            // A member learns what is said of itself from the header.
+            // The header already tells the receiver its own state.
             if node == to {
                 continue;
             }
@@ -134,7 +135,7 @@ impl Swim {
         }
     }
 
-    /// About how many bytes the news of a member takes.
+    /// Estimates the encoded size of the update about `node`.
     fn size_of(&self, node: NodeId) -> usize {
         if node == self.me {
             return self.own.size();
@@ -145,7 +146,7 @@ impl Swim {
         })
     }
 
-    /// What is told of a member: its record, or what is held against it.
+    /// Builds the update about `node`: its record, a suspicion or a death claim.
     fn claim(&self, now: Duration, node: NodeId) -> Option<Part<'_>> {
         if node == self.me {
             return Some(Part::Record(self.own.envelope()));
@@ -160,7 +161,7 @@ impl Swim {
         }
     }
 
-    /// What is claimed of a dead member: its edition, its accusers, and for how many tenths of a second it is dead.
+    /// Returns the death claim for `node` and its age in tenths of a second, or `None` if the member is not dead.
     pub(super) fn death(&self, now: Duration, node: NodeId) -> Option<(Accusation, u32)> {
         let member = self.table.get(node)?;
         let State::Down(death) = &member.state else { return None };

@@ -1,6 +1,10 @@
-//! Synchronisation of two members that hold different things: what each lacks, in bounded messages over QUIC.
+//! Anti-entropy for membership: a push-pull state sync in size-limited messages over QUIC.
 //!
-//! When it happens is decided by the digest in every datagram.
+//! 1. Every datagram carries a digest of its sender's view. A member starts a sync when the digests keep differing.
+//! 2. The request summarizes the record version and liveness of every member that the requester knows.
+//! 3. The response contains the records and deaths that the requester is missing, and lists the records that the
+//!    responder needs.
+//! 4. If either side is still missing records, the exchange repeats for a bounded number of rounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,28 +23,29 @@ use crate::swim::record::Edition;
 use crate::swim::record::Signed;
 use crate::types::NodeId;
 
-/// How long views may differ before members synchronise: news that are on their way need less.
+/// Time for which views may differ before a sync starts. Updates that are being gossiped arrive sooner than this.
 const TOLERATED: Duration = Duration::from_millis(700);
-/// How long an answer is waited for.
+/// Timeout for a sync response.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// Most that the interval grows by while synchronising brings nothing.
+/// Maximum backoff multiplier for the sync interval while syncs yield no updates.
 const USELESS_MAX: u32 = 8;
 
-/// When to synchronise.
+/// Scheduling state for syncs.
 #[derive(Debug, Default)]
 pub(super) struct SyncState {
-    /// Since when no view was equal to this member's.
+    /// Time of the first digest mismatch since the last match.
     differs: Option<Duration>,
     next: Duration,
-    /// Whom the running one is with, until when it is waited for, and how many messages it took.
+    /// The peer, deadline and round number of the sync in progress.
     running: Option<(NodeId, Duration, u32)>,
-    /// What the interval is multiplied by.
+    /// Number of consecutive syncs that yielded no updates, used as the backoff multiplier.
     useless: u32,
     ever: bool,
 }
 
 impl Swim {
-    /// Compares another member's digest with this one's.
+    /// Compares a peer's view digest with the local one, and starts a sync if one is due. Until one sync has succeeded,
+    /// a mismatch triggers a sync without the usual delay, so that a new member learns the membership quickly.
     pub(super) fn compare_views(&mut self, now: Duration, from: NodeId, view: u32) {
         if self.header(Belief::Unknown).view == view {
             self.sync.differs = None;
@@ -92,8 +97,8 @@ impl Swim {
         others.chain([own]).collect()
     }
 
-    /// Answers a synchronisation that a peer began: the bytes to send back. `None` when they are no request of a
-    /// member of this cluster.
+    /// Handles a peer's sync request and returns the response. Returns `None` if the request is malformed or comes from
+    /// another cluster.
     pub fn answer_sync(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.yielded {
             return None;
@@ -224,8 +229,8 @@ impl Swim {
         self.sync.next = now + self.chance.jitter(self.config.sync_interval) * self.sync.useless.max(1);
     }
 
-    /// Takes what the other side sent. Returns whether there was news in it, which records it asks for, and whether it
-    /// has more.
+    /// Applies a sync response. Returns whether it contained new records, the records that the peer requested, and
+    /// whether the peer has more to send. Returns `None` if the response is invalid.
     fn take_sync_reply(
         &mut self,
         now: Duration,

@@ -1,4 +1,4 @@
-//! The state machine by hand: one member, and datagrams as others would send them.
+//! Unit tests that feed hand-built datagrams to a single state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,11 +55,11 @@ fn signed(name: &str) -> Signed {
     Signed::new(record(name), &Plain).unwrap()
 }
 
-/// A member called `a` that holds the others alive.
+/// Creates a member named `a` that considers `others` alive.
 fn swim(others: &[&str]) -> Swim {
     let restored = others.iter().map(|name| Restored { signed: signed(name), alive: true }).collect();
     let mut swim = Swim::new(Config::lan(), record("a"), restored, Arc::new(Plain), 1, Duration::ZERO).unwrap();
-    // What it says of itself is spread first.
+    // Discard the initial broadcast of the local record, which would be piggybacked on replies.
     swim.news.forget(swim.me);
     swim
 }

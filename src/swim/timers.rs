@@ -1,52 +1,52 @@
-//! What is to happen when, in order. Entries that are no longer meant are told by whom they are for.
+//! The timer queue. Obsolete timers are not always cancelled, so handlers must check whether a timer still applies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::types::NodeId;
 
-/// What a moment is for.
+/// The action to take when a timer fires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// Begin the next probe.
+    /// Start the next protocol period.
     Tick,
-    /// Take the next step of a probe.
+    /// Advance a probe to its next step.
     Probe(u32),
-    /// Say that a relayed ping was not answered yet.
+    /// Advance a relayed ping: resend it, send a nack, or discard it.
     Relay(u32),
-    /// Act on a suspicion.
+    /// Handle the expiry of a suspicion.
     Suspicion(NodeId),
-    /// Look whether a member's return may be announced.
+    /// Check whether a flapping member's probation is over.
     Probation(NodeId),
-    /// A round of gossip.
+    /// Run a gossip round.
     Gossip,
-    /// Try the dead again.
+    /// Retry dead members.
     Retry,
-    /// Try the seeds.
+    /// Contact the seeds.
     Seeds,
 }
 
-/// Moments in order.
+/// Pending timers, ordered by deadline.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeSet<(Duration, Timer)>);
 
 impl Timers {
-    /// Adds a moment.
+    /// Schedules a timer.
     pub(super) fn at(&mut self, when: Duration, timer: Timer) {
         self.0.insert((when, timer));
     }
 
-    /// Takes a moment out again, so that nobody is woken for it.
+    /// Cancels a timer, to avoid a needless wakeup.
     pub(super) fn cancel(&mut self, when: Duration, timer: Timer) {
         self.0.remove(&(when, timer));
     }
 
-    /// The earliest moment.
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Option<Duration> {
         self.0.first().map(|(when, _)| *when)
     }
 
-    /// Takes out one that is due.
+    /// Removes and returns the earliest timer if it is due.
     pub(super) fn due(&mut self, now: Duration) -> Option<Timer> {
         let (when, timer) = *self.0.first()?;
         if when > now {
