@@ -1,9 +1,9 @@
-//! Sealing and opening.
+//! Encryption (sealing) and decryption (opening) of datagrams with ChaCha20-Poly1305.
 //!
-//! A datagram is a header, the sealed bytes, and a tag of 16 bytes. The header is version (1 byte), a mark of the
-//! cluster (2), the key's identifier (4), the sender (8), its process id (8) and a counter (6); it is authenticated
-//! together with the cluster's whole identifier. Each sender has a key of its own for each process, derived from the
-//! cluster's by HKDF, and the counter is the nonce.
+//! A datagram consists of a header, the ciphertext and a 16-byte authentication tag. The header holds the version (1
+//! byte), a cluster tag (2), the key ID (4), the sender (8), the sender's process ID (8) and a counter (6). The header
+//! and the full cluster ID are authenticated as associated data. Each sender process has its own key, derived from the
+//! shared key with HKDF, and uses the counter as the nonce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,27 +19,27 @@ use crate::types::{ClusterName, NodeId};
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 2 + 4 + 8 + 8 + 6;
 const TAG: usize = 16;
-/// Bytes a sealed datagram is longer than what it holds.
+/// Number of bytes that sealing adds to a message.
 pub const OVERHEAD: usize = HEADER + TAG;
-/// Counters beyond this do not fit the header.
+/// The largest counter that fits in the header.
 const COUNTER_MAX: u64 = (1 << 48) - 1;
 static ALGORITHM: &aead::Algorithm = &aead::CHACHA20_POLY1305;
 
-/// Tells the processes of one node apart; in messages and metrics, its `boot`. A later one has a higher number, so that
-/// datagrams of an earlier one can be told.
+/// Identifies one run of a node's process; called `boot` in messages and metrics. Later runs have higher IDs, so
+/// datagrams from an earlier run can be recognized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct ProcessId(pub u64);
 
 impl ProcessId {
-    /// Of a process that begins at this wall time, after `last`; the random bits keep two apart that cannot know of
-    /// each other, since the disk was lost and the clock went back.
+    /// Returns the ID for a process that starts at wall time `wall_ms`. The ID is always greater than `last`. The
+    /// random bits separate two runs even if `last` was lost with the disk and the clock has moved backwards.
     pub fn after(last: Option<Self>, wall_ms: u64, random: u16) -> Self {
         let now = (wall_ms << 16) | u64::from(random);
         Self(last.map_or(now, |last| now.max(last.0.saturating_add(1))))
     }
 }
 
-/// What of a cluster every datagram is bound to.
+/// A hash of the cluster name, which binds every datagram to its cluster.
 #[derive(Debug, Clone)]
 struct Binding {
     id: [u8; 32],
@@ -59,7 +59,7 @@ impl Binding {
         [self.id[0], self.id[1]]
     }
 
-    /// The key of one sender in one process.
+    /// Derives the encryption key for one process of one sender.
     fn derive(&self, key: &Key, sender: NodeId, process_id: ProcessId) -> LessSafeKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &self.id).extract(&key.0);
         let sender = sender.0.to_be_bytes();
@@ -80,7 +80,7 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Seals what this process sends. There must be one for each process.
+/// Encrypts outgoing datagrams. Each process must have exactly one sealer, or nonces would be reused.
 #[derive(Debug)]
 pub struct Sealer {
     binding: Binding,
@@ -88,19 +88,20 @@ pub struct Sealer {
     process_id: ProcessId,
     counter: u64,
     using: Option<(KeyId, LessSafeKey)>,
-    /// The keys of the ring, and since when they were here.
+    /// The time at which each key in the keyring was first seen.
     known: BTreeMap<KeyId, Duration>,
 }
 
 impl Sealer {
-    /// A sealer for one process of one node.
+    /// Creates a sealer for one process of one node.
     pub fn new(cluster: &ClusterName, sender: NodeId, process_id: ProcessId) -> Self {
         Self { binding: Binding::new(cluster), sender, process_id, counter: 0, using: None, known: BTreeMap::new() }
     }
 
-    /// Chooses the key to seal with: the preferred one, but while another works not before it has been here for
-    /// [`limits::KEY_SETTLE`], so that the others have it too. To be called when the keyring changes and now and then;
-    /// `now` is time since any fixed moment.
+    /// Selects the key to encrypt with. As long as the current key is valid, the sealer switches to the preferred key
+    /// only after knowing it for [`limits::KEY_SETTLE`], which gives peers time to receive it.
+    ///
+    /// Call this periodically and whenever the keyring changes. `now` is monotonic time from any fixed origin.
     pub fn follow(&mut self, keyring: &Keyring, now: Duration) {
         self.known.retain(|id, _| keyring.key(*id).is_some());
         for (id, _) in keyring.entries().filter(|(_, entry)| entry.key.is_some()) {
@@ -123,17 +124,17 @@ impl Sealer {
         };
     }
 
-    /// The key in use.
+    /// Returns the ID of the key in use.
     pub fn key_id(&self) -> Option<KeyId> {
         self.using.as_ref().map(|(id, _)| *id)
     }
 
-    /// This process's identifier.
+    /// Returns the local process ID.
     pub fn boot(&self) -> ProcessId {
         self.process_id
     }
 
-    /// Seals a message. `None` while there is no key, or when a process has used up its counters.
+    /// Encrypts a message. Returns `None` if there is no key or the counter is exhausted.
     pub fn seal(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (id, key) = self.using.as_ref()?;
         if self.counter > COUNTER_MAX {
@@ -157,47 +158,47 @@ impl Sealer {
     }
 }
 
-/// Why a datagram was dropped.
+/// The reason that a datagram was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Refused {
-    /// It is not of this protocol, or of a version that is not known.
+    /// The datagram belongs to another protocol or has an unknown version.
     #[error("not a gossip datagram")]
     Junk,
-    /// It ends too early.
+    /// The datagram is too short to hold a header and a tag.
     #[error("cut short")]
     Truncated,
-    /// It is of another cluster.
+    /// The datagram belongs to another cluster.
     #[error("of another cluster")]
     WrongCluster,
-    /// It is sealed with a key that is not in the keyring.
+    /// The datagram is encrypted with a key that is not in the keyring.
     #[error("sealed with a key that is not in the keyring")]
     UnknownKey,
-    /// It was seen before, or is too old to tell.
+    /// The datagram is a duplicate, or is older than the replay window.
     #[error("seen before")]
     Replayed,
-    /// It comes from an earlier life of its sender.
+    /// The datagram comes from an earlier process of its sender.
     #[error("from an earlier life of its sender")]
     OldBoot,
-    /// The seal is broken: forged, damaged or cut.
+    /// Authentication failed: the datagram is forged, corrupt or truncated.
     #[error("the seal is broken")]
     Forged,
-    /// It names this very node as its sender.
+    /// The datagram names the local node as its sender.
     #[error("names this node as its sender")]
     OwnName,
 }
 
-/// A datagram that was opened.
+/// An authenticated and decrypted datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened {
-    /// Who sent it.
+    /// The sender's node ID.
     pub sender: NodeId,
-    /// The sender's process id.
+    /// The sender's process ID.
     pub boot: ProcessId,
-    /// What it says.
+    /// The plaintext payload.
     pub message: Vec<u8>,
 }
 
-/// Opens what others send, each datagram once.
+/// Decrypts incoming datagrams and rejects replays.
 #[derive(Debug)]
 pub struct Opener {
     binding: Binding,
@@ -253,12 +254,13 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Refused> {
 }
 
 impl Opener {
-    /// An opener of the node `own`.
+    /// Creates an opener for the local node `own`.
     pub fn new(cluster: &ClusterName, own: NodeId) -> Self {
         Self { binding: Binding::new(cluster), own, senders: BTreeMap::new() }
     }
 
-    /// Learns by a trusted way which process of a node is the present one, also when its clock went back meanwhile.
+    /// Sets a sender's current process ID from a trusted source. The ID may be lower than the previous one, which
+    /// happens if the sender's clock has moved backwards.
     pub fn expect(&mut self, sender: NodeId, process_id: ProcessId, now: Duration) {
         if sender != self.own && self.senders.get(&sender).is_none_or(|known| known.process_id != process_id) {
             self.room();
@@ -266,17 +268,17 @@ impl Opener {
         }
     }
 
-    /// Forgets the keys that were derived, after the keyring changed.
+    /// Discards cached keys that were derived from removed keys. Call this after the keyring changes.
     pub fn keys_changed(&mut self, keyring: &Keyring) {
         for sender in self.senders.values_mut() {
             sender.key.take_if(|(id, _)| keyring.key(*id).is_none());
         }
     }
 
-    /// Opens a datagram; `now` is time since any fixed moment.
+    /// Authenticates and decrypts a datagram. `now` is monotonic time from any fixed origin.
     ///
     /// # Errors
-    /// Why it is to be dropped. Nothing has changed then.
+    /// Returns the reason to drop the datagram. The opener's state is then unchanged.
     pub fn open(&mut self, datagram: &[u8], keyring: &Keyring, now: Duration) -> Result<Opened, Refused> {
         let header = header(datagram, &self.binding)?;
         if header.sender == self.own {
@@ -287,7 +289,7 @@ impl Opener {
             Some(known) if known.process_id == header.process_id && !known.window.is_fresh(header.counter) => {
                 return Err(Refused::Replayed);
             }
-            // A process that seems older is one after the clock went back only if the newer one is silent.
+            // A lower process ID may be a restart after a clock rollback. Accept it only once the higher ID is silent.
             Some(known) if header.process_id < known.process_id && now < known.heard + limits::BOOT_SILENCE => {
                 return Err(Refused::OldBoot);
             }
@@ -313,7 +315,7 @@ impl Opener {
         Ok(message)
     }
 
-    /// Tries the keys with this short identifier: one, but for the rarest of chances.
+    /// Tries every key that matches the header's short key ID. There is more than one only if short IDs collide.
     #[expect(clippy::type_complexity, reason = "a message, and the key it was opened with")]
     fn unseal_with_any(
         &self,
@@ -348,7 +350,7 @@ impl Opener {
         }
     }
 
-    /// Makes room for one sender more by forgetting the one that has been silent longest.
+    /// If the sender table is full, evicts the sender that has been silent the longest.
     fn room(&mut self) {
         if self.senders.len() >= limits::GOSSIP_SENDERS_MAX
             && let Some(silent) = self.senders.iter().min_by_key(|(_, sender)| sender.heard).map(|(id, _)| *id)
@@ -357,7 +359,7 @@ impl Opener {
         }
     }
 
-    /// Senders that are remembered.
+    /// Returns the number of tracked senders.
     pub fn senders(&self) -> usize {
         self.senders.len()
     }

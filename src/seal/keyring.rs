@@ -1,7 +1,7 @@
-//! The keys of a cluster as a replicated set: additions, uses and removals merge in any order to the same result.
+//! The cluster's gossip keys as a CRDT: additions, activations and removals merge to the same result in any order.
 //!
-//! Which key is preferred for sealing is a function of the set alone. When a node may begin to follow it is the
-//! sealer's matter.
+//! The preferred encryption key depends only on the contents of the keyring. The `Sealer` decides when a node switches
+//! to that key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits;
 use crate::types::Invalid;
 
-/// What a key's identifier is hashed with, so that it is no hash of the key that anything else might show.
+/// Domain separation label, so that a key ID differs from any other hash of the key.
 const ID_LABEL: &[u8] = b"dynamomini gossip key id 1";
 
 /// A secret of 32 random bytes.
@@ -22,12 +22,12 @@ const ID_LABEL: &[u8] = b"dynamomini gossip key id 1";
 pub struct Key(pub(crate) [u8; 32]);
 
 impl Key {
-    /// A key from 32 bytes, which must be random.
+    /// Creates a key from 32 bytes, which must be cryptographically random.
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Its identifier.
+    /// Returns the key's ID, a truncated hash of the key.
     pub fn id(&self) -> KeyId {
         let mut hash = digest::Context::new(&digest::SHA256);
         hash.update(ID_LABEL);
@@ -45,12 +45,12 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Names a key without telling it: written as 16 hexadecimal digits.
+/// Identifies a key without revealing it. Formatted as 16 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 8]);
 
 impl KeyId {
-    /// The part that datagrams carry.
+    /// Returns the prefix that is sent in datagram headers.
     pub(crate) fn short(self) -> [u8; 4] {
         let [a, b, c, d, ..] = self.0;
         [a, b, c, d]
@@ -74,46 +74,47 @@ impl FromStr for KeyId {
     }
 }
 
-/// What the set knows of one key.
+/// The state of one key in the keyring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyEntry {
-    /// The key; nothing once it was removed.
+    /// The key, or `None` if it was removed and this entry is a tombstone.
     pub key: Option<Key>,
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub made_ms: u64,
-    /// Number of the latest order to use it; 0 when there was none. The highest of the set is in use.
+    /// Sequence number of the key's latest activation, or 0 if it was never activated. The key with the highest number
+    /// is preferred.
     pub used: u64,
 }
 
-/// The keys of a cluster.
+/// The gossip encryption keys of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring(BTreeMap<KeyId, KeyEntry>);
 
-/// Why a keyring was not changed.
+/// The reason that a keyring change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
-    /// There is no such key.
+    /// The key is not in the keyring.
     #[error("there is no key {0}: `dynamomini cluster keys list` shows those there are")]
     Unknown(KeyId),
-    /// The key was removed; a removed key never comes back.
+    /// The key was removed, and removal is permanent.
     #[error("key {0} was removed and cannot come back: add a new one")]
     Removed(KeyId),
-    /// The key seals.
+    /// The key is in use for encryption.
     #[error("key {0} is in use: use another one first, then remove this one")]
     InUse(KeyId),
-    /// The set is full.
+    /// The keyring is full.
     #[error("the keyring holds {max} keys, removed ones among them, and takes no more", max = limits::KEYS_MAX)]
     Full,
-    /// A key is under an identifier that is not its own.
+    /// A key is stored under an ID that does not match it.
     #[error("the keyring contradicts itself: key {0} is not the one it is named")]
     Misnamed(KeyId),
 }
 
 impl Keyring {
-    /// Adds a key, without using it.
+    /// Adds a key without activating it.
     ///
     /// # Errors
-    /// When the set is full, or had the key and removed it.
+    /// Fails if the keyring is full or the key was previously removed.
     pub fn add(&mut self, key: Key, made_ms: u64) -> Result<KeyId, KeyringError> {
         let id = key.id();
         match self.0.get(&id) {
@@ -126,10 +127,10 @@ impl Keyring {
         Ok(id)
     }
 
-    /// Orders a key to be used for sealing.
+    /// Activates a key, making it the preferred key for encryption.
     ///
     /// # Errors
-    /// When there is no such key, or it was removed.
+    /// Fails if the key is unknown or was removed.
     pub fn use_key(&mut self, id: KeyId) -> Result<(), KeyringError> {
         let latest = self.0.values().map(|entry| entry.used).max().unwrap_or(0);
         let preferred = self.preferred();
@@ -143,10 +144,10 @@ impl Keyring {
         Ok(())
     }
 
-    /// Removes a key for ever.
+    /// Removes a key permanently, leaving a tombstone.
     ///
     /// # Errors
-    /// When there is no such key, or it is in use.
+    /// Fails if the key is unknown or in use.
     pub fn remove(&mut self, id: KeyId) -> Result<(), KeyringError> {
         if self.preferred() == Some(id) {
             return Err(KeyringError::InUse(id));
@@ -155,10 +156,11 @@ impl Keyring {
         Ok(())
     }
 
-    /// Takes in what another keyring knows. Returns whether anything was news.
+    /// Merges another keyring into this one, and returns whether anything changed.
     ///
     /// # Errors
-    /// When the other one contradicts itself, or both together are too many; nothing has changed then.
+    /// Fails without making changes if a key in `other` does not match its ID, or if the result would have too many
+    /// keys.
     pub fn merge(&mut self, other: &Self) -> Result<bool, KeyringError> {
         if let Some((id, _)) = other.0.iter().find(|(id, entry)| entry.key.as_ref().is_some_and(|key| key.id() != **id))
         {
@@ -180,29 +182,29 @@ impl Keyring {
         Ok(*self != before)
     }
 
-    /// The key that everybody should seal with: the one last ordered to be used; without any order the oldest, so that
-    /// the key of a node which started alone gives way to that of the cluster it joins.
+    /// Returns the key that all nodes should encrypt with: the most recently activated key, or the oldest key if none
+    /// was activated. A node that started alone therefore adopts the key of the cluster that it joins.
     pub fn preferred(&self) -> Option<KeyId> {
         let living = self.0.iter().filter(|(_, entry)| entry.key.is_some());
         living.max_by_key(|(id, entry)| (entry.used, Reverse(entry.made_ms), **id)).map(|(id, _)| *id)
     }
 
-    /// The keys that open, and those that were removed.
+    /// Iterates over all entries, including the tombstones of removed keys.
     pub fn entries(&self) -> impl Iterator<Item = (KeyId, &KeyEntry)> {
         self.0.iter().map(|(id, entry)| (*id, entry))
     }
 
-    /// A key that was not removed.
+    /// Returns the key with this ID, unless it is unknown or was removed.
     pub fn key(&self, id: KeyId) -> Option<&Key> {
         self.0.get(&id)?.key.as_ref()
     }
 
-    /// Whether there is no key that seals or opens.
+    /// Returns whether the keyring has no usable key.
     pub fn is_empty(&self) -> bool {
         self.0.values().all(|entry| entry.key.is_none())
     }
 
-    /// A fingerprint of the set, by which two nodes see whether they have the same.
+    /// Returns a digest that lets two nodes check whether their keyrings are equal.
     pub fn digest(&self) -> u64 {
         let bytes = postcard::to_stdvec(self).expect("a keyring always encodes into memory");
         let hash = digest::digest(&digest::SHA256, &bytes);

@@ -1,9 +1,11 @@
-//! Sealed datagrams: what members of a cluster send each other by UDP, which nobody else can read, forge or repeat.
+//! Authenticated encryption and replay protection for the UDP datagrams that cluster members exchange.
 //!
-//! A datagram names its sender, the sender's process id and a counter; key and nonce are made from these, so that no
-//! nonce is ever used twice. The keys are in a [`Keyring`], a set that merges in any order. This neither sends anything
-//! nor draws keys, asks no clock, and knows nothing of what the datagrams say. That a sender is who it says it is holds
-//! only among those who have the key: records inside are signed apart.
+//! Each datagram carries its sender's node ID, process ID and a counter. The encryption key is derived from the two IDs
+//! and the nonce from the counter, so a nonce is never reused with the same key. The cluster's shared keys are held in
+//! a [`Keyring`], a set whose replicas can be merged in any order.
+//!
+//! This module performs no I/O, generates no keys, reads no clock and does not interpret payloads. Any holder of a
+//! shared key can impersonate any sender, so the member records inside datagrams are signed separately.
 
 mod datagram;
 mod keyring;
@@ -24,6 +26,6 @@ pub use keyring::KeyId;
 pub use keyring::Keyring;
 pub use keyring::KeyringError;
 
-/// The earlier name of [`ProcessId`].
+/// Deprecated alias for [`ProcessId`].
 #[deprecated(note = "use `ProcessId`")]
 pub type Boot = ProcessId;

@@ -1,4 +1,4 @@
-//! What must not pass, what must, and that keyrings merge in any order.
+//! Tests for datagram validation, replay protection, key rotation and keyring merging.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn another_cluster_an_unknown_key_and_ones_own_name_are_refused_by_kind() {
     let mut opener = opener();
     let foreign = sealer("b", 1, 1, &ring).seal(b"x").unwrap();
     assert_eq!(opener.open(&foreign, &ring, NOW), Err(Refused::WrongCluster));
-    // The mark alone does not bind: the whole identifier is authenticated.
+    // Copying the cluster tag is not enough, because the full cluster ID is authenticated.
     let mut marked = foreign.clone();
     marked[1..3].copy_from_slice(&sealer("a", 1, 1, &ring).seal(b"x").unwrap()[1..3]);
     assert_eq!(opener.open(&marked, &ring, NOW), Err(Refused::Forged));
@@ -158,7 +158,7 @@ fn ids_are_pinned_and_read_back() {
     assert!("12".parse::<KeyId>().is_err() && "+000000000000000".parse::<KeyId>().is_err());
 }
 
-/// One thing an operator does to a keyring.
+/// An operator's change to a keyring.
 #[derive(Debug, Clone)]
 enum Step {
     Add(u8),
@@ -178,7 +178,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn after(steps: &[Step]) -> Keyring {
     let mut ring = ring_of(&[0, 1]);
     for step in steps {
-        // What is refused changes nothing.
+        // A rejected step leaves the keyring unchanged.
         let _refused = match step {
             Step::Add(number) => ring.add(key(*number), u64::from(*number)).map(drop),
             Step::Use(number) => ring.use_key(key(*number).id()),

@@ -1,21 +1,21 @@
-//! Which counters of one sender were seen: the latest, and a window behind it. What is older than the window counts as
-//! seen.
+//! A sliding window for replay protection. It tracks the highest counter received and a fixed number of counters below
+//! it. Counters older than the window are treated as replays.
 
 use crate::limits;
 
 const WORDS: usize = limits::REPLAY_WINDOW / 64;
 
-/// The counters seen of one sender in one process.
+/// The replay window for one sender process.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Window {
-    /// One above the highest counter seen.
+    /// The highest counter received, plus one.
     next: u64,
-    /// A bit for each counter modulo the window's length.
+    /// A circular bitmap of received counters, indexed by the counter modulo the window size.
     seen: [u64; WORDS],
 }
 
 impl Window {
-    /// Whether a counter was not seen yet and is recent enough to tell.
+    /// Returns whether `counter` has not been received and is not older than the window.
     pub(crate) fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;
@@ -23,11 +23,11 @@ impl Window {
         self.next - counter <= limits::REPLAY_WINDOW as u64 && !self.bit(counter)
     }
 
-    /// Remembers a counter that was fresh.
+    /// Marks `counter` as received. The caller must have checked `is_fresh`.
     pub(crate) fn note(&mut self, counter: u64) {
         if counter >= self.next {
             let steps = (counter - self.next).min(limits::REPLAY_WINDOW as u64);
-            // What the window moves over was seen a whole window ago.
+            // The bits of skipped counters still describe counters from a full window ago, so clear them.
             (counter - steps..counter).for_each(|skipped| self.set(skipped, false));
             self.next = counter + 1;
         }
