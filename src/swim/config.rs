@@ -33,7 +33,8 @@ pub struct Config {
     pub retransmit: u32,
     /// Minimum time between syncs initiated by one member.
     pub sync_interval: Duration,
-    /// Initial backoff before a dead member is retried. Also roughly the time between retries by the whole cluster.
+    /// Initial backoff before a dead member is retried. At full backoff, the cluster as a whole retries a dead member
+    /// up to about twice per interval.
     pub retry_interval: Duration,
     /// Maximum datagram size in bytes, before encryption.
     pub datagram_max: usize,

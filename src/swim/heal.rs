@@ -38,8 +38,8 @@ pub(super) struct Seeds {
 }
 
 impl Swim {
-    /// Pings the dead and unverified members whose retry is due. The cluster as a whole retries each of them about once
-    /// every two retry intervals.
+    /// Pings the dead and unverified members whose retry is due. At full backoff, the cluster as a whole retries each
+    /// of them up to about twice per retry interval.
     pub(super) fn retry_dead(&mut self, now: Duration) {
         if self.left || self.retries_due.is_none_or(|at| now < at) {
             return;

@@ -29,7 +29,7 @@
 //! - Pass the seed addresses in [`Input::Seeds`], and again whenever name resolution changes them. The state machine
 //!   retries the seeds itself.
 //! - In a loop, wait for [`Swim::deadline`] or an input, call [`Swim::handle`], execute [`Swim::take_effects`] and
-//!   process [`Swim::take_events`]. The driver decrypts datagrams, rejects replays and reads the socket's error queue
+//!   process [`Swim::take_events`]. The driver decrypts datagrams, rejects replays and detects closed ports
 //!   before it calls `handle`.
 //! - Pass a peer's stream ping to [`Swim::answer_ping`] and its sync request to [`Swim::answer_sync`]. Drain effects
 //!   and events after these calls too.
@@ -56,7 +56,7 @@
 //!   costs only one acknowledged ping.
 //! - *A paused process does not accuse others.* When deadlines are found to be long overdue, probes and suspicions are
 //!   extended by the length of the pause.
-//! - *Dead members are retried indefinitely*, about once every second or two by the cluster as a whole. When one
+//! - *Dead members are retried indefinitely*, up to about twice per second by the cluster as a whole. When one
 //!   returns, the others are retried early, because a partition may have healed. A flapping member is reported as
 //!   failed for a while after it returns.
 //!
