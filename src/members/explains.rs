@@ -1,5 +1,5 @@
-//! Who is asked for a request, who answers and when. Only for requests whose asker wants to know; to the others it
-//! costs one look at a number.
+//! Records the peer calls made for a request, and their timing, if the caller requested an explanation. While no
+//! request is being explained, a peer call costs only one atomic load here.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,20 +10,20 @@ use tokio::time::Instant;
 use crate::limits;
 use crate::types::{NodeId, TraceId};
 
-/// The requests that are being explained, by their numbers.
+/// The peer calls of the requests being explained, by trace ID.
 #[derive(Debug, Default)]
 pub(crate) struct Explains {
     count: AtomicUsize,
     notes: Mutex<BTreeMap<TraceId, Vec<Note>>>,
 }
 
-/// A peer that was asked.
+/// One call to a peer.
 #[derive(Debug)]
 pub(crate) struct Note {
     pub(crate) node: NodeId,
     pub(crate) verb: &'static str,
     pub(crate) asked: Instant,
-    /// When it answered, and why that was of no use, if so.
+    /// The time at which the call completed, and the error if it failed.
     pub(crate) answered: Option<(Instant, Option<String>)>,
 }
 
@@ -32,7 +32,7 @@ impl Explains {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on it is noted who is asked for this request. Without room, or a number of its own, nothing is.
+    /// Starts recording the peer calls of a request. Does nothing if the request has no trace ID or the table is full.
     pub(crate) fn begin(&self, trace: TraceId) {
         let mut notes = self.notes();
         if trace != TraceId::NONE && notes.len() < limits::EXPLAINED_MAX {
@@ -41,7 +41,7 @@ impl Explains {
         }
     }
 
-    /// Who was asked for a request; nothing is noted of it from now on.
+    /// Stops recording and returns the request's peer calls.
     pub(crate) fn end(&self, trace: TraceId) -> Vec<Note> {
         let mut notes = self.notes();
         let asked = notes.remove(&trace).unwrap_or_default();
@@ -49,7 +49,7 @@ impl Explains {
         asked
     }
 
-    /// A peer is asked. Returns the place of the note, if one was made.
+    /// Records the start of a peer call. Returns the index of the entry, or `None` if the call is not recorded.
     pub(crate) fn asked(&self, trace: TraceId, node: NodeId, verb: &'static str) -> Option<usize> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -60,7 +60,7 @@ impl Explains {
         Some(notes.len() - 1)
     }
 
-    /// It answered, or failed for this reason.
+    /// Records the completion of the call at index `place`, with its error if it failed.
     pub(crate) fn answered(&self, trace: TraceId, place: Option<usize>, error: impl FnOnce() -> Option<String>) {
         let Some(place) = place else { return };
         if let Some(note) = self.notes().get_mut(&trace).and_then(|notes| notes.get_mut(place)) {

@@ -1,5 +1,5 @@
-//! The two secrets of a node's QUIC endpoint, kept on disk so that after a quick restart its peers learn at once that
-//! their connections are gone, instead of waiting for an idle timeout.
+//! Persists the QUIC endpoint's stateless reset key and connection ID key. With the same keys after a quick restart,
+//! peers learn immediately that their connections are gone, instead of waiting for an idle timeout.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,7 @@ use crate::store;
 
 const FILE: &str = "endpoint.keys";
 
-/// Why the keys could not be had.
+/// A failure to load or create the endpoint keys.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {error}; make sure that the node's data directory exists and is writable by its user", path = path.display())]
 pub struct KeysError {
@@ -20,16 +20,16 @@ pub struct KeysError {
 }
 
 impl KeysError {
-    /// What the system said.
+    /// Returns the underlying I/O error.
     pub fn cause(&self) -> &io::Error {
         &self.error
     }
 }
 
-/// Reads the keys from the data directory, or makes them there at the first start.
+/// Loads the keys from the data directory, or generates and saves them on the first start.
 ///
 /// # Errors
-/// [`KeysError`] when the file can be neither read nor made, or does not hold keys.
+/// [`KeysError`] if the file cannot be read or created, or is malformed.
 pub fn load_or_create(data_dir: &Path, env: &Env) -> Result<EndpointKeys, KeysError> {
     let path = data_dir.join(FILE);
     let keys = match fs::read(&path) {

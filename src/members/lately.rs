@@ -1,4 +1,4 @@
-//! What holds for a while after it was noted.
+//! A flag that expires after a given duration.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,26 +7,26 @@ use tokio::time::Instant;
 
 use crate::env::millis;
 
-/// Something that one task notes now and then, and others ask for, without a lock between them.
+/// A lock-free flag that one task sets for a limited time and other tasks read.
 #[derive(Debug)]
 pub(crate) struct Lately {
     made: Instant,
-    /// Milliseconds after `made` until which it holds.
+    /// The expiry time, in milliseconds after `made`.
     until_ms: AtomicU64,
 }
 
 impl Lately {
-    /// What was not noted yet.
+    /// Creates a flag that is not set.
     pub(crate) fn never() -> Self {
         Self { made: Instant::now(), until_ms: AtomicU64::new(0) }
     }
 
-    /// Notes it, for so long from now on.
+    /// Sets the flag for `lasts` from now, replacing any earlier expiry.
     pub(crate) fn note(&self, lasts: Duration) {
         self.until_ms.store(millis(self.made.elapsed() + lasts), Ordering::Relaxed);
     }
 
-    /// Whether it holds now.
+    /// Returns whether the flag is currently set.
     pub(crate) fn holds(&self) -> bool {
         millis(self.made.elapsed()) < self.until_ms.load(Ordering::Relaxed)
     }

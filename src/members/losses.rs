@@ -1,6 +1,6 @@
-//! How often each member was lost of late: one that comes and goes harms more than one that stays away.
+//! Counts the recent failures of each member, because a flapping member does more harm than one that stays down.
 //!
-//! Pure: time is an argument. Who is lost, gossip says.
+//! Gossip reports the failures. The caller supplies the time, so this module reads no clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,17 +10,17 @@ use tokio::time::Instant;
 use crate::limits;
 use crate::types::NodeId;
 
-/// What counts as of late.
+/// Window in which failures are counted.
 const LATE: Duration = Duration::from_secs(1_800);
-/// Most losses of one member that are remembered.
+/// Maximum number of failures remembered per member.
 const REMEMBERED: usize = 32;
 
-/// Members, each with the moments at which it was lost.
+/// The times of each member's recent failures.
 #[derive(Debug, Default)]
 pub(crate) struct Losses(BTreeMap<NodeId, VecDeque<Instant>>);
 
 impl Losses {
-    /// A member was lost, or its process has given way to another.
+    /// Records that a member failed, or restarted without leaving first.
     pub(crate) fn note(&mut self, node: NodeId, now: Instant) {
         self.0.retain(|_, lost| lost.back().is_some_and(|last| now - *last < LATE));
         if self.0.len() < limits::MEMBERS_REMEMBERED_MAX || self.0.contains_key(&node) {
@@ -32,7 +32,7 @@ impl Losses {
         }
     }
 
-    /// How often it was.
+    /// Returns the number of the member's failures within the window.
     pub(crate) fn of_late(&self, node: NodeId, now: Instant) -> u32 {
         let lost = self.0.get(&node).into_iter().flatten();
         u32::try_from(lost.filter(|at| now - **at < LATE).count()).unwrap_or(u32::MAX)

@@ -1,8 +1,11 @@
-//! The members of the cluster: who is there, how they are reached, and the cluster as this node knows it.
+//! Cluster membership, connections to peers, and the local view of the cluster.
 //!
-//! `gossip` finds out who is there and how they are, `peers` connects to them and passes requests, `peer` says whether
-//! one can be used, `views` keeps what follows for the cluster. What the requests are about, records above all, is not
-//! known here.
+//! - `gossip` discovers members and tracks their health.
+//! - `peers` maintains connections and sends requests.
+//! - `peer` decides whether a member is currently usable.
+//! - `views` holds the resulting cluster view.
+//!
+//! This module does not interpret the data that requests carry, such as stored records.
 
 mod explains;
 pub mod gossip;

@@ -1,5 +1,5 @@
-//! One member: the connection to it, what gossip says of it, and whether it can be used now. Whoever wants to know asks
-//! a [`PeerState`].
+//! The state of one peer. [`PeerState`] combines the connection state with gossip's view to decide whether the peer is
+//! usable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use crate::net::link::{Link, LinkState};
 use crate::swim::{Standing, StorageHealth};
 use crate::wire::consensus;
 
-/// After a request to a node timed out, how long others are preferred to it.
+/// Time for which a peer is deprioritized after a request to it went unanswered.
 const AVOIDED: Duration = Duration::from_secs(1);
 
 /// The connection to another member.
 pub(super) struct Peer {
     pub(super) link: Link,
-    /// It was silent, and others are preferred.
+    /// Set while the peer is deprioritized because of an unanswered request.
     avoided: Lately,
 }
 
@@ -25,7 +25,7 @@ impl Peer {
         Self { link, avoided: Lately::never() }
     }
 
-    /// Prefers others to it for a while, since it was silent.
+    /// Deprioritizes the peer briefly after an unanswered request.
     pub(super) fn avoid(&self) {
         self.avoided.note(AVOIDED);
     }
@@ -35,23 +35,24 @@ impl Peer {
     }
 }
 
-/// How a member is, as gossip says.
+/// A member's health according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberHealth {
-    /// Whether it answers.
+    /// The member's liveness status.
     pub(crate) standing: Standing,
     pub(crate) storage: StorageHealth,
-    /// Which life of its process this is about.
+    /// The run of the member's process that this information describes.
     pub(crate) process_id: u64,
 }
 
 impl MemberHealth {
-    /// Whether gossip hears it.
+    /// Returns whether gossip considers the member reachable, that is, alive or suspect.
     pub(super) fn is_heard(self) -> bool {
         matches!(self.standing, Standing::Alive | Standing::Suspect)
     }
 
-    /// Whether a member that was up is lost: dead, or another process in place of one that did not say that it ends.
+    /// Returns whether the change from `self` to `now` is a failure: a reachable member was declared dead, or restarted
+    /// without leaving first.
     pub(super) fn is_lost_by(self, now: Self) -> bool {
         self.is_heard()
             && (now.standing == Standing::Failed
@@ -59,7 +60,7 @@ impl MemberHealth {
     }
 }
 
-/// A member as it was found a moment ago. This node itself can always be used, as far as is said here.
+/// A snapshot of a member's state. The local node always appears connected and healthy here.
 pub(crate) struct PeerState {
     pub(super) is_own: bool,
     pub(super) peer: Option<Arc<Peer>>,
@@ -67,26 +68,28 @@ pub(crate) struct PeerState {
 }
 
 impl PeerState {
-    /// Whether the connection stands, however slowly the member answers, and gossip does not hold it dead or gone. One
-    /// that never answered is not.
+    /// Returns whether the connection is up, however slow it is, and gossip does not consider the member failed or
+    /// departed. A member that has never responded is not connected.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_own
             || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_heard)
     }
 
-    /// Whether it is connected, and was neither suspected nor silent of late: others are asked before one that was.
+    /// Returns whether the member is connected, is not suspect and has no recent unanswered request. Such members are
+    /// tried first.
     pub(crate) fn is_prompt(&self) -> bool {
         self.is_connected()
             && self.health.is_none_or(|health| health.standing == Standing::Alive)
             && !self.peer.as_ref().is_some_and(|peer| peer.avoided.holds())
     }
 
-    /// Whether it is taken to be down: by gossip, or where that has not heard of it, by its connection.
+    /// Returns whether the member is considered down: by gossip or, if gossip does not know it, by its connection
+    /// state.
     pub(crate) fn is_failed(&self) -> bool {
         self.health.map_or_else(|| !self.is_connected(), |health| !health.is_heard())
     }
 
-    /// Whether it can be read from.
+    /// Returns whether the member can serve reads.
     pub(crate) fn takes_reads(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)
     }
@@ -96,32 +99,32 @@ impl PeerState {
         self.is_connected() && self.storage() != StorageHealth::Down
     }
 
-    /// Whether it can be written to.
+    /// Returns whether the member can accept writes.
     pub(crate) fn takes_writes(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::ReadOnly | StorageHealth::Down)
     }
 
-    /// Whether it answers no reads because it catches up.
+    /// Returns whether the member is catching up and therefore serves no reads.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.storage() == StorageHealth::CatchingUp
     }
 
-    /// How its storage is, as far as is known.
+    /// Returns the member's storage health, which is assumed to be `Ok` if unknown.
     pub(crate) fn storage(&self) -> StorageHealth {
         self.health.map_or(StorageHealth::Ok, |health| health.storage)
     }
 
-    /// The round trip to it, while the connection stands.
+    /// Returns the round-trip time, if the member is connected.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.peer.as_ref()?.link.rtt()
     }
 
-    /// The protocol version that it speaks, while the connection stands.
+    /// Returns the member's protocol version, if the member is connected.
     pub(crate) fn protocol(&self) -> Option<u8> {
         self.peer.as_ref()?.link.protocol()
     }
 
-    /// Whether it speaks the first protocol only.
+    /// Returns whether the member supports only the first protocol version.
     pub(crate) fn is_old(&self) -> bool {
         self.protocol() == Some(FIRST_PROTOCOL)
     }
@@ -136,7 +139,8 @@ impl PeerState {
         self.takes_reads() && !self.predates_consensus()
     }
 
-    /// Whether what several requests have for it may go to it as one message.
+    /// Returns whether several requests to the member may be batched into one message. Batching needs a newer protocol
+    /// version, and is not used while the connection spreads requests over several lanes.
     pub(crate) fn takes_together(&self) -> bool {
         self.protocol() > Some(FIRST_PROTOCOL) && !self.peer.as_ref().is_some_and(|peer| peer.link.is_spread())
     }

@@ -1,4 +1,4 @@
-//! The other members as this node reaches them: one connection each, and typed requests.
+//! Connections to the other members, one per member, and typed requests over them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,10 +28,10 @@ use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
 use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
 
-/// Why a peer's answer is missing.
+/// A failed request to a peer.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerError {
-    /// For the error text.
+    /// The reason, for use in error messages.
     pub(crate) why: String,
     /// Whether the request may have been executed.
     pub(crate) maybe: bool,
@@ -55,60 +55,60 @@ impl From<ServeError> for PeerError {
     }
 }
 
-/// Under which number and until when something is done.
+/// The trace ID, deadline and layout version of a peer call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallOptions {
-    /// The number of the request that it is done for.
+    /// The trace ID of the request that caused the call.
     pub(crate) trace: TraceId,
-    /// When nobody waits for it any more.
+    /// The time after which the caller no longer waits for a response.
     pub(crate) deadline: Instant,
-    /// The version of the layout that it is done by; none where that does not matter.
+    /// The layout version that the call is based on, or `None` if the call does not depend on the layout.
     pub(crate) layout: Option<u64>,
 }
 
 impl CallOptions {
-    /// Of what this node does by itself, which has no number.
+    /// Returns options for an internal call that belongs to no client request, with `patience` as its timeout.
     pub(crate) fn itself(patience: Duration) -> Self {
         Self { trace: TraceId::NONE, deadline: Instant::now() + patience, layout: None }
     }
 }
 
-/// Bytes of one exchange of messages.
+/// The sizes of one request and its response.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traffic {
-    /// That went out.
+    /// Bytes sent.
     pub(crate) sent: u64,
-    /// That came in.
+    /// Bytes received.
     pub(crate) received: u64,
 }
 
-/// What is known of the others.
+/// The connections to peers, and the information that gossip has reported about them.
 #[derive(Default)]
 struct Known {
     peers: BTreeMap<NodeId, Arc<Peer>>,
-    /// Members that gossip knows, with where they are: those that own data and those that do not.
+    /// The name and QUIC address of every member known to gossip, whether or not it owns data.
     addresses: BTreeMap<NodeId, (NodeName, String)>,
-    /// What gossip says of them; nothing of those it has not heard of.
+    /// The health of each member that gossip has reported on.
     health: BTreeMap<NodeId, MemberHealth>,
-    /// How often members were lost of late.
+    /// Recent failures of each member.
     losses: Losses,
 }
 
-/// The other members.
+/// The pool of connections to the other members.
 pub(crate) struct Peers {
     own: NodeId,
     endpoint: Endpoint,
     settings: LinkSettings,
     env: Env,
     known: RwLock<Known>,
-    /// Requests of which it is noted who is asked.
+    /// The peer calls of requests that are being explained.
     explains: Explains,
-    /// A peer refused a request, since this node works by an old layout.
+    /// Notified when a peer rejects a request because the local layout is outdated.
     pub(crate) outdated: Notify,
 }
 
 impl Peers {
-    /// Nobody yet: [`Peers::follow`] says whom to connect to.
+    /// Creates an empty pool. [`Peers::follow`] adds the connections.
     pub(crate) fn new(endpoint: &Endpoint, settings: &LinkSettings, own: NodeId, env: &Env) -> Arc<Self> {
         Arc::new(Self {
             own,
@@ -129,8 +129,8 @@ impl Peers {
         self.known.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Connects to every member but this one, in the background and for as long as it is a member: those of the view,
-    /// and those that gossip knows beside them.
+    /// Reconciles the connections with the members in `view` and those known to gossip, excluding the local node.
+    /// Connections are established in the background and kept for as long as the peer is a member.
     pub(crate) fn follow(&self, view: &ClusterView) {
         self.env.stir();
         let mut known = self.known_mut();
@@ -154,7 +154,7 @@ impl Peers {
         }
     }
 
-    /// Gossip knows a member; [`Peers::follow`] then connects to it.
+    /// Registers a member discovered by gossip. The next call to [`Peers::follow`] connects to it.
     pub(crate) fn add_known(&self, node: NodeId, name: &NodeName, quic: &str) {
         let addresses = &mut self.known_mut().addresses;
         if addresses.len() < limits::MEMBERS_MAX || addresses.contains_key(&node) {
@@ -162,24 +162,24 @@ impl Peers {
         }
     }
 
-    /// Gossip knows a member no more.
+    /// Discards the address and health that gossip reported for a member.
     pub(crate) fn forget(&self, node: NodeId) {
         let mut known = self.known_mut();
         known.addresses.remove(&node);
         known.health.remove(&node);
     }
 
-    /// Whether gossip knows a member.
+    /// Returns whether gossip knows the member.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
         self.known().addresses.contains_key(&node)
     }
 
-    /// The name of a member that gossip knows.
+    /// Returns the name of a member known to gossip.
     pub(crate) fn name_of(&self, node: NodeId) -> Option<NodeName> {
         self.known().addresses.get(&node).map(|(name, _)| name.clone())
     }
 
-    /// Gossip says how a member is.
+    /// Updates a member's health from gossip.
     pub(crate) fn set_health(&self, node: NodeId, health: MemberHealth) {
         let mut known = self.known_mut();
         let before = known.health.insert(node, health);
@@ -187,7 +187,8 @@ impl Peers {
             known.losses.note(node, Instant::now());
         }
 
-        // Its connection may be as dead as it is, or was: what stands by chance only would fail the next request.
+        // The connection may look alive although the process behind it is gone. Check it now, so that the next request
+        // does not fail on it.
         if before.is_none_or(|old| (old.standing, old.process_id) != (health.standing, health.process_id))
             && let Some(peer) = known.peers.get(&node)
         {
@@ -196,36 +197,36 @@ impl Peers {
         }
     }
 
-    /// Ends the wait for the next attempt to connect: there is news that the member is back.
+    /// Skips the reconnect backoff for a member that is reported to be back.
     pub(crate) fn retry_now(&self, node: NodeId) {
         if let Some(peer) = self.get(node).filter(|peer| matches!(peer.link.state(), LinkState::Down { .. })) {
             peer.link.retry_now();
         }
     }
 
-    /// Those whose connection stands, whatever gossip says.
+    /// Returns the peers whose connections are up, regardless of gossip.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
         self.known().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a first attempt to connect to some member is still under way.
+    /// Returns whether the first connection attempt to any member is still in progress.
     pub(crate) fn is_connecting(&self) -> bool {
         self.known().peers.values().any(|peer| matches!(peer.link.state(), LinkState::Idle | LinkState::Connecting))
     }
 
-    /// Those that are up by any account: their connection stands, or gossip hears them.
+    /// Returns the peers that are connected or that gossip considers reachable.
     pub(crate) fn in_contact(&self) -> Vec<NodeId> {
         let mut nodes: BTreeSet<NodeId> = self.linked().into_iter().collect();
         nodes.extend(self.known().health.iter().filter(|(_, health)| health.is_heard()).map(|(id, _)| *id));
         nodes.into_iter().collect()
     }
 
-    /// What everything travels on.
+    /// Returns the QUIC endpoint that all connections use.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// Requests to each peer that wait for their answer.
+    /// Returns the number of requests in flight to each peer.
     pub(crate) fn pending(&self) -> Vec<(NodeId, usize)> {
         self.known().peers.iter().map(|(node, peer)| (*node, peer.link.pending())).collect()
     }
@@ -234,7 +235,7 @@ impl Peers {
         self.known().peers.get(&node).cloned()
     }
 
-    /// How a member can be used now.
+    /// Returns a snapshot of a member's state.
     pub(crate) fn state(&self, node: NodeId) -> PeerState {
         if node == self.own {
             return PeerState { is_own: true, peer: None, health: None };
@@ -243,17 +244,18 @@ impl Peers {
         PeerState { is_own: false, peer: known.peers.get(&node).cloned(), health: known.health.get(&node).copied() }
     }
 
-    /// Whether the connection to a member leads to this address.
+    /// Returns whether the connection to a member has the given remote address.
     pub(crate) fn is_at(&self, node: NodeId, address: SocketAddr) -> bool {
         self.get(node).is_some_and(|peer| peer.link.is_at(address))
     }
 
-    /// How often a member was lost of late.
+    /// Returns the number of a member's recent failures.
     pub(crate) fn losses(&self, node: NodeId) -> u32 {
         self.known().losses.of_late(node, Instant::now())
     }
 
-    /// Why and since when there is no connection to a member; `None` while there is, or a first attempt is under way.
+    /// Returns the reason and duration of a member's disconnection. Returns `None` if the member is connected or
+    /// unknown, or if the first connection attempt is still in progress.
     pub(crate) fn unreached(&self, node: NodeId) -> Option<Unreached> {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
@@ -261,12 +263,12 @@ impl Peers {
         Some(Unreached { address, why: PeerError::from(error).why, for_ms: millis(since.elapsed()) })
     }
 
-    /// Requests of which it is noted who is asked.
+    /// Returns the recorder of peer calls for explained requests.
     pub(crate) fn explains(&self) -> &Explains {
         &self.explains
     }
 
-    /// The peers for the status report.
+    /// Describes each peer for the status report.
     pub(crate) fn status(&self, view: &ClusterView) -> Vec<PeerStatus> {
         let known = self.known();
         let describe = |(id, peer): (&NodeId, &Arc<Peer>)| {
@@ -284,7 +286,7 @@ impl Peers {
         known.peers.iter().map(describe).collect()
     }
 
-    /// Merges records into a peer's replica; one outcome each.
+    /// Merges records into a peer's replica, and returns one result per write.
     pub(crate) async fn apply(
         &self,
         node: NodeId,
@@ -351,7 +353,7 @@ impl Peers {
         }
     }
 
-    /// Asks an owner which of some versions it has dropped; one answer for each key.
+    /// Queries which of the given versions an owner has dropped. The response has one entry per key.
     pub(crate) async fn dropped(
         &self,
         node: NodeId,
@@ -366,7 +368,7 @@ impl Peers {
         }
     }
 
-    /// Sends any request to a peer.
+    /// Sends a request to a peer, and records the call if the request is being explained.
     pub(crate) async fn request(
         &self,
         node: NodeId,
@@ -402,15 +404,16 @@ impl Peers {
             .map_err(|error| PeerError { why: format!("sent an unreadable reply: {error}"), maybe: true })?;
         match reply {
             Reply::Error(ServeError::OldLayout(_)) => self.outdated.notify_one(),
-            // What a peer refuses is this node, never the client it asks for: another node may serve that.
+            // The peer denied access to this node, not to the client. Report unavailability, because another node may
+            // be able to serve the client.
             Reply::Error(ServeError::Forbidden(why)) => return Ok(Reply::Error(ServeError::Unavailable(why))),
             _ => {}
         }
         Ok(reply)
     }
 
-    /// Sends a request that is in no hurry: it keeps no other waiting, and if it is not answered that is held against
-    /// nobody. Returns the bytes of request and reply, too.
+    /// Sends a background request that does not delay other requests. A timeout does not count against the peer.
+    /// Returns the reply, and the sizes of the request and the reply.
     pub(crate) async fn request_in_bulk(
         &self,
         node: NodeId,
@@ -435,17 +438,17 @@ impl Peers {
     }
 }
 
-/// Appends a message to a frame.
+/// Serializes a message and appends it to a frame.
 pub(crate) fn encode<T: serde::Serialize>(message: &T, frame: &mut BytesMut) {
     postcard::to_io(message, frame.writer()).expect("messages always encode into memory");
 }
 
-/// What a reply without the outcome that was asked for means.
+/// Returns the error for a reply that lacks the requested result.
 pub(crate) fn empty() -> PeerError {
     PeerError { why: "sent an empty reply".to_owned(), maybe: true }
 }
 
-/// What a reply of another kind than was asked for means.
+/// Converts an error reply, or a reply of the wrong type, into an error.
 pub(crate) fn unexpected(reply: Reply) -> PeerError {
     match reply {
         Reply::Error(error) => error.into(),

@@ -1,4 +1,4 @@
-//! The cluster as this node knows it: one immutable value, replaced as a whole.
+//! The local view of the cluster: an immutable value that is replaced atomically.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -11,13 +11,13 @@ use crate::types::{Namespace, NamespacePolicy, NodeId, NodeName};
 use crate::view::{ClusterView, ViewError};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
-/// Somebody who hears of each view before anything works by it.
+/// A callback that receives each new view before the view is published.
 type Follower = Box<dyn Fn(&ClusterView) + Send + Sync>;
 
-/// The cluster as this node knows it now. It is replaced as a whole; a request works with the one it began with.
+/// Holds the current cluster view. The view is replaced atomically, and a request keeps the view that it started with.
 pub(crate) struct Views {
     latest: RwLock<Arc<ClusterView>>,
-    /// Held while the next view is worked out.
+    /// Serializes updates: held while the next view is computed and published.
     changing: Mutex<()>,
     changed: Notify,
     peers: Arc<Peers>,
@@ -25,7 +25,8 @@ pub(crate) struct Views {
 }
 
 impl Views {
-    /// Begins with a view that `peers` and `follower` know already, or hear of elsewhere.
+    /// Creates the holder with an initial view. The caller is responsible for passing that view to `peers` and
+    /// `follower`.
     pub(crate) fn new(
         first: ClusterView,
         peers: Arc<Peers>,
@@ -36,12 +37,12 @@ impl Views {
         Self { latest, changing: Mutex::default(), changed: Notify::new(), peers, follower }
     }
 
-    /// The cluster as known now.
+    /// Returns the current view.
     pub(crate) fn latest(&self) -> Arc<ClusterView> {
         self.latest.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The name of a member, as gossip or the view knows it.
+    /// Returns a member's name from gossip or, failing that, from the view.
     pub(crate) fn name_of(&self, node: NodeId) -> NodeName {
         self.peers.name_of(node).unwrap_or_else(|| self.latest().name_of(node))
     }
@@ -51,11 +52,11 @@ impl Views {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the view is another than the one with this digest.
+    /// Waits for a view whose digest differs from `known`, and returns it.
     pub(crate) async fn other_than(&self, known: u64) -> Arc<ClusterView> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // From here on no change is missed.
+            // Register before reading the view, so that no change is missed.
             changed.as_mut().enable();
 
             let latest = self.latest();
@@ -66,8 +67,8 @@ impl Views {
         }
     }
 
-    /// Goes on with another description of the cluster, made from the present one: whoever is new is connected to.
-    /// `None` leaves it as it is. Returns whether it is another now.
+    /// Replaces the view with one built from the result of `change`, and connects to any new members. If `change`
+    /// returns `None`, the view is kept. Returns whether the view was replaced.
     pub(crate) fn change(&self, change: impl FnOnce(&ClusterInfo) -> Option<ClusterInfo>) -> Result<bool, ViewError> {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let present = self.latest();
@@ -85,12 +86,12 @@ impl Views {
         Ok(true)
     }
 
-    /// Goes on with another layout, if it is later than the present one.
+    /// Adopts `layout` if it is newer than the current one, and returns whether it was adopted.
     pub(crate) fn adopt(&self, layout: Layout) -> Result<bool, ViewError> {
         self.change(|info| (layout.version > info.layout.version).then(|| info.by(layout)))
     }
 
-    /// A member says where its data plane is. Returns whether that changed the view.
+    /// Updates a member's data plane address, and returns whether the view changed.
     pub(crate) fn moved(&self, node: NodeId, quic: &str) -> bool {
         let changed = self.change(|info| {
             let is_elsewhere = |member: &MemberInfo| ClusterHash::node_id(&member.name) == node && member.quic != quic;
@@ -110,7 +111,7 @@ impl Views {
     }
 }
 
-/// What this node's configuration says of copies, and the layout says otherwise.
+/// Returns a warning for each namespace whose configured replication factor is overridden by the layout.
 pub(crate) fn overruled(view: &ClusterView) -> Vec<String> {
     let tell = |(namespace, configured, n)| {
         format!(
@@ -120,15 +121,15 @@ pub(crate) fn overruled(view: &ClusterView) -> Vec<String> {
     view.overruled().map(tell).collect()
 }
 
-/// The namespaces as they must be configured on all nodes.
+/// Returns the namespace settings that all nodes must agree on.
 pub(crate) fn agreed(view: &ClusterView) -> Vec<(&Namespace, NamespacePolicy)> {
-    // Of the copies, the configuration is right only about those that the layout does not know.
+    // The layout's replication factor takes precedence. The configured one applies only if the layout has none.
     let settled = |name| view.copies(name).map(|copies| copies.next);
     let namespaces = view.info().namespaces.iter();
     namespaces.map(|(name, policy)| (name, policy.with_copies(settled(name).unwrap_or(policy.n)))).collect()
 }
 
-/// A hash of the settings that must be equal on all nodes.
+/// Returns a hash of the settings that must be identical on all nodes.
 pub(crate) fn settings_hash(view: &ClusterView) -> u64 {
     let settings = (view.info().partitions, agreed(view));
     let bytes = postcard::to_stdvec(&settings).expect("numbers and names always encode into memory");

@@ -1,5 +1,5 @@
-//! The loop around the membership state machine: opens and seals datagrams, keeps its time, carries out what it wants,
-//! and passes on what happened.
+//! The event loop around the SWIM state machine. It decrypts and encrypts datagrams, fires timers, executes effects,
+//! and applies membership events to the rest of the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -37,21 +37,22 @@ use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest};
 use crate::wire::rpc::{Reply, Request};
 
-/// Longest wait for an answer to a ping over a connection.
+/// Timeout for a stream ping.
 const PING_PATIENCE: Duration = Duration::from_secs(2);
-/// Longest wait for an answer to a synchronisation.
+/// Timeout for a sync request.
 const SYNC_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a closed port has to say so: about as long as probes wait once they ask the port.
+/// Time to wait for a port-unreachable error. It roughly matches the remaining time of a probe that checks the port.
 const PORT_PROBE_PATIENCE: Duration = Duration::from_millis(400);
-/// Messages older than this are not tried again when a certificate comes.
+/// Maximum age of a deferred message that is processed again when a certificate arrives.
 const PUT_ASIDE: Duration = Duration::from_secs(3);
-/// How long it is waited for what the others last saw of this node's storage. It is told later, too.
+/// Time to wait at startup for peers to report the last state of the local store that they saw. If they take longer,
+/// the storage health is published in a later record.
 const DECIDING: Duration = Duration::from_millis(200);
-/// Longest pause after the first attempt to resolve this node's own name, and after any.
+/// Initial and maximum backoff for resolving the advertised gossip address.
 const RESOLVE_MIN: Duration = Duration::from_millis(100);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
-/// Takes part in gossip until the node stops, unless another process has its name.
+/// Runs gossip until the node shuts down. Returns early if another process is already using the node's name.
 pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>, prepared: Prepared) {
     let Prepared { parts, file, kept, inbox } = prepared;
     let env = gossip.env.clone();
@@ -76,11 +77,11 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>, prepared: P
     }
 }
 
-/// Whether no other process runs under this node's name. If one does, this one ends.
+/// Returns whether no other process is using the node's name. If one is, signals the local node to exit.
 async fn is_first(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = namesake::find(own, gossip, quic).await else {
         gossip.alone.cancel();
-        // What its record says of its storage decides between two who find each other later.
+        // The storage health in the record decides a name conflict that is discovered later, so wait for it.
         own.storage_is_known(Instant::now() + DECIDING).await;
         return true;
     };
@@ -103,19 +104,19 @@ struct Driver {
     swim: Swim,
     sealer: Sealer,
     opener: Opener,
-    /// Messages whose records name certificates that have not come yet.
+    /// Messages deferred because their records reference certificates that have not arrived yet.
     put_aside: VecDeque<(Duration, SocketAddr, Vec<u8>)>,
-    /// The keyring and the credentials that were last taken into account.
+    /// The keyring digest and the credential generation that were last applied.
     keys: u64,
     credentials: u64,
     file: StateFile,
-    /// Whether there is something to write.
+    /// Whether the membership has changed since it was last saved.
     unsaved: bool,
     turns: Turns,
-    /// When what came by connections and what is to be kept was last looked at.
+    /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
     looked: Option<Instant>,
     warnings: Warnings,
-    /// Room for one writing of the file at a time.
+    /// Allows only one write of the membership file at a time.
     writing: Arc<Semaphore>,
 }
 
@@ -140,7 +141,7 @@ impl Driver {
         for seen in swim.members() {
             gossip.peers.add_known(seen.node, &seen.record.name, &seen.record.quic);
             gossip.peers.set_health(seen.node, health(&seen));
-            // The configuration may name the address from which it has moved since.
+            // The configuration may still list an address that the member has since left.
             gossip.views.moved(seen.node, &seen.record.quic);
         }
         gossip.peers.follow(&gossip.views.latest());
@@ -173,13 +174,14 @@ impl Driver {
         let mut datagrams = 0;
 
         loop {
-            // A look waits for the next probe, which is seldom longer than it may wait.
+            // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
             let overdue = self.looked.map_or_else(Instant::now, |at| at + self.turns.pause()) + limits::LOOK_EVERY;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();
 
-            // What clients ask must not hold up what the other members say, nor that everything else for long.
+            // Datagrams take priority, so that client-driven commands cannot delay failure detection. The limit on
+            // consecutive datagrams keeps them from starving everything else.
             tokio::select! {
                 biased;
                 () = env.stopped() => break,
@@ -208,7 +210,8 @@ impl Driver {
         self.kept().save(&self.file, &env).await;
     }
 
-    /// Whatever came, time passes: neither a flood of junk nor one of questions holds up what is due.
+    /// Fires due timers, executes effects and runs housekeeping. Called after every input, so that a flood of datagrams
+    /// or commands cannot delay timers.
     fn keep_time(&mut self) {
         let now = self.gossip.now();
         if let Some(at) = self.swim.deadline().filter(|at| *at <= now) {
@@ -230,7 +233,7 @@ impl Driver {
         }
     }
 
-    /// Opens a datagram and hands it to the state machine.
+    /// Decrypts a datagram and passes it to the state machine.
     fn on_datagram(&mut self, from: SocketAddr, datagram: &[u8]) {
         if datagram == PORT_PROBE {
             return;
@@ -250,7 +253,7 @@ impl Driver {
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 
         if self.gossip.notary.progress().0 > unknown {
-            // It brought records that cannot be checked yet. Who sent them has the certificates.
+            // Some records could not be verified yet. Defer the message, and fetch the certificates from its sender.
             if self.put_aside.len() >= limits::GOSSIP_PUT_ASIDE_MAX {
                 self.put_aside.pop_front();
             }
@@ -292,7 +295,7 @@ impl Driver {
         }
     }
 
-    /// Signs with other material from now on, and has everybody learn of it.
+    /// Switches to a new certificate and signing key, and announces them to all peers.
     fn renew(&mut self, now: Duration, material: &TlsMaterial) -> Result<(), TlsError> {
         let notary = &self.gossip.notary;
         notary.renew(material)?;
@@ -315,7 +318,7 @@ impl Driver {
         }
     }
 
-    /// Takes into account what came by connections: keys and credentials.
+    /// Applies the keys and credentials received in handshakes, and retries deferred messages.
     fn learn(&mut self) {
         let now = self.gossip.now();
         let ring = self.gossip.keys.ring();
@@ -337,7 +340,7 @@ impl Driver {
         }
     }
 
-    /// Does what the state machine wants done.
+    /// Executes the state machine's pending effects.
     fn carry_out(&mut self) {
         for effect in self.swim.take_effects() {
             match effect {
@@ -374,7 +377,7 @@ impl Driver {
         }
     }
 
-    /// Finds out whether the process of a silent member is gone: then its host says so.
+    /// Checks whether an unresponsive member's gossip port is closed, which indicates that its process has exited.
     fn probe_port(&self, peer: NodeId) {
         let Some(seen) = self.swim.member(peer) else { return };
         let address = seen.record.gossip;
@@ -391,7 +394,7 @@ impl Driver {
         });
     }
 
-    /// Asks a member over its connection, and brings back what it answers.
+    /// Sends a request over the member's QUIC connection in the background, and queues the outcome for the driver.
     fn stream(
         &self,
         peer: NodeId,
@@ -424,7 +427,7 @@ impl Driver {
         });
     }
 
-    /// Tells the log and the rest of the node what happened.
+    /// Logs membership events and applies them to the peer pool and the cluster view.
     fn apply_events(&mut self) {
         for event in self.swim.take_events() {
             self.unsaved = true;
@@ -473,7 +476,7 @@ impl Driver {
         }
     }
 
-    /// Drops the connection to somebody who is gone, unless the cluster's description lists it.
+    /// Drops the connection to a departed member, unless the cluster view still lists it.
     fn forget(&self, node: NodeId) {
         if !self.gossip.views.latest().members().contains_key(&node) {
             self.gossip.peers.forget(node);
@@ -488,19 +491,19 @@ impl Driver {
         self.swim.member(node).map_or_else(|| node.to_string(), |seen| seen.record.name.to_string())
     }
 
-    /// The one line for each event that people look for.
+    /// Logs a membership change in the fixed format that operators search for.
     fn log_event(&self, node: NodeId, what: &str) {
         tracing::info!("member {} {what}", self.name_of(node));
     }
 
-    /// Has requests go by how a member is now: one that has failed is asked no more.
+    /// Publishes a member's current health to request routing, so that failed members are skipped.
     fn apply_state(&self, node: NodeId) {
         if let Some(seen) = self.swim.member(node) {
             self.gossip.peers.set_health(node, health(&seen));
         }
     }
 
-    /// A member said something new about itself.
+    /// Applies a member's new record.
     fn take_record(&mut self, record: &Record) {
         let node = record.node();
         if node == self.gossip.id {
@@ -508,7 +511,7 @@ impl Driver {
         }
 
         self.apply_state(node);
-        // Also one that owns nothing any more: it may still hand over what it held.
+        // Connect even to a member that no longer owns data, because it may still be handing data off.
         self.gossip.peers.add_known(node, &record.name, &record.quic);
         if !self.gossip.views.moved(node, &record.quic) {
             self.gossip.peers.follow(&self.gossip.views.latest());
@@ -520,13 +523,13 @@ impl Driver {
         self.warnings.check_record(now, own, record, begins_s);
     }
 
-    /// Writes membership to the disk if something changed, without waiting for it.
+    /// Saves the membership in the background if it has changed.
     fn save_later(&mut self) {
         if !self.unsaved {
             return;
         }
 
-        // Still writing: the next pause comes soon.
+        // If a write is in progress, the next housekeeping pass tries again.
         let Ok(permit) = self.writing.clone().try_acquire_owned() else { return };
         self.unsaved = false;
 
@@ -569,7 +572,7 @@ async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(
     std::future::poll_fn(|context| socket.poll_receive(context, buffer)).await
 }
 
-/// The address of this node that others are to use; a name is resolved, for as long as that takes.
+/// Resolves the advertised gossip address, retrying indefinitely. Prefers the address family of the local socket.
 async fn own_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
     let four = parts.socket.local_addr().is_ok_and(|address| address.is_ipv4());
     let mut backoff = Backoff::new(RESOLVE_MIN, RESOLVE_MAX);

@@ -1,8 +1,8 @@
-//! What the tests of gossip begin with; nothing of it is in the program.
+//! Test fixtures for gossip.
 
 use crate::swim::{Certificate, ClusterState, Record, StorageHealth};
 
-/// A member's record, unsigned.
+/// Returns an unsigned record for a member.
 pub(crate) fn record(name: &str) -> Record {
     Record {
         cluster: 1,

@@ -1,7 +1,7 @@
-//! The description of the cluster for a node that was not given the list of its members: learnt from the seeds, and
-//! kept.
+//! Bootstraps the cluster description on a node whose configuration has no member list. The description is fetched from
+//! the seeds and cached on disk.
 //!
-//! It says who owns data. A node that is not in it takes part in gossip without owning any.
+//! The description lists the data owners. A node that is not listed takes part in gossip, but owns no data.
 
 use std::io;
 use std::path::Path;
@@ -19,30 +19,30 @@ use crate::types::{ClusterName, NodeName};
 use crate::wire::blob;
 use crate::wire::rpc::{ClusterInfo, Reply, Request, Traced};
 
-/// Longest wait for one address.
+/// Timeout for connecting to one address, and for the request that follows.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long the seeds get to say something newer than what is kept.
+/// Time to wait for the seeds before falling back to the cached description.
 const NEWER: Duration = Duration::from_secs(3);
-/// Longest pause after the first round of attempts, and after any.
+/// Initial and maximum backoff between rounds of attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// Once a pause may be so long, it is told that no seed answers.
+/// Backoff at which the failure to reach any seed is first reported.
 const NEWS: Duration = Duration::from_millis(800);
 
-/// Why there is no description.
+/// A failure to obtain the cluster description.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
-    /// The file cannot be read or written.
+    /// The cache file cannot be read or written.
     #[error("the description of the cluster in the data directory: {0}")]
     Kept(#[from] io::Error),
-    /// There is nobody to ask.
+    /// No seeds are configured and nothing is cached, or the node shut down before a seed responded.
     #[error("neither [[members]] nor cluster.seeds is given: list the members, or name a node to learn them from")]
     NoSeeds,
-    /// The seeds are of another cluster.
+    /// A seed belongs to another cluster.
     #[error("the node at {0} is of cluster {1}, not {2}: correct cluster.seeds or cluster.name")]
     Another(String, ClusterName, ClusterName),
 }
 
-/// Where the description is kept.
+/// The on-disk cache of the cluster description.
 #[derive(Debug)]
 pub struct Founding {
     file: StateFile,
@@ -51,16 +51,17 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// The description that the node of this name keeps in its data directory.
+    /// Creates a handle to the cache of `node` in `data_dir`.
     pub fn at(data_dir: &Path, cluster: &ClusterName, node: &NodeName) -> Self {
         let file = StateFile::new(data_dir, "founding", b"DMFOUND1");
         Self { file, cluster: cluster.clone(), node: node.clone() }
     }
 
-    /// Keeps a description. One that is kept already is left as it is, so that a full disk does not matter to it.
+    /// Saves a description. If the same description is already cached, nothing is written, so that a full disk does not
+    /// cause a failure.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be read or written.
     pub fn keep(&self, info: &ClusterInfo) -> Result<(), FoundingError> {
         let body = postcard::to_stdvec(info).map_err(io::Error::other)?;
         if self.file.load()?.is_some_and(|kept| kept == body) {
@@ -74,11 +75,12 @@ impl Founding {
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }
 
-    /// Asks the seeds, for ever if nothing is kept from before, and tells why it takes long, whenever the reasons
-    /// change.
+    /// Fetches the description from the seeds. Falls back to the cached description if they do not respond soon, and
+    /// retries indefinitely if there is none. Sends the reason for the delay to `reasons` whenever it changes.
     ///
     /// # Errors
-    /// When there is nobody to ask, a seed is of another cluster, or the file cannot be used.
+    /// Fails if there are no seeds and no cached description, if a seed belongs to another cluster, or if the cache
+    /// file cannot be read.
     pub async fn learn_and_tell(
         &self,
         endpoint: &Endpoint,
@@ -141,7 +143,7 @@ impl Founding {
 
             failures.dedup();
             let why = format!("no seed describes the cluster yet; asked for ever: {}", failures.join("; "));
-            // That nodes which start together do not find each other at once is no news.
+            // Early failures are normal when nodes start together, so they are not reported.
             if backoff.longest() >= NEWS && why != told && reasons.try_send(why.clone()).is_ok() {
                 told = why;
             }

@@ -1,9 +1,15 @@
-//! Greetings: over a mutually authenticated connection, members exchange the keyring and the certificates without which
-//! they do not understand each other's datagrams, and tell where those go.
+//! The gossip handshake (`Hello`). Over a mutually authenticated QUIC connection, two members exchange the keyring that
+//! decrypts datagrams, the certificates that verify records, and their gossip addresses.
 //!
-//! Everybody connected is greeted once, again when the keyring changes or a certificate is lacking, and now and then.
-//! Seeds are greeted wherever their names lead, for ever; but not anew at an address to which a member's connection
-//! leads.
+//! 1. The initiator sends its keyring, certificate, process ID, gossip address and wall time, and lists the
+//!    certificates that it is missing.
+//! 2. The responder merges the keyring, and replies with its own details and the requested certificates.
+//! 3. The initiator merges the reply, estimates the clock offset, and passes the peer's gossip address to the state
+//!    machine as a seed.
+//!
+//! A node shakes hands with each newly connected peer, again when the keyring changes or a certificate is missing, and
+//! periodically. Seeds are resolved and contacted indefinitely, except at addresses that a member's connection already
+//! covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -25,25 +31,25 @@ use crate::wire::blob::{self, Blob};
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
-/// Pause between looks at who is to be greeted.
+/// Interval between checks for peers that need a handshake.
 const TICK: Duration = Duration::from_millis(250);
-/// Looks that found nobody, after which that is so: connections to new members take a moment.
+/// Number of consecutive idle checks before polling slows down. Connections to new members take a moment to come up.
 const CALM: u32 = 40;
-/// Longest wait for an answer.
+/// Timeout for a handshake response.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Time between greetings of members about whom nothing is known to have changed, one after another; and between those
-/// of a seed.
+/// Interval between periodic handshakes, which go to one member at a time. Also the interval between seed visits.
 const AGAIN: Duration = Duration::from_secs(30);
-/// The same where a member answered that is connected since, but elsewhere: somebody else may have the address by now.
-/// And between attempts to reach a seed that is gone, while other members are connected.
+/// Interval for rechecking a seed address whose member is now connected at a different address, because another node
+/// may have taken the address over. Also the retry interval for an unreachable seed while other members are connected.
 const MUCH_LATER: Duration = Duration::from_secs(600);
-/// Longest pause after the first attempt to reach a seed, and after any.
+/// Initial and maximum backoff for reaching a seed.
 const SEED_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// Greetings, answered or under way, in which all certificates are asked for; the others ask for those that are lacking.
+/// Number of initial handshakes, completed or in flight, that request all certificates. Later handshakes request only
+/// the missing ones.
 const ASK_ALL: u64 = 3;
 
 impl Gossip {
-    /// Whether any member is connected.
+    /// Returns whether any other member of the cluster view is connected.
     fn knows_others(&self) -> bool {
         self.views.latest().others().any(|peer| self.peers.state(peer).is_connected())
     }
@@ -64,8 +70,8 @@ impl Gossip {
         }
     }
 
-    /// The same to one member. One that was greeted over this connection, and to whom nothing is new since, has the
-    /// certificates: they are most of a greeting, and greetings are most of what idle connections carry.
+    /// Builds the handshake for one member. Certificates are omitted if nothing has changed since the last handshake on
+    /// this connection: they are most of a handshake's size, and handshakes are most of an idle connection's traffic.
     fn hello_to(&self, node: NodeId, want_all: bool) -> Hello {
         let digest = self.keys.digest();
         let is_up_to_date = {
@@ -80,14 +86,14 @@ impl Gossip {
         hello
     }
 
-    /// Takes in what a member said in a greeting, asked or unasked. Returns its keyring's digest.
+    /// Applies a peer's handshake request or response, and returns the digest of the peer's keyring.
     fn heed(&self, node: NodeId, name: &NodeName, hello: &Hello) -> Result<u64, ServeError> {
         if hello.cluster != self.cluster {
             let text = format!("this is cluster {}, not {}: correct cluster.seeds", self.cluster, hello.cluster);
             return Err(ServeError::Forbidden(text));
         }
 
-        // Less than it is ahead, by the time that the greeting took.
+        // This underestimates the peer's clock offset by the message's transit time.
         let ahead_ms = hello.wall_ms.saturating_sub(self.env.wall_ms());
         self.met_clock(i64::try_from(ahead_ms).unwrap_or(i64::MAX));
 
@@ -114,7 +120,7 @@ impl Gossip {
         Ok(ring.digest())
     }
 
-    /// Answers a greeting.
+    /// Handles a handshake request and returns the response.
     pub(crate) fn welcome(&self, name: &NodeName, node: NodeId, hello: &Hello) -> Result<Hello, ServeError> {
         if *name == self.name {
             let text = format!("this is node {name}, too: two processes have one name and certificate");
@@ -123,14 +129,15 @@ impl Gossip {
 
         self.heed(node, name, hello)?;
         let mut reply = self.hello(false);
-        // Who shows no certificate has greeted before, and was shown this node's.
+        // A request without a certificate comes from a peer that received the local one in an earlier handshake.
         let is_up_to_date = hello.credentials.is_empty() && hello.want.is_empty() && !hello.want_all;
         reply.credentials =
             if is_up_to_date { Vec::new() } else { self.notary.credentials(&hello.want, hello.want_all) };
         Ok(reply)
     }
 
-    /// Keeps what a member answered to this node's greeting.
+    /// Applies and records a handshake response. `told` is the digest of the keyring that was sent. `asked` holds the
+    /// wall time of the request in milliseconds, and its round-trip time.
     async fn took(&self, node: NodeId, name: &NodeName, hello: &Hello, told: u64, asked: (u64, Duration)) {
         let digest = match self.heed(node, name, hello) {
             Ok(digest) => digest,
@@ -158,7 +165,8 @@ impl Gossip {
         }
     }
 
-    /// Notes that a member sent records whose certificates are not here: it has them.
+    /// Schedules a handshake with a member that sent records with unknown certificates, since it has those
+    /// certificates.
     pub(crate) fn lacks_from(&self, node: NodeId) {
         if let Some(met) = self.met.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&node) {
             met.lacking = true;
@@ -166,13 +174,13 @@ impl Gossip {
         self.greet.notify_one();
     }
 
-    /// Has everybody greeted again, since what this node shows has changed.
+    /// Schedules a handshake with every peer, after the local certificate has changed.
     pub(crate) fn greet_anew(&self) {
         self.met.lock().unwrap_or_else(PoisonError::into_inner).values_mut().for_each(|met| met.lacking = true);
         self.greet.notify_one();
     }
 
-    /// Those of the connected members with whom there is something to exchange; and the one whose turn it is otherwise.
+    /// Returns the connected members that need a handshake, and the member whose periodic handshake is due, if any.
     fn due(&self, connected: &[NodeId]) -> (Vec<NodeId>, Option<NodeId>) {
         let own = self.keys.digest();
         let now = Instant::now();
@@ -181,13 +189,13 @@ impl Gossip {
         let unknown = |node: &NodeId| all.get(node).is_none_or(|met| met.told != own || met.lacking);
         let strangers = connected.iter().copied().filter(unknown).collect();
 
-        // Whatever the number of members, one of them at a time.
+        // Periodic handshakes go to one member per interval, regardless of the cluster size.
         let latest = all.values().map(|met| met.at).max();
         let longest = all.iter().min_by_key(|(_, met)| met.at).filter(|_| latest.is_none_or(|at| now > at + AGAIN));
         (strangers, longest.map(|(node, _)| *node))
     }
 
-    /// Greets a member over its link. Returns whether it answered.
+    /// Performs a handshake over the member's existing link, and returns whether the member responded.
     pub(crate) async fn greet_peer(&self, node: NodeId, want_all: bool) -> bool {
         let told = self.keys.digest();
         let hello = self.hello_to(node, want_all);
@@ -214,13 +222,13 @@ impl Gossip {
     }
 }
 
-/// Greets everybody that is connected.
+/// Runs the loop that performs handshakes with connected peers as they become due.
 pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
     let under_way: Arc<std::sync::Mutex<BTreeSet<NodeId>>> = Arc::default();
     let mut in_vain = 0;
     loop {
         let (strangers, again) = gossip.due(&gossip.peers.linked());
-        // Until somebody was met, this node waits for its first keys.
+        // Keep polling quickly until the first handshake completes, because the node may still be waiting for keys.
         let quiet = strangers.is_empty() && gossip.tally.greetings.get() > 0;
         in_vain = if quiet { CALM.min(in_vain + 1) } else { 0 };
 
@@ -237,7 +245,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
             gossip.env.clone().spawn("gossip/hello", async move {
                 let answered = gossip.greet_peer(node, want_all).await;
                 under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
-                // Those with whom nothing is new are no reason to look for more.
+                // A periodic handshake is no sign that more work is pending, so it does not wake the loop.
                 if answered && again != Some(node) {
                     gossip.greet.notify_one();
                 }
@@ -251,7 +259,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
         tokio::select! {
             biased;
             () = rest => {}
-            // News wait for a moment, so that a burst of them is one round.
+            // Wait briefly, so that a burst of notifications is handled in one round.
             () = gossip.greet.notified() => {
                 in_vain = 0;
                 pause(TICK / 10).await;
@@ -260,10 +268,10 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
     }
 }
 
-/// Who answered at which address of a seed, and when.
+/// The node that responded at each address of a seed, and the time of the response.
 type Answered = BTreeMap<std::net::SocketAddr, (NodeId, Instant)>;
 
-/// Greets whoever is at a seed's addresses, for ever: first to find the cluster, later to find it again after a split.
+/// Contacts a seed indefinitely: first to discover the cluster, and later to rejoin it after a network partition.
 pub(crate) async fn seek(gossip: Arc<Gossip>, seed: String) {
     let mut backoff = Backoff::new(SEED_PAUSE.0, SEED_PAUSE.1);
     let mut rng = gossip.env.rng("gossip/seed");
@@ -280,18 +288,17 @@ pub(crate) async fn seek(gossip: Arc<Gossip>, seed: String) {
                 tracing::warn!(seed, "nobody of the cluster answers at this seed; it is tried for ever");
             }
             let pause = backoff.next(&mut rng);
-            // A seed that is started again looks for the members itself, and each attempt to reach one that is gone
-            // costs kilobytes.
+            // Retry rarely: a restarted seed contacts the members itself, and each failed attempt costs kilobytes.
             if complained && gossip.knows_others() { MUCH_LATER } else { pause }
         };
         pause(wait).await;
     }
 }
 
-/// Greets whoever is at a seed's addresses now. Returns whether it leads to the cluster.
+/// Resolves a seed and performs a handshake at each of its addresses. Returns whether the seed leads to the cluster.
 ///
-/// Members that are connected are greeted over their connection. One more for each greeting would be most of what an
-/// idle node sends.
+/// Addresses of members that are still connected are skipped, because those members get handshakes over their existing
+/// connections. Opening a new connection each time would account for most of an idle node's traffic.
 async fn visit(gossip: &Gossip, seed: &str, answered: &mut Answered) -> bool {
     let addresses = match link::resolve(seed).await {
         Ok(addresses) => addresses,
@@ -329,11 +336,11 @@ async fn greet_stranger(gossip: &Gossip, address: std::net::SocketAddr) -> Resul
     outcome
 }
 
-/// Returns who it is.
+/// Performs a handshake over `connection`, and returns the peer's ID.
 async fn greet_over(connection: &Connection, gossip: &Gossip) -> Result<NodeId, String> {
     let Identity::Node(name) = connection.peer().identity().clone() else { return Err("it is no node".to_owned()) };
     if name == gossip.name {
-        // One list of seeds serves all nodes, so it often names this one, too.
+        // All nodes usually share one seed list, so it often includes the local node.
         return Ok(gossip.id);
     }
 

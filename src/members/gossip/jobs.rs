@@ -1,11 +1,11 @@
-//! The jobs of gossip.
+//! Starts the background tasks of gossip.
 
 use std::sync::Arc;
 
 use crate::limits;
 use crate::members::gossip::{Gossip, OwnState, Prepared, driver, greet, upkeep};
 
-/// Starts them, and the task that owns the state machine.
+/// Starts the background jobs and the driver task, which owns the state machine.
 pub(crate) fn start(own: Arc<dyn OwnState>, gossip: &Arc<Gossip>, prepared: Prepared) {
     let seeds = &prepared.parts.seeds;
     for seed in seeds.iter().take(limits::SEEDS_MAX) {
@@ -16,6 +16,6 @@ pub(crate) fn start(own: Arc<dyn OwnState>, gossip: &Arc<Gossip>, prepared: Prep
     gossip.env.job("greet", greet::greet_all(gossip.clone()));
     gossip.env.job("first_key", upkeep::make_first_key(gossip.clone(), alone));
     gossip.env.job("upkeep", upkeep::run(own.clone(), gossip.clone()));
-    // No job, since it keeps what it knows before it ends.
+    // The driver is a task, not a job that is cancelled at shutdown, because it must save its state before it exits.
     gossip.env.spawn("gossip/driver", driver::run(own, gossip.clone(), prepared));
 }

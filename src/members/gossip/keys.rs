@@ -1,6 +1,6 @@
-//! The keyring of this node: in memory, on disk, and what an operator may do with it.
+//! The local gossip keyring: its in-memory state, its persistence and the operations available to operators.
 //!
-//! How keyrings merge, and which key seals, is `seal`'s; how they reach the others, `greet`'s.
+//! The `seal` module merges keyrings and selects the encryption key. The `greet` module distributes the keyring.
 
 use std::io;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::seal::{Key, KeyId, Keyring, KeyringError};
 use crate::store::StateFile;
 use crate::wire::gossip::KeyStatus;
 
-/// The keyring, and where it is kept.
+/// The keyring and its backing file.
 #[derive(Debug)]
 pub(crate) struct Keys {
     state: Mutex<State>,
@@ -30,8 +30,8 @@ struct State {
 }
 
 impl Keys {
-    /// Reads the keyring of a data directory; without one it lives in memory only. A keyring that is whole but not
-    /// understood is an error: to begin without it would forget which keys were removed.
+    /// Loads the keyring from `data_dir`. Without a data directory, the keyring is kept in memory only. A file that is
+    /// intact but cannot be decoded is an error, because starting without it would forget which keys were removed.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let file = StateFile::secret(data_dir, "gossip.keys", b"DMKEYS01");
         let ring: Keyring = match file.load()? {
@@ -54,17 +54,17 @@ impl Keys {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The keyring now.
+    /// Returns the current keyring.
     pub(crate) fn ring(&self) -> Arc<Keyring> {
         self.lock().ring.clone()
     }
 
-    /// By what two nodes see whether they have the same keyring.
+    /// Returns the digest that nodes compare to check whether their keyrings are equal.
     pub(crate) fn digest(&self) -> u64 {
         self.lock().digest
     }
 
-    /// Changes the keyring. Returns what the change says, and whether anything is new.
+    /// Applies `change` to the keyring, unless it fails. Returns its result and whether the keyring changed.
     pub(crate) fn change<T>(
         &self,
         change: impl FnOnce(&mut Keyring) -> Result<T, KeyringError>,
@@ -81,14 +81,14 @@ impl Keys {
         Ok((said, is_new))
     }
 
-    /// Makes a key that is not used yet.
+    /// Generates a key and adds it to the keyring without activating it.
     pub(crate) fn make(&self, env: &Env) -> Result<KeyId, KeyringError> {
         let mut bytes = [0; 32];
         env.rng("gossip/key").fill_bytes(&mut bytes);
         self.change(|ring| ring.add(Key::new(bytes), env.wall_ms())).map(|(id, _)| id)
     }
 
-    /// Writes the keyring to the disk if it changed since.
+    /// Saves the keyring if it has changed since the last successful save.
     pub(crate) async fn save(self: &Arc<Self>, env: &Env) {
         let _alone = self.saving.lock().await;
         let (ring, digest) = {
@@ -107,7 +107,7 @@ impl Keys {
         }
     }
 
-    /// The keys for a report, in the order of their making.
+    /// Describes the keys in order of creation. `seals` is the key that the local node currently encrypts with.
     pub(crate) fn report(&self, seals: Option<KeyId>) -> Vec<KeyStatus> {
         let ring = self.ring();
         let preferred = ring.preferred();

@@ -1,4 +1,5 @@
-//! Membership on disk: the records of the others, the certificates that prove them, and this node's last life.
+//! Persisted membership: the peers' records, the certificates that verify them, and the local process ID and
+//! incarnation.
 
 use std::io;
 use std::path::Path;
@@ -11,40 +12,40 @@ use crate::store::StateFile;
 use crate::swim::{Notary, Restored, Signed};
 use crate::wire::blob::Blob;
 
-/// For how long after it was written a member that was alive then is held alive at first.
+/// Maximum age of a snapshot whose live members are assumed to be still alive at startup.
 const FRESH_MS: u64 = 30_000;
 
-/// What is kept.
+/// The contents of the membership file.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SavedMembers {
-    /// Of the last process of this node.
+    /// The ID of the process that wrote the file.
     pub(crate) process_id: Option<u64>,
     /// The incarnation of this node's record.
     pub(crate) incarnation: u64,
-    /// When this was written, in milliseconds since the Unix epoch.
+    /// The time of writing, in milliseconds since the Unix epoch.
     pub(crate) saved_ms: u64,
-    /// Signed records, and whether their members were alive.
+    /// The peers' signed records, each with whether the peer was alive.
     pub(crate) members: Vec<(Blob, bool)>,
-    /// Credentials, encoded.
+    /// The encoded credentials that verify the records.
     pub(crate) credentials: Vec<Blob>,
 }
 
 impl SavedMembers {
-    /// What is kept in a data directory, if one is used and there is something in it, and the file.
+    /// Returns the membership file and its contents. The contents are empty if there is no data directory or no file.
     pub(crate) fn load(data_dir: Option<&Path>) -> io::Result<(StateFile, Self)> {
         let file = StateFile::new(data_dir, "members", b"DMMEMB01");
         let kept = file.load_value()?.unwrap_or_default();
         Ok((file, kept))
     }
 
-    /// Writes it anew.
+    /// Replaces the file's contents. A failure is logged.
     pub(crate) async fn save(&self, file: &StateFile, env: &Env) {
         if let Err(error) = file.save_value(self, (), env).await {
             tracing::warn!(file = %file.path().display(), %error, "membership cannot be kept");
         }
     }
 
-    /// The records that can still be believed.
+    /// Returns the saved records that still pass verification.
     pub(crate) fn restore(&self, hash: &ClusterHash, notary: &dyn Notary, wall_ms: u64) -> Vec<Restored> {
         let fresh = wall_ms.saturating_sub(self.saved_ms) < FRESH_MS;
         let mut restored = Vec::new();
@@ -69,7 +70,7 @@ mod tests {
         let (file, kept) = SavedMembers::load(Some(dir.path())).unwrap();
         assert_eq!(kept, SavedMembers::default());
         SavedMembers { incarnation: 7, ..kept }.save(&file, &env).await;
-        // Whole by its checksum, and not what this version writes.
+        // The file has a valid checksum, but contents that this version cannot decode.
         let strange = StateFile::new(dir.path(), "members", b"DMMEMB01");
         strange.save(&[0xff; 30]).unwrap();
         let (_, kept) = SavedMembers::load(Some(dir.path())).unwrap();

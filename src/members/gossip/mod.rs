@@ -1,9 +1,11 @@
-//! Gossip of this node: the one task that owns the membership state machine, its socket, and what it needs of the
-//! world.
+//! The gossip service: runs the SWIM state machine and connects it to the network, the disk and the rest of the node.
 //!
-//! `driver` moves datagrams and time, `greet` exchanges keys and certificates over connections, `upkeep` keeps this
-//! member's record true, `report` tells about it. What follows from membership is decided in [`crate::swim`]; who owns
-//! data, nowhere here.
+//! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands (`Order`).
+//! - `greet` exchanges keys and certificates over QUIC connections.
+//! - `upkeep` keeps the local member's record up to date.
+//! - `report` describes the membership for status requests.
+//!
+//! Membership decisions are made in [`crate::swim`]. Data ownership is decided elsewhere.
 
 mod driver;
 #[cfg(test)]
@@ -63,127 +65,128 @@ use crate::store::StateFile;
 use crate::swim::{ClusterState, Config, StorageHealth};
 use crate::types::{ClusterName, NodeId, NodeName, Zone};
 
-/// How late a task is woken only in a process that was stopped, or in as much need.
+/// A wakeup that is this late indicates that the process was paused or severely starved.
 const STOOD_STILL: Duration = Duration::from_secs(1);
-/// How long it may take afterwards until all queues were read.
+/// Time allowed after a pause for draining the input that queued up during it.
 const QUEUES_LAST: Duration = Duration::from_secs(5);
 
-/// Clocks that differ by less count as equal: to ask others first takes time.
+/// Clock offsets up to this size are ignored, because compensating for them costs a read before each overwrite.
 const CLOCKS_AGREE_MS: i64 = 100;
-/// How long a member whose clock was ahead is reckoned with after it was connected last: its writes are here by then.
+/// Time for which a member's fast clock is still taken into account after the member was last connected. Its writes
+/// have been replicated by then.
 const CLOCKS_DOUBTED: Duration = Duration::from_secs(600);
 
-/// What gossip is made of.
+/// The configuration and resources that gossip needs.
 #[derive(Debug)]
 pub struct GossipParts {
-    /// Its pace.
+    /// The protocol's timing parameters.
     pub config: Config,
-    /// Where to find the cluster: `HOST:PORT` of QUIC; a name may stand for several.
+    /// The seeds' QUIC addresses, as `HOST:PORT`. A host name may resolve to several addresses.
     pub seeds: Vec<String>,
-    /// Moves the datagrams.
+    /// The socket for gossip datagrams.
     pub socket: Arc<dyn Datagrams>,
-    /// Where others reach this node's data plane.
+    /// The advertised address of the data plane.
     pub quic: String,
-    /// Where others send this node's datagrams: `HOST:PORT`.
+    /// The advertised address for gossip datagrams, as `HOST:PORT`.
     pub gossip: String,
-    /// Where its admin listener is, if others can reach it.
+    /// The advertised address of the admin listener, if other hosts can reach it.
     pub admin: Option<String>,
-    /// Its failure zone, for a node that is not among the founding members.
+    /// The failure zone to advertise if the cluster view does not list this node.
     pub zone: Zone,
-    /// Its share of the data, for the same.
+    /// The weight to advertise if the cluster view does not list this node.
     pub weight: u32,
-    /// Its certificate, and whom it trusts.
+    /// The node's certificate, private key and trusted CAs.
     pub material: TlsMaterial,
-    /// The cryptography that the certificates are checked with.
+    /// The crypto provider that verifies certificates.
     pub provider: Arc<CryptoProvider>,
-    /// Where membership and keys are kept. `None` keeps nothing, as in a simulation.
+    /// The directory in which membership and keys are saved. `None` disables persistence, as in simulations.
     pub data_dir: Option<PathBuf>,
 }
 
-/// Why gossip cannot begin.
+/// A failure to start gossip.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    /// A file of the data directory cannot be read.
+    /// A file in the data directory cannot be read.
     #[error("the state of gossip in the data directory cannot be read: {0}; it must be readable for the node's user")]
     Kept(#[from] io::Error),
-    /// The certificate's key cannot sign.
+    /// The certificate's private key cannot be used for signing.
     #[error(transparent)]
     Certificate(#[from] TlsError),
 }
 
-/// What this node tells the others of itself, and gossip cannot know.
+/// Local node state that gossip publishes, but cannot observe itself.
 pub(crate) trait OwnState: Send + Sync {
-    /// Its part in owning data.
+    /// Returns the node's data ownership phase.
     fn part(&self) -> ClusterState;
 
-    /// How its storage is, as its work shows.
+    /// Returns the storage health observed from regular operations.
     fn storage(&self) -> StorageHealth;
 
-    /// For how long it has run.
+    /// Returns the time since the process started.
     fn uptime(&self) -> Duration;
 
-    /// Waits until it is known how far its storage had come, but no longer than that.
+    /// Waits until the node has determined whether its store was rolled back, or until `deadline`.
     fn storage_is_known(&self, deadline: Instant) -> BoxFuture<'_, ()>;
 
-    /// How its storage is, tried out now.
+    /// Checks the storage health with a test write and read.
     fn try_storage(&self) -> BoxFuture<'_, StorageHealth>;
 }
 
-/// Gossip as the rest of the node sees it.
+/// The handle through which the rest of the node uses gossip.
 pub(crate) struct Gossip {
     pub(crate) id: NodeId,
     pub(crate) name: NodeName,
     pub(crate) cluster: ClusterName,
     pub(crate) process_id: ProcessId,
-    /// The cluster, which follows members that move.
+    /// The cluster view, which gossip updates when a member's address changes.
     pub(crate) views: Arc<Views>,
-    /// Those whom it finds, or loses.
+    /// The peer pool, which gossip updates as members join, fail and leave.
     pub(crate) peers: Arc<Peers>,
     pub(crate) keys: Arc<Keys>,
     pub(crate) notary: Arc<CertificateNotary>,
     pub(crate) tally: Tally,
     pub(crate) orders: mpsc::Sender<Order>,
-    /// Where this node's datagrams are to be sent, once its name was resolved.
+    /// The advertised gossip address, once it has been resolved.
     pub(crate) address: Mutex<Option<SocketAddr>>,
-    /// What greetings brought.
+    /// The result of the latest handshake with each connected member.
     pub(crate) met: Mutex<BTreeMap<NodeId, Met>>,
-    /// There is somebody to greet.
+    /// Notified when a handshake may be due.
     pub(crate) greet: Notify,
-    /// Set once this node's own address is known and orders are carried out.
+    /// Set once the local address is resolved and the driver is processing commands.
     pub(crate) begun: CancellationToken,
-    /// Set once it was looked for another process with this node's name, and none was there first.
+    /// Set once the startup check has found no older process with this node's name.
     pub(crate) alone: CancellationToken,
-    /// Set when another process with this node's name was there first.
+    /// Set when this process has lost a name conflict and must exit.
     pub(crate) yielded: CancellationToken,
-    /// Room for requests over connections.
+    /// Limits the number of concurrent stream requests and port checks.
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) started: Instant,
-    /// This process stood still. What it finds in its queues has waited there for as long, and its sender may have gone
-    /// on elsewhere.
+    /// Set briefly after the process was paused. Queued requests have waited as long as the pause, and their senders
+    /// may have retried them on another node.
     pub(crate) stood_still: Lately,
-    /// Some member's clock is ahead: what was written before may have later stamps than what this node writes now.
+    /// Set while some member's clock is ahead. Earlier writes may then have later timestamps than new local writes.
     pub(crate) late_clock: Lately,
-    /// The scope of its tasks.
+    /// The scope of the gossip tasks.
     pub(crate) env: Env,
 }
 
-/// What a greeting brought.
+/// The result of a handshake with a member.
 #[derive(Debug, Clone)]
 pub(crate) struct Met {
-    /// Where the member's datagrams go.
+    /// The member's gossip address.
     pub(crate) gossip: SocketAddr,
-    /// How far its clock was ahead of this node's, in milliseconds.
+    /// Milliseconds by which the member's clock was ahead of the local clock.
     pub(crate) ahead_ms: i64,
-    /// The digest of its keyring.
+    /// The digest of the member's keyring.
     pub(crate) digest: u64,
-    /// The digest of this node's keyring when it greeted the member.
+    /// The digest of the local keyring when the handshake was sent.
     pub(crate) told: u64,
     pub(crate) at: Instant,
-    /// Whether it has certificates that this node lacks.
+    /// Whether certificates need to be exchanged again, because one is missing or the local one was renewed.
     pub(crate) lacking: bool,
 }
 
-/// What only the tasks of gossip need.
+/// The state that `Gossip::prepare` hands over to the gossip tasks.
 pub(crate) struct Prepared {
     parts: GossipParts,
     file: StateFile,
@@ -192,7 +195,7 @@ pub(crate) struct Prepared {
 }
 
 impl Gossip {
-    /// Reads what is on disk. Nothing is sent yet.
+    /// Loads the persisted state and creates the handle. Sends nothing and starts no tasks.
     pub(crate) fn prepare(
         views: &Arc<Views>,
         peers: &Arc<Peers>,
@@ -238,39 +241,41 @@ impl Gossip {
         Ok((Arc::new(gossip), Prepared { parts, file, kept, inbox }))
     }
 
-    /// Whether this process may speak as the member of its name: no other was there first.
+    /// Returns whether this process may act as the member: it passed the duplicate name check, and has not lost a name
+    /// conflict since.
     pub(crate) fn is_the_member(&self) -> bool {
         self.alone.is_cancelled() && !self.yielded.is_cancelled()
     }
 
-    /// Time on the clock of the state machine.
+    /// Returns the current time on the state machine's clock.
     pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Notes how late the task was woken.
+    /// Records a pause if the driver woke up much later than scheduled.
     fn woken_late(&self, late: Duration) {
         if late >= STOOD_STILL {
             self.stood_still.note(QUEUES_LAST);
         }
     }
 
-    /// Notes how far a member's clock is ahead.
+    /// Records a member's clock offset, and sets `late_clock` if that clock is significantly ahead.
     fn met_clock(&self, ahead_ms: i64) {
         if ahead_ms > CLOCKS_AGREE_MS {
             self.late_clock.note(CLOCKS_DOUBTED);
         }
     }
 
-    /// Hands something to the task that owns the state machine, and waits for room in its queue: for gossip's own
-    /// tasks. Without that task it is lost, as the node is ending.
+    /// Sends a command to the driver, waiting for queue capacity. Intended for gossip's own tasks. If the driver has
+    /// exited, the node is shutting down and the command is dropped.
     pub(crate) async fn order(&self, order: Order) {
         if self.orders.send(order).await.is_err() {
             tracing::debug!("gossip has ended");
         }
     }
 
-    /// Hands something over without waiting, for those who answer a request. Without room it is dropped and counted.
+    /// Sends a command to the driver without waiting. Intended for request handlers. If the queue is full, the command
+    /// is dropped and counted.
     pub(crate) fn tell(&self, order: Order) {
         match self.orders.try_send(order) {
             Ok(()) => {}
@@ -279,11 +284,11 @@ impl Gossip {
         }
     }
 
-    /// Asks the task that owns the state machine. `None` when it does not answer soon: it has not begun, has too much
-    /// to do, or is ending.
+    /// Sends a command to the driver and waits for its reply. Returns `None` if the driver does not reply in time
+    /// because it has not started, is overloaded or is shutting down.
     pub(crate) async fn ask<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
         let answer = async {
-            // Until then nobody reads the queue, and questions that nobody waits for any more would fill it.
+            // The queue is not read until the driver has started, so commands that have timed out would fill it.
             self.begun.cancelled().await;
             let (reply, answer) = oneshot::channel();
             self.order(order(reply)).await;
@@ -292,7 +297,7 @@ impl Gossip {
         tokio::time::timeout(limits::GOSSIP_ANSWER_PATIENCE, answer).await.ok().flatten()
     }
 
-    /// Tells the others that this node leaves, and gives them time to hear it.
+    /// Announces that this node is leaving, and waits up to `patience` for the announcement to spread.
     pub(crate) async fn leave(&self, patience: Duration) {
         if !self.begun.is_cancelled() {
             return;

@@ -1,9 +1,13 @@
-//! Whether another process runs under this node's name: looked for before this one tells anybody that it is there.
+//! Detects another process that is running under this node's name, before the node announces itself.
 //!
-//! The other members know where the one of this name was last. If somebody answers there who has run for longer, that
-//! one is the member, whatever either clock says, and this process ends without having taken anything from it. If
-//! nobody answers, it may be that only this process cannot reach it: then the others go on hearing from it. Two that
-//! begin while the cluster is split find out by their records, later: see [`crate::swim`].
+//! 1. Request the last known address for this name from a peer. There is no conflict if it is the local address.
+//! 2. Connect to that address. If the process there has a longer uptime, it is the legitimate member, regardless of
+//!    wall clocks. The local process then exits without having displaced it.
+//! 3. If nothing responds, the other process may be unreachable only from here. Poll the peers until they stop
+//!    reporting it as alive, and treat it as a conflict if they never do.
+//!
+//! Two processes that start during a network partition detect the conflict later, from each other's records. See
+//! [`crate::swim`].
 
 use std::time::Duration;
 
@@ -18,22 +22,22 @@ use crate::wire::blob;
 use crate::wire::gossip::MemberState;
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// How long members are waited for that are not connected yet.
+/// Time to wait for the first connections to peers.
 const CONNECTING: Duration = Duration::from_millis(300);
-/// Pause between looks whether one is.
+/// Polling interval while waiting for those connections.
 const LOOK: Duration = Duration::from_millis(5);
-/// Longest wait for an answer.
+/// Request timeout.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// By then the others have missed a process that has ended, on far links, too.
+/// Time within which peers detect that a process has exited, even over WAN links.
 const MISSED: Duration = Duration::from_secs(20);
-/// Pause between questions whether they have.
+/// Polling interval while waiting for peers to detect that exit.
 const ASK: Duration = Duration::from_millis(250);
 
-/// Where a process answers that was there first, if one does; `quic` is where this one is reached.
+/// Returns the address of an older process with this node's name, if there is one. `quic` is the local address.
 pub(super) async fn find(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> Option<String> {
     let known = last_address(gossip).await.filter(|known| known != quic)?;
     let why = match timeout(PATIENCE, uptime(gossip, &known)).await {
-        // Under another address it may be this very process.
+        // The address may be an alias of the local process, so the other uptime must be clearly longer.
         Ok(Ok(uptime)) => return (uptime > own.uptime() + PATIENCE).then_some(known),
         Ok(Err(why)) => why,
         Err(_) => "no answer".to_owned(),
@@ -50,14 +54,14 @@ pub(super) async fn find(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> Opt
     None
 }
 
-/// Whether another member still hears from a process of this name at an address.
+/// Returns whether a peer reports a member with this node's name as alive at `address`.
 async fn is_heard(gossip: &Gossip, address: &str) -> bool {
     let Some(Reply::Members(report)) = ask_any_member(gossip, &Request::Members).await else { return false };
     let member = report.members.iter().find(|member| member.name == gossip.name);
     member.is_some_and(|member| member.quic == address && member.state == MemberState::Alive)
 }
 
-/// Where the first of the members to answer takes this node to be.
+/// Returns this node's address according to the first peer that responds.
 async fn last_address(gossip: &Gossip) -> Option<String> {
     let began = Instant::now();
     loop {
@@ -71,7 +75,7 @@ async fn last_address(gossip: &Gossip) -> Option<String> {
     }
 }
 
-/// What the first of the connected members says that can answer.
+/// Sends a request to each connected peer in turn, and returns the first successful reply.
 async fn ask_any_member(gossip: &Gossip, request: &Request) -> Option<Reply> {
     for peer in gossip.peers.linked() {
         let answer = gossip.peers.request(peer, request.clone(), CallOptions::itself(PATIENCE)).await;
@@ -84,7 +88,7 @@ async fn ask_any_member(gossip: &Gossip, request: &Request) -> Option<Reply> {
     None
 }
 
-/// For how long the process of this name has run that answers at an address.
+/// Returns the uptime of the process with this node's name at `address`.
 async fn uptime(gossip: &Gossip, address: &str) -> Result<Duration, String> {
     let found = link::resolve(address).await.map_err(|error| error.to_string())?;
     let mut why = "its name stands for no address".to_owned();

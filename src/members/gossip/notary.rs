@@ -1,7 +1,7 @@
-//! Who signed which record: this node's signer, and the credentials of the others.
+//! Signs the local member's records, and verifies the records of peers against their certificates.
 //!
-//! Certificates do not fit datagrams. They travel by connections, and a record whose certificate has not come yet is
-//! refused for now and noted as lacking.
+//! Certificates are too large for datagrams, so they are exchanged in handshakes over QUIC. A record whose certificate
+//! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -19,22 +19,22 @@ use crate::wire::blob::Blob;
 
 type Fingerprint = [u8; 32];
 
-/// Signs and checks records.
+/// Signs and verifies member records with the nodes' TLS certificates.
 pub(crate) struct CertificateNotary {
     cluster: ClusterName,
     provider: Arc<CryptoProvider>,
     own: RwLock<Arc<Own>>,
     env: Env,
     state: Mutex<State>,
-    /// Records whose signature is wrong.
+    /// Counts records with an invalid signature.
     pub(crate) forged: Counter,
-    /// Records whose certificate had not come yet.
+    /// Counts records whose certificate had not arrived yet.
     pub(crate) unknown: Counter,
-    /// Credentials that were not believed.
+    /// Counts rejected credentials.
     pub(crate) refused: Counter,
 }
 
-/// What this node proves itself with, and whom it trusts.
+/// The local signing identity and the trusted CAs.
 struct Own {
     material: TlsMaterial,
     signer: RecordSigner,
@@ -49,9 +49,9 @@ impl Own {
 #[derive(Default)]
 struct State {
     vouched: BTreeMap<Fingerprint, (Vouched, Blob)>,
-    /// Certificates that records named and that are not here.
+    /// Fingerprints of the certificates that records referenced, but that have not arrived.
     lacking: BTreeSet<Fingerprint>,
-    /// Rises with each credential that comes.
+    /// Incremented whenever a credential is added.
     generation: u64,
 }
 
@@ -77,8 +77,8 @@ impl CertificateNotary {
         Ok(notary)
     }
 
-    /// Proves this node with other material from now on, and trusts what that trusts. Credentials that were checked
-    /// before stay.
+    /// Switches to a new certificate, private key and set of trusted CAs. Credentials that were already verified remain
+    /// valid.
     pub(crate) fn renew(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let own = Own::new(material, &self.cluster)?;
         *self.own.write().unwrap_or_else(PoisonError::into_inner) = own;
@@ -94,17 +94,17 @@ impl CertificateNotary {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This node's credential, encoded.
+    /// Returns the local node's encoded credential.
     pub(crate) fn own(&self) -> Blob {
         encode(self.mine().signer.credential())
     }
 
-    /// The key under which this node's records are signed.
+    /// Returns the public key that verifies the local node's records.
     pub(crate) fn public_key(&self) -> Vec<u8> {
         self.mine().signer.public_key().to_vec()
     }
 
-    /// This node's certificate, as its record names it.
+    /// Returns the summary of the local certificate that goes into the member record.
     pub(crate) fn certificate(&self) -> swim::Certificate {
         let mine = self.mine();
         let certificate = mine.material.certificate();
@@ -112,12 +112,12 @@ impl CertificateNotary {
         swim::Certificate { fingerprint: certificate.fingerprint, expires_s }
     }
 
-    /// The first second in which a certificate is valid, since the Unix epoch, if it is here.
+    /// Returns the start of a known certificate's validity period, in seconds since the Unix epoch.
     pub(crate) fn begins_s(&self, fingerprint: &Fingerprint) -> Option<i64> {
         self.lock().vouched.get(fingerprint).map(|(vouched, _)| vouched.certificate.not_before_ms / 1_000)
     }
 
-    /// Checks credentials and remembers those that hold.
+    /// Verifies credentials and caches the valid ones.
     pub(crate) fn learn(&self, credentials: &[Blob]) {
         let mine = self.mine();
         for encoded in credentials.iter().take(limits::CREDENTIALS_MAX) {
@@ -154,7 +154,7 @@ impl CertificateNotary {
         state.generation += 1;
     }
 
-    /// Forgets the certificates that are none of these, when there are many.
+    /// If the cache is more than half full, evicts all certificates except the local one and those in `used`.
     pub(crate) fn prune(&self, used: &BTreeSet<Fingerprint>) {
         let own = self.mine().material.certificate().fingerprint;
         let mut state = self.lock();
@@ -163,7 +163,7 @@ impl CertificateNotary {
         }
     }
 
-    /// Credentials by the fingerprints of their certificates, this node's own first; all of them on request.
+    /// Returns the local credential, followed by the `wanted` ones or, if `all` is set, by every cached credential.
     pub(crate) fn credentials(&self, wanted: &[Fingerprint], all: bool) -> Vec<Blob> {
         let mut found = vec![self.own()];
         let state = self.lock();
@@ -176,12 +176,12 @@ impl CertificateNotary {
         found
     }
 
-    /// Certificates that are still lacking.
+    /// Returns the fingerprints of missing certificates.
     pub(crate) fn lacking(&self) -> Vec<Fingerprint> {
         self.lock().lacking.iter().take(limits::CREDENTIALS_WANTED_MAX).copied().collect()
     }
 
-    /// Records named more certificates that are not here than this, and credentials that came, since the start.
+    /// Returns two counts since startup: records that referenced an unknown certificate, and credentials added.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.unknown.get(), self.lock().generation)
     }
@@ -202,7 +202,7 @@ impl swim::Notary for CertificateNotary {
         let Some((vouched, _)) = state.vouched.get(&print) else {
             self.unknown.one();
             if state.lacking.len() >= limits::CREDENTIALS_WANTED_MAX {
-                // What was invented never comes, and must not stand in the way of what will.
+                // Bogus fingerprints are never resolved. Clear the full set, so that they cannot crowd out real ones.
                 state.lacking.clear();
             }
             state.lacking.insert(print);
@@ -257,9 +257,9 @@ mod tests {
     fn a_node_cannot_speak_for_another_or_with_anothers_certificate() {
         let (one, two) = (notary("n1"), notary("n2"));
         two.learn(&[one.own()]);
-        // Its own certificate and key, and another name.
+        // The signer's own certificate and key, but another node's name.
         let named = Signed::new(record(&one, "n3"), &one).unwrap().to_bytes();
-        // Another's certificate and name, and its own key.
+        // Another node's certificate and name, but the signer's own key.
         let mut borrowed = record(&two, "n2");
         borrowed.key = one.public_key();
         let borrowed = Signed::new(borrowed, &one).unwrap().to_bytes();

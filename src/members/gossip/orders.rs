@@ -1,4 +1,4 @@
-//! What the other tasks of a node have the task of gossip do.
+//! Commands that other tasks send to the gossip driver.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,30 +14,30 @@ use crate::swim::Record;
 use crate::types::NodeId;
 
 pub(crate) enum Order {
-    /// Answer a peer's ping over a connection.
+    /// Answer a peer's stream ping.
     AnswerPing(Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    /// Answer a peer's synchronisation.
+    /// Answer a peer's sync request.
     AnswerSync(NodeId, Bytes, oneshot::Sender<Option<Vec<u8>>>),
-    /// The outcome of a ping over a connection.
+    /// Deliver the outcome of a stream ping.
     Pong(u32, Option<Bytes>),
-    /// The outcome of a synchronisation.
+    /// Deliver the outcome of a sync request.
     Synced(NodeId, Option<Bytes>),
-    /// Nobody listens at an address.
+    /// Report that a gossip port is closed.
     Closed(SocketAddr),
-    /// Addresses of members to begin with.
+    /// Replace the state machine's seed addresses.
     Seeds(Vec<SocketAddr>),
-    /// A connection showed which life of a node is the present one.
+    /// Set a node's current process ID, which was learned over an authenticated connection.
     Expect(NodeId, ProcessId),
-    /// The keyring or the credentials changed.
+    /// Apply a change to the keyring or the credentials.
     Learnt,
-    /// Change this member's record.
+    /// Modify the local member's record.
     Change(Box<dyn FnOnce(&mut Record) + Send>),
-    /// Prove this node with other certificates from now on.
+    /// Switch to a new certificate.
     Renew(Box<TlsMaterial>, oneshot::Sender<Result<(), TlsError>>),
-    /// Tell everything about the members.
+    /// Return a snapshot of the membership.
     Portrait(oneshot::Sender<Portrait>),
-    /// Tell which key seals.
+    /// Return the ID of the key in use for encryption.
     Seals(oneshot::Sender<Option<KeyId>>),
-    /// Leave; says until when to go on, on the clock of the state machine.
+    /// Leave the cluster, and return the time on the state machine's clock until which gossip should keep running.
     Leave(oneshot::Sender<Duration>),
 }

@@ -1,10 +1,10 @@
-//! The members as gossip has them at one moment.
+//! A snapshot of the membership state.
 
 use std::time::Duration;
 
 use crate::swim::{Counters, Record, Seen, Standing, Swim};
 
-/// The state machine's view at one moment.
+/// A snapshot of the state machine's view, taken at `now`.
 pub(crate) struct Portrait {
     pub(super) own: Record,
     pub(super) members: Vec<Seen>,
@@ -24,7 +24,7 @@ impl Portrait {
         }
     }
 
-    /// How many members are alive, this one among them.
+    /// Returns the number of alive members, including the local one.
     pub(super) fn alive(&self) -> usize {
         1 + self.members.iter().filter(|seen| seen.standing == Standing::Alive).count()
     }

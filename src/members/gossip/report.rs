@@ -1,4 +1,4 @@
-//! The members as this node sees them, for whoever asks.
+//! Membership reports for status requests and diagnostics.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use crate::types::{NodeId, NodeName};
 use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
 use crate::wire::rpc::ServeError;
 
-/// Another member as gossip has it.
+/// A summary of gossip's view of one peer.
 #[derive(Debug, Clone)]
 pub(crate) struct Sight {
     pub(crate) node: NodeId,
     pub(crate) state: MemberState,
-    /// For how many milliseconds it has been in that state.
+    /// Milliseconds since the peer entered `state`.
     pub(crate) since_ms: u64,
-    /// Probes in turn that it answered by detours only.
+    /// Number of consecutive probes that were answered only through a relay or a stream.
     pub(crate) detours: u32,
-    /// For how many milliseconds no datagram came from it.
+    /// Milliseconds since the peer's last datagram or state change, whichever is later.
     pub(crate) silent_ms: u64,
 }
 
-/// What gossip has of the others, and what this node tells them of itself.
+/// The local node's advertised addresses, and a summary of each peer.
 #[derive(Debug, Default)]
 pub(crate) struct Sights {
     pub(crate) quic: String,
@@ -33,7 +33,7 @@ pub(crate) struct Sights {
     pub(crate) others: Vec<Sight>,
 }
 
-/// The word for a state.
+/// Converts a liveness status to its wire representation.
 pub(crate) fn state_of(standing: Standing) -> MemberState {
     match standing {
         Standing::Alive => MemberState::Alive,
@@ -52,14 +52,15 @@ fn part_word(state: ClusterState) -> &'static str {
     }
 }
 
-/// The part of a node in owning data; of one without a role, what it says itself.
+/// Returns a node's data ownership phase according to the layout. For a node without a role, uses the phase that the
+/// node reported (`said`).
 pub(crate) fn part(layout: &Layout, name: &NodeName, said: ClusterState) -> ClusterState {
     let next = layout.next.as_ref().map(|next| next.placement.has(name));
     match (layout.current.has(name), next) {
         (true, None | Some(true)) => ClusterState::Active,
         (true, Some(false)) => ClusterState::Leaving,
         (false, Some(true)) => ClusterState::Joining,
-        // It was removed while it was away, and has not heard of it.
+        // The node was removed while it was offline, and does not know yet.
         (false, _) if said == ClusterState::Active => ClusterState::Removed,
         (false, _) => said,
     }
@@ -99,8 +100,8 @@ impl Gossip {
         })
     }
 
-    /// Everything about the members. Their part in owning data is what this node's layout says, whatever they have
-    /// heard.
+    /// Builds the full membership report. The ownership phases of peers come from the local layout, even if their own
+    /// records lag behind it.
     pub(crate) async fn report(&self) -> Result<MembersReport, ServeError> {
         let portrait = self.portrait().await?;
         let view = self.views.latest();
@@ -127,7 +128,7 @@ impl Gossip {
         })
     }
 
-    /// The others in short. `None` while gossip does not answer.
+    /// Returns a summary of each peer, or `None` if the driver does not respond.
     pub(crate) async fn sights(&self) -> Option<Sights> {
         let portrait = self.portrait().await.ok()?;
         let ago = |then: Duration| millis(portrait.now.saturating_sub(then));
@@ -136,7 +137,7 @@ impl Gossip {
             state: state_of(seen.standing),
             since_ms: ago(seen.since),
             detours: seen.detours,
-            // One that came back is given time.
+            // Count from the last state change at the earliest, so that a member that just returned is not silent.
             silent_ms: ago(seen.heard.map_or(seen.since, |heard| heard.max(seen.since))),
         };
 
@@ -144,7 +145,7 @@ impl Gossip {
         Some(Sights { quic: portrait.own.quic.clone(), gossip: portrait.own.gossip.to_string(), others })
     }
 
-    /// Alive and known members, for a line in the status.
+    /// Returns the numbers of alive and known members, formatted for the status output.
     pub(crate) async fn summary(&self) -> String {
         match self.portrait().await {
             Ok(portrait) => format!("{}/{} alive", portrait.alive(), portrait.members.len() + 1),

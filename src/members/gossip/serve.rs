@@ -1,4 +1,4 @@
-//! The door for what is asked of gossip over connections.
+//! Handlers for the gossip and keyring requests that arrive over QUIC connections.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport};
 use crate::wire::rpc::ServeError;
 
-/// How long all members together get to take over a keyring.
+/// Timeout for sending the keyring to a member.
 const SPREAD: Duration = Duration::from_secs(3);
 
-/// Answers another node.
+/// Handles a gossip request from another node.
 pub(crate) async fn serve(gossip: &Gossip, from: &NodeName, request: GossipRequest) -> Result<GossipReply, ServeError> {
     let node = ClusterHash::node_id(from);
     let ending = || ServeError::Unavailable("gossip does not answer now".to_owned());
@@ -38,7 +38,7 @@ pub(crate) async fn serve(gossip: &Gossip, from: &NodeName, request: GossipReque
     }
 }
 
-/// Carries out an administrator's order to the keyring.
+/// Executes an administrator's keyring command, and distributes the resulting keyring.
 pub(crate) async fn keys(gossip: &Gossip, order: KeyOrder) -> Result<KeysReport, ServeError> {
     let refused = |error: KeyringError| ServeError::Invalid(error.to_string());
     let subject = match order {
@@ -47,7 +47,7 @@ pub(crate) async fn keys(gossip: &Gossip, order: KeyOrder) -> Result<KeysReport,
         KeyOrder::Use { id, force } => {
             let id = KeyId(id);
             if gossip.keys.ring().key(id).is_none() {
-                // Says why: never heard of, or removed.
+                // This call fails with the precise error: the key is either unknown or removed.
                 gossip.keys.change(|ring| ring.use_key(id)).map_err(refused)?;
             }
 
@@ -81,7 +81,8 @@ fn not_everywhere(missed: &[NodeName]) -> String {
     )
 }
 
-/// Gives the keyring to all members that are up. Returns who has it, and who does not.
+/// Sends the keyring to all reachable members. Returns the members that confirmed having the same keyring, including
+/// the local node, and the members that did not.
 async fn spread(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
     let up: Vec<NodeId> = gossip.peers.in_contact();
     let digest = gossip.keys.digest();

@@ -1,4 +1,4 @@
-//! Counts of what came to the socket of gossip and was dropped, by kind.
+//! Counters for gossip traffic, including dropped datagrams by reason.
 
 use crate::meter::Counter;
 use crate::seal::Refused;
@@ -25,7 +25,7 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// A datagram was dropped.
+    /// Counts a dropped datagram.
     pub(crate) fn refused(&self, why: Refused) {
         let count = match why {
             Refused::Junk => &self.junk,
@@ -40,7 +40,7 @@ impl Tally {
         count.one();
     }
 
-    /// All counts by name.
+    /// Returns the name and value of every counter.
     pub(crate) fn list(&self) -> Vec<(&'static str, u64)> {
         let named = [
             ("datagrams_opened", &self.opened),

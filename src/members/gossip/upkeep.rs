@@ -1,5 +1,6 @@
-//! What keeps this member's record true and its keys safe: storage health from real operations and from a check of its
-//! own, the clock against the others', the first key of a cluster.
+//! Periodic gossip maintenance. It keeps the local record's ownership phase, storage health and clock offset up to
+//! date, saves the keyring, and generates a cluster's first key. Storage health comes from regular operations and from
+//! a periodic check.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -16,20 +17,21 @@ use crate::swim::{ClusterState, Record, StorageHealth};
 use crate::types::{NodeId, Zone};
 use crate::view::ClusterView;
 
-/// Time between checks that write and read.
+/// Interval between storage checks, and between checks for an empty keyring.
 const CHECK: Duration = Duration::from_secs(10);
-/// How long a storage must look better before it is said to be.
+/// Time for which an improvement in storage health must last before it is published.
 const CALM: Duration = Duration::from_secs(3);
-/// Changes of the clock's offset that are worth telling.
+/// Minimum change in the clock offset that is published.
 const CLOCK_STEP_MS: i32 = 100;
-/// How long the first of the founding members waits for a key of the others before it makes one.
+/// Time for which the first founding member waits to receive a key before it generates one.
 const FIRST_KEY: Duration = Duration::from_millis(400);
-/// How much longer each of the next waits.
+/// Additional delay for each subsequent founding member.
 const NEXT_KEY: Duration = Duration::from_millis(600);
-/// How many of them wait for different times, and how long one waits that is no founding member.
+/// Maximum rank for staggering that delay. Nodes that are not founding members use this rank.
 const KEY_RANKS: usize = 30;
 
-/// Makes a key if nobody else has one: the founding members in their order, so that usually only one does.
+/// Generates a gossip key whenever the keyring is empty. Founding members wait for staggered delays first, so that
+/// usually only one of them generates a key.
 pub(crate) async fn make_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
     loop {
         let view = gossip.views.latest();
@@ -51,16 +53,16 @@ pub(crate) async fn make_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
             gossip.order(Order::Learnt).await;
         }
 
-        // Two operators may remove the last two keys at the same time.
+        // Keep checking, because concurrent removals on two nodes can remove the last two keys.
         pause(CHECK).await;
     }
 }
 
-/// Looks after this member's record.
+/// Runs the loop that keeps the local record up to date.
 pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
     let mut checked = StorageHealth::Ok;
     let mut check_at = Instant::now() + CHECK;
-    // What the first record says may be outdated by now.
+    // Start with nothing marked as published, because the initial record may already be outdated.
     let mut told: Option<StorageHealth> = None;
     let mut better_since = None;
     let mut clock: Option<i32> = None;
@@ -108,7 +110,7 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
 
         let clocks = clocks(&gossip);
         clocks.iter().for_each(|ahead_ms| gossip.met_clock(*ahead_ms));
-        // Once it has met another.
+        // The offset is unknown until there has been a handshake with a connected peer.
         let offset = (!clocks.is_empty()).then(|| offset_among(clocks));
 
         let moved = match (clock, offset) {
@@ -126,13 +128,13 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
     }
 }
 
-/// What this member's record says of its part in owning data, and by which settings.
+/// The fields of the local record that derive from the layout and the settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Owns {
     state: ClusterState,
-    /// Zone and weight of its role, if it has one.
+    /// The zone and weight of the node's role, if it has one.
     role: Option<(Zone, u32)>,
-    /// Hash of the settings that must agree, which follows the copies of the layout.
+    /// The hash of the settings that must match on all nodes. It includes the layout's replication factors.
     config: u64,
 }
 
@@ -152,13 +154,13 @@ impl Owns {
     }
 }
 
-/// How far each connected member's clock is ahead of this node's.
+/// Returns how many milliseconds each connected member's clock is ahead of the local clock.
 fn clocks(gossip: &Gossip) -> Vec<i64> {
     gossip.met.lock().unwrap_or_else(PoisonError::into_inner).values().map(|met| met.ahead_ms).collect()
 }
 
-/// How far a clock is ahead of the median of itself and others, of which each is so far ahead of it. Its own counts
-/// like theirs: of three, two that agree are right.
+/// Returns how far the local clock is ahead of the median clock, given each peer's offset from the local clock. The
+/// local clock is part of the median, so among three nodes, two that agree outvote the third.
 fn offset_among(mut ahead: Vec<i64>) -> i32 {
     ahead.push(0);
     ahead.sort_unstable();

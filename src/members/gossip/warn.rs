@@ -1,5 +1,5 @@
-//! Warnings about what members say of themselves: settings that should agree, clocks, certificates, versions. Each is
-//! logged once until it changes. Nothing is done about any of it here.
+//! Warnings about peers' records: mismatched settings, clock skew, expiring certificates and different protocol
+//! versions. Each warning is logged once, until its condition changes. This module takes no corrective action.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::meter::quantity;
 use crate::swim::Record;
 use crate::types::NodeId;
 
-/// How long a change of settings may take to be known everywhere.
+/// Grace period for a settings change to reach all members.
 const TELLING: Duration = Duration::from_secs(10);
 
 /// A kind of warning.
@@ -23,19 +23,19 @@ enum Kind {
     Protocol,
 }
 
-/// The warnings that hold now.
+/// Tracks the active warnings, so that they are not repeated.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     given: BTreeMap<(NodeId, Kind), u64>,
-    /// Members whose settings are to be compared, and since when.
+    /// Members whose settings are still to be compared, with the start of their grace period.
     fresh: BTreeMap<NodeId, Duration>,
-    /// When the certificates of members should have been renewed, in seconds since the Unix epoch.
+    /// The time by which each member's certificate should be renewed, in seconds since the Unix epoch.
     renewed_by: BTreeMap<NodeId, i64>,
 }
 
 impl Warnings {
-    /// Compares a member's record with this node's own; settings wait for [`Warnings::ripen`]. Its certificate is valid
-    /// since `begins_s` and waits for [`Warnings::renewals`]. Returns how many new warnings were given.
+    /// Checks a peer's clock offset and protocol version. Also schedules its settings for [`Warnings::ripen`], and its
+    /// certificate, which is valid from `begins_s`, for [`Warnings::renewals`]. Returns the number of new warnings.
     pub(crate) fn check_record(
         &mut self,
         now: Duration,
@@ -77,8 +77,8 @@ impl Warnings {
         given
     }
 
-    /// Warns of settings that still differ a while after they were told. `record` gives what a member says of itself
-    /// now. Returns how many new warnings were given.
+    /// Warns about settings that still differ after the grace period. `record` looks up a member's current record.
+    /// Returns the number of new warnings.
     pub(crate) fn ripen(
         &mut self,
         now: Duration,
@@ -103,8 +103,8 @@ impl Warnings {
         given
     }
 
-    /// Warns of certificates that should have been renewed; `record` gives what a member says of itself now. Returns
-    /// how many new warnings were given.
+    /// Warns about certificates that are overdue for renewal. `record` looks up a member's current record. Returns the
+    /// number of new warnings.
     pub(crate) fn renewals(&mut self, wall_ms: u64, record: impl Fn(NodeId) -> Option<Arc<Record>>) -> usize {
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
         let late: Vec<NodeId> = self.renewed_by.extract_if(.., |_, by| now_s > *by).map(|(node, _)| node).collect();
