@@ -1,4 +1,4 @@
-//! Who is let in: handshakes of peers that connect, bounded in number, and a note in the log for each that fails.
+//! The accept loop: limits incoming connections and handshakes, and counts and logs failed handshakes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ use crate::net::serve::Handler;
 use crate::net::serve::Serving;
 use crate::net::serve::Site;
 
-/// What all accepted connections of an endpoint share.
+/// Admission state shared by all incoming connections of an endpoint.
 struct Door {
     connections: Gauge,
     handshakes: Gauge,
@@ -33,15 +33,15 @@ struct Door {
     counters: Arc<NetCounters>,
 }
 
-/// Where the connections come from that an endpoint serves.
+/// The sources of the connections that an endpoint serves.
 pub(crate) struct Arrivals {
     pub(crate) endpoint: quinn::Endpoint,
-    /// Those that this side has made, and on which the other side asks, too.
+    /// Outgoing duplex connections, on which the peer also sends requests.
     pub(crate) made: mpsc::Receiver<Duplex>,
     pub(crate) offers: Arc<Offers>,
 }
 
-/// Accepts connections until the site stops.
+/// Accepts and serves connections until the site's scope stops.
 pub(crate) async fn accept(Arrivals { endpoint, mut made, offers }: Arrivals, handler: impl Handler, site: Site) {
     let door = Arc::new(Door {
         connections: Gauge::default(),
@@ -64,7 +64,8 @@ pub(crate) async fn accept(Arrivals { endpoint, mut made, offers }: Arrivals, ha
         let Some(incoming) = incoming else { return };
 
         if door.handshakes.get() >= limits::HANDSHAKES_UNPROVEN_MAX && incoming.may_retry() {
-            // Many at once may be forged: those who ask must first show that they receive at their address.
+            // A burst of handshakes may have spoofed source addresses, so require address validation (QUIC Retry)
+            // first.
             drop(incoming.retry());
             continue;
         }
@@ -117,8 +118,8 @@ impl Door {
     }
 }
 
-/// Refused peers that were logged already. One line for each address and reason is enough: a peer that is refused
-/// comes back every few seconds.
+/// Deduplicates log messages about rejected peers. A rejected peer retries every few seconds, so each combination of
+/// address and reason is logged only once.
 struct Refusals {
     logged: Mutex<BTreeSet<(IpAddr, HandshakeFailure)>>,
     counters: Arc<NetCounters>,
@@ -131,7 +132,7 @@ impl Refusals {
 
     fn note(&self, address: SocketAddr, kind: HandshakeFailure, reason: &str) {
         self.counters.handshake_failed(kind);
-        // A path that broke, or is just there again, refuses nobody.
+        // These failures come from a path that broke or has just recovered. They are not rejections.
         if matches!(kind, HandshakeFailure::Timeout | HandshakeFailure::Other) {
             tracing::debug!(%address, kind = kind.label(), reason, "a handshake came to nothing");
             return;

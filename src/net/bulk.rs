@@ -1,4 +1,4 @@
-//! Writing a single large frame on a stream of its own, at lower priority than the lanes.
+//! Sends a single large frame on its own stream, at lower priority than the lanes.
 
 use std::time::Duration;
 
@@ -11,22 +11,23 @@ use crate::limits;
 use crate::net::lane::WriteFailed;
 use crate::net::lane::write_chunk;
 
-/// Below the lanes, which have QUIC's default of 0.
+/// Lower than the priority of lanes, which use the default of 0.
 const PRIORITY: i32 = -1;
 
-/// Waits for a share of the connection's send window, which large frames must not fill: lanes need the rest of it.
+/// Reserves a share of the connection's send window. Large frames must not fill the window, or they would block the
+/// lanes.
 pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<SemaphorePermit<'_>> {
     let share = u32::try_from(bytes.min(limits::FRAME_MAX)).unwrap_or(u32::MAX);
-    // Fails only when the semaphore is closed, which nobody does.
+    // The semaphore is never closed, so this cannot fail.
     window.acquire_many(share).await.ok()
 }
 
-/// Writes the parts and ends the stream. When it is dropped or fails half way the stream is reset, and the peer
-/// discards what it has.
+/// Writes the parts and finishes the stream. If the future is dropped or fails midway, the stream is reset and the peer
+/// discards the partial frame.
 pub(crate) async fn send(stream: SendStream, parts: [Bytes; 2], patience: Duration) -> Result<Sent, WriteFailed> {
     let mut sent = Sent(Some(stream));
     if let Some(stream) = sent.0.as_mut() {
-        // Fails only for a stream that is closed, and then the write says so.
+        // Fails only if the stream is closed, which the write below reports.
         drop(stream.set_priority(PRIORITY));
         for part in parts {
             write_chunk(stream, part, patience).await?;
@@ -36,11 +37,11 @@ pub(crate) async fn send(stream: SendStream, parts: [Bytes; 2], patience: Durati
     Ok(sent)
 }
 
-/// A frame on its way. What has not gone out yet stays where it is when this is dropped: nobody waits for it any more.
+/// A frame in flight. Dropping this guard resets the stream, which discards unsent data that is no longer needed.
 pub(crate) struct Sent(Option<SendStream>);
 
 impl Sent {
-    /// Lets it go out whole.
+    /// Disarms the guard, so that the whole frame is delivered.
     pub(crate) fn leave(mut self) -> Option<SendStream> {
         self.0.take()
     }
@@ -49,7 +50,7 @@ impl Sent {
 impl Drop for Sent {
     fn drop(&mut self) {
         if let Some(mut stream) = self.0.take() {
-            // Fails only when the stream is over already.
+            // Fails only if the stream is already closed.
             drop(stream.reset(quinn::VarInt::from_u32(0)));
         }
     }

@@ -1,8 +1,7 @@
-//! Which connections and lanes there are, with whom and in which direction: counted when somebody asks, so that nothing
-//! of it is on the way of a frame.
+//! Connection and lane counts by peer and direction. They are computed on demand, so they add no cost per frame.
 //!
-//! Nodes are told apart by name, of which there are as many as members; clients and administrators, of which there may
-//! be thousands, are taken together.
+//! Nodes are counted by name, since the cluster size bounds their number. Clients and administrators, of which there
+//! may be thousands, are aggregated.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,17 +13,17 @@ use std::sync::Weak;
 use crate::limits;
 use crate::net::identity::Identity;
 
-/// Which side asks on a connection. Where both do, it counts once for each.
+/// The direction of requests on a connection. A duplex connection counts once in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
-    /// The other side.
+    /// The peer sends the requests.
     In,
-    /// This side.
+    /// This process sends the requests.
     Out,
 }
 
 impl Direction {
-    /// A label for metrics.
+    /// Returns the metric label.
     pub fn label(self) -> &'static str {
         match self {
             Self::In => "in",
@@ -33,26 +32,27 @@ impl Direction {
     }
 }
 
-/// What is known as clients.
+/// Peer label for all clients and administrators.
 const CLIENTS: &str = "clients";
-/// Nodes beyond those that are told apart.
+/// Peer label for nodes beyond the limit on distinct names.
 const OTHERS: &str = "other nodes";
 
-/// What a lane says of itself.
+/// The state that a lane reports to the census.
 pub(crate) trait Counted: Send + Sync {
-    /// Whether it can be written to.
+    /// Returns whether the lane accepts frames.
     fn is_open(&self) -> bool;
 
-    /// Bytes that wait to be written.
+    /// Returns the number of bytes waiting to be written.
     fn queued(&self) -> usize;
 }
 
-/// The connections with one party, in one direction: each holds one of these.
+/// The census entry for one peer label and direction. Each connection holds a reference to it, so the reference count
+/// gives the number of connections.
 #[derive(Default)]
 pub(crate) struct Party(Mutex<Vec<Weak<dyn Counted>>>);
 
 impl Party {
-    /// A lane was opened.
+    /// Registers a newly opened lane.
     pub(crate) fn opened(&self, lane: &Arc<impl Counted + 'static>) {
         let mut lanes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lanes.retain(|lane| lane.strong_count() > 0);
@@ -70,26 +70,26 @@ impl fmt::Debug for Party {
     }
 }
 
-/// How much there is with one party, in one direction.
+/// Connection statistics for one peer label and direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartyCount {
-    /// Which side asks on the connections.
+    /// The direction of requests on these connections.
     pub direction: Direction,
-    /// A node's name, or `clients`.
+    /// A node name, `clients`, or `other nodes`.
     pub peer: String,
     pub connections: usize,
-    /// Lanes on them that are open.
+    /// Number of open lanes on these connections.
     pub lanes: usize,
-    /// Bytes of frames that wait to be written to these lanes.
+    /// Bytes waiting to be written to their lanes.
     pub queued_bytes: usize,
 }
 
-/// All connections of an endpoint.
+/// Tracks all connections of an endpoint.
 #[derive(Debug, Default)]
 pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<Party>>>);
 
 impl Census {
-    /// Counts a connection for as long as it holds the result.
+    /// Registers a connection, which is counted for as long as it holds the result.
     pub(crate) fn join(&self, direction: Direction, peer: &Identity) -> Arc<Party> {
         let mut parties = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         parties.retain(|_, party| Arc::strong_count(party) > 1);
@@ -101,7 +101,7 @@ impl Census {
         parties.entry((direction, name.to_owned())).or_default().clone()
     }
 
-    /// How much there is now.
+    /// Returns the current counts.
     pub fn read(&self) -> Vec<PartyCount> {
         let parties = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = |((direction, peer), party): (&(Direction, String), &Arc<Party>)| {
@@ -109,7 +109,7 @@ impl Census {
             PartyCount {
                 direction: *direction,
                 peer: peer.clone(),
-                // All but the one that is kept here.
+                // Exclude the map's own reference.
                 connections: Arc::strong_count(party) - 1,
                 lanes: lanes.iter().filter(|lane| lane.is_open()).count(),
                 queued_bytes: lanes.iter().map(|lane| lane.queued()).sum(),

@@ -1,25 +1,27 @@
-//! The certificates that stand between a process and its authority, with the end of each. One of them ending is as bad
-//! as the process's own doing so.
+//! The certificate chain from a process to its CA, with validity periods. The expiry of any certificate in the chain
+//! has the same effect as the expiry of the process's own certificate.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// One certificate of a chain.
+/// One certificate in a chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChainLink {
-    /// Whose it is, as a distinguished name.
+    /// The subject's distinguished name.
     pub subject: String,
-    /// Whether it is the process's own.
+    /// Whether this is the process's own (leaf) certificate.
     pub own: bool,
-    /// The first second of its validity, since the Unix epoch.
+    /// Start of the validity period, in seconds since the Unix epoch.
     pub begins_s: i64,
-    /// The last second of its validity, since the Unix epoch.
+    /// Last second of the validity period, in seconds since the Unix epoch.
     pub ends_s: i64,
 }
 
-/// The certificates that a process shows, its own first, and the one of the authority that signed the last of them. A
-/// file of authorities may hold others, which have ended or are to come. Those that cannot be read are left out: nobody
-/// accepts them.
+/// Returns the certificates that a process presents, leaf first, followed by the CA certificate that signed the last
+/// one.
+///
+/// Other certificates in the CA file, which may be expired or not yet valid, are ignored. Certificates that cannot be
+/// parsed are skipped, since no peer would accept them.
 pub(crate) fn read(shown: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> Vec<ChainLink> {
     let parsed = |der: &'_ CertificateDer<'_>| Some((names(der)?, dates(der)?));
     let mut chain = Vec::new();
@@ -30,7 +32,7 @@ pub(crate) fn read(shown: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -
     }
 
     let is_signer = |((subject, _), _): &((String, String), (i64, i64))| Some(subject) == signer.as_ref();
-    // Of two issues of one authority, the later one still stands when the other has ended.
+    // If the CA certificate was reissued, use the one that expires last, since it keeps the chain valid.
     let root = roots.iter().filter_map(parsed).filter(is_signer).max_by_key(|(_, (_, ends_s))| *ends_s);
     chain.extend(root.map(|((subject, _), (begins_s, ends_s))| ChainLink { subject, own: false, begins_s, ends_s }));
     chain

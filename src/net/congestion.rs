@@ -1,10 +1,14 @@
-//! How much may be under way on a connection: Cubic, which is told of a loss only where the path shows signs of being
-//! full.
+//! Congestion control: Cubic, modified to ignore packet loss when the path shows no sign of congestion.
 //!
-//! A full path makes packets wait before it loses some. Radio links and long lines lose packets while nothing waits;
-//! Cubic would answer each with less, and at 50 ms and 3 % be left with a handful of packets a round trip. Where losses
-//! become many, or a whole period was lost, it is told in any case; else a far path keeps at least the window that a
-//! new connection has. It decides nothing about what is sent again: that is QUIC's.
+//! A congested path queues packets before it drops them. Wireless and long-distance links also lose packets without
+//! queueing. Cubic would shrink its window on each such loss, and at 50 ms RTT and 3% loss would send only a handful of
+//! packets per round trip.
+//!
+//! A loss is therefore hidden from Cubic if the path is *far* (has high latency), the RTT shows no queueing delay, and
+//! the loss rate is moderate. Persistent congestion and ECN marks are always reported. A far path also keeps at least
+//! the initial window, unless it suffers heavy loss or persistent congestion.
+//!
+//! Retransmission is unaffected and remains QUIC's responsibility.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -21,24 +25,25 @@ use quinn_proto::RttEstimator;
 use crate::limits;
 use crate::net::policer::Policer;
 
-/// A round trip longer than the shortest by this share of it, and by the slack, is one with a queue.
+/// The path is queueing if the RTT exceeds its minimum by more than `1 / QUEUE_SHARE` of the minimum plus
+/// `QUEUE_SLACK`.
 const QUEUE_SHARE: u32 = 4;
-/// What processes and their schedulers add to a round trip without a queue.
+/// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
-/// The round trip from which on a path is far. On shorter ones Cubic is told of every loss: it has made up for it
-/// before anybody notices.
+/// RTT at or above which a path is far. On shorter paths Cubic sees every loss, because it recovers too quickly for the
+/// loss to matter.
 const FAR: Duration = Duration::from_millis(5);
-/// The shortest round trip is that of so long at least, and of twice as long at most: paths change.
+/// Paths change, so the minimum RTT covers only the last one to two periods of this length.
 const PERIOD: Duration = Duration::from_secs(10);
-/// How many bytes in a thousand may be lost without a sign of a queue.
+/// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
 const LOST_MAX: u64 = 100;
-/// Bytes over which losses are counted: older ones count half.
+/// Window for the loss rate, in bytes. Both counts are halved when their sum exceeds it.
 const COUNTED: u64 = 256 * 1_024;
 
-/// Whether a connection's path is far: by its shortest round trip, since busy processes at its ends lengthen all
-/// others.
+/// Returns whether a connection's path has high latency. This uses the minimum RTT, because busy processes at either
+/// end inflate the other samples.
 pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
-    // The controller is told of a round trip only with the next.
+    // Check quinn's estimate first, because the controller sees an updated RTT only with the next acknowledgement.
     if connection.rtt() < FAR {
         return false;
     }
@@ -46,7 +51,7 @@ pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     path.is_ok_and(|path| path.signs.quickest().is_some_and(|trip| trip >= FAR))
 }
 
-/// Makes the controllers of one endpoint.
+/// Creates the congestion controllers of one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct TolerantConfig(Arc<CubicConfig>);
 
@@ -65,18 +70,18 @@ impl ControllerFactory for TolerantConfig {
     }
 }
 
-/// What the path shows of itself.
+/// RTT and loss measurements of a path.
 #[derive(Debug, Clone)]
 struct Signs {
-    /// The shortest round trips of this period and of the one before.
+    /// Minimum smoothed RTT in the current and the previous period.
     shortest: [Duration; 2],
-    /// The same, of single packets, too. Busy processes lengthen most of them, but never all.
+    /// Like `shortest`, but including the RTTs of individual packets. Busy processes inflate most samples, but not all.
     quickest: [Duration; 2],
     since: Instant,
     is_far: bool,
-    /// Whether packets wait somewhere on the path, by the last acknowledgement.
+    /// Whether the RTT at the last acknowledgement indicated queueing.
     has_queue: bool,
-    /// Whether nothing arrived in a whole period that is known to be lost.
+    /// Whether persistent congestion was reported and nothing has been acknowledged since.
     is_silent: bool,
     arrived: u64,
     lost: u64,
@@ -96,11 +101,11 @@ impl Signs {
         }
     }
 
-    /// An acknowledgement came, for so many bytes that were sent then; round trips usually take so long.
+    /// Records an acknowledgement of `bytes` bytes that were sent at `sent`. `trip` is the smoothed RTT.
     fn arrived(&mut self, now: Instant, sent: Instant, trip: Duration, bytes: u64) {
         let age = now.saturating_duration_since(self.since);
         if age > PERIOD {
-            // After a silence, what was known is too old.
+            // After a long silence, the previous minimum is stale and is discarded.
             let before = |of: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { of[0] };
             self.shortest = [Duration::MAX, before(self.shortest)];
             self.quickest = [Duration::MAX, before(self.quickest)];
@@ -117,7 +122,7 @@ impl Signs {
         self.count(bytes, 0);
     }
 
-    /// The quickest round trip of late, once there was one.
+    /// Returns the recent minimum RTT, or `None` before the first sample.
     fn quickest(&self) -> Option<Duration> {
         self.quickest.into_iter().min().filter(|trip| *trip < Duration::MAX)
     }
@@ -129,7 +134,7 @@ impl Signs {
         }
     }
 
-    /// Whether a loss on this path is no sign of a queue that is full.
+    /// Returns whether a loss on this path should be treated as unrelated to congestion.
     fn excuse(&self) -> bool {
         self.is_far && !self.has_queue && !self.loses_much()
     }
@@ -138,13 +143,13 @@ impl Signs {
         self.lost * 1_000 > (self.arrived + self.lost) * LOST_MAX
     }
 
-    /// What may be under way at least.
+    /// Returns the lower bound of the congestion window.
     fn floor(&self) -> u64 {
         if self.is_far && !self.is_silent && !self.loses_much() { limits::INITIAL_WINDOW } else { 0 }
     }
 }
 
-/// The controller of one path.
+/// The loss-tolerant congestion controller of one path.
 #[derive(Debug, Clone)]
 struct Tolerant {
     cubic: Cubic,
@@ -154,7 +159,8 @@ struct Tolerant {
 }
 
 impl Tolerant {
-    /// A window without room for a packet lets nothing out, and so no acknowledgement would ever lift it.
+    /// Returns the upper bound of the congestion window, which is at least two packets. A window smaller than a packet
+    /// would block all sending, and no acknowledgement would ever arrive to raise it.
     fn ceiling(&self) -> u64 {
         self.policer.ceiling().max(2 * u64::from(self.mtu))
     }
@@ -164,7 +170,7 @@ impl Controller for Tolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.signs.arrived(now, sent, rtt.get(), bytes);
         self.policer.arrived(now, rtt.get(), bytes, !app_limited && self.signs.is_far && !self.signs.has_queue);
-        // Under a ceiling Cubic learns nothing of how much more the path would take.
+        // While the ceiling limits sending, acknowledgements say nothing about spare capacity, so Cubic must not grow.
         let is_held_back = self.cubic.window() >= self.ceiling();
         self.cubic.on_ack(now, sent, bytes, app_limited || is_held_back, rtt);
     }
@@ -173,7 +179,7 @@ impl Controller for Tolerant {
         self.signs.count(0, lost_bytes);
         self.policer.lost(sent, lost_bytes);
         self.signs.is_silent |= is_persistent;
-        // An event without lost bytes is a router's own word that its queue grows.
+        // An event without lost bytes is an ECN mark: a router reports that its queue is growing.
         if is_persistent || lost_bytes == 0 || !self.signs.excuse() {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
@@ -214,12 +220,12 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const PACKET: u64 = 1_200;
 
-    /// An acknowledgement comes, for a packet that was sent a round trip ago.
+    /// Simulates the acknowledgement of a packet that was sent one round trip ago.
     fn arrived(path: &mut Tolerant, now: Instant, trip: Duration) {
         path.signs.arrived(now, now.checked_sub(trip).unwrap(), trip, PACKET);
     }
 
-    /// A path over which packets have come for a while, one a millisecond.
+    /// Returns a controller that has seen one acknowledgement per millisecond for a second, and the current time.
     fn path(trip: Duration) -> (Tolerant, Instant) {
         let mut now = tokio::time::Instant::now().into_std();
         let cubic = Cubic::new(TolerantConfig::default().0, now, 1_200);
@@ -231,7 +237,7 @@ mod tests {
         (path, now)
     }
 
-    /// The window after a loss.
+    /// Reports one lost packet and returns the resulting window.
     fn after_loss(path: &mut Tolerant, now: Instant) -> u64 {
         path.on_congestion_event(now, now, false, PACKET);
         path.window()

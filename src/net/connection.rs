@@ -1,7 +1,14 @@
-//! The asking side of one connection: requests go out on lanes, replies come back to whoever waits.
+//! The requesting side of a connection: sends requests and routes each reply to the waiting caller.
 //!
-//! It does not reconnect (see [`crate::net::pool`]). Bodies too large for a lane travel on streams of their own at
-//! lower priority, so that they never stand in the way of small ones.
+//! 1. The caller picks a lane and registers a request ID in `Pending`.
+//! 2. The request is encoded directly into the lane's buffer, which the lane's writer task flushes in batches.
+//! 3. The lane's reader task matches replies to callers by ID. A reply that is too large for the lane arrives on a
+//!    unidirectional stream instead.
+//!
+//! A request that is too large for a lane gets its own bidirectional stream, which also carries the reply. Such streams
+//! have a lower priority, so large bodies never block small ones.
+//!
+//! A connection does not reconnect (see [`crate::net::pool`]).
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -48,11 +55,13 @@ use crate::net::peer::Peer;
 use crate::net::pending::Pending;
 use crate::net::transit;
 
-/// What is sent to have a peer acknowledge something; nobody reads it.
+/// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
 const SIGN_OF_LIFE: &[u8] = &[0];
 
-/// One connection to a node, for asking it. Clones share it. When the last is dropped it is closed; if the node asks on
-/// it, too, once that is answered.
+/// A connection for sending requests to a node. Clones share the connection.
+///
+/// Dropping the last clone closes the connection. If the node also sends requests on it, those in flight are answered
+/// first.
 #[derive(Clone)]
 pub struct Connection(Arc<Handle>);
 
@@ -66,59 +75,59 @@ struct Handle {
     shared: Arc<Shared>,
     lanes: Vec<OnceCell<Arc<Lane>>>,
     next_lane: AtomicUsize,
-    /// Whether all lanes are used only while the path is a far one.
+    /// Whether to use all lanes only while the path has high latency, and a single lane otherwise.
     by_distance: bool,
     is_far: AtomicBool,
-    /// How often the peer may still be asked for nothing; 0 once it can tell how late a request is.
+    /// Number of calibration requests that may still be sent. Zero once the peer can measure request delays.
     calibrations: AtomicUsize,
-    /// Held by whoever does: requests that come together need it done once.
+    /// Held during calibration, so that concurrent requests calibrate only once.
     calibrating: tokio::sync::Mutex<()>,
     env: Env,
     _open: Arc<Established>,
     _serving: Option<StopOnDrop>,
 }
 
-/// Lanes of a far path, where a lost packet would hold up all requests of its lane for a round trip. On near ones that
-/// is short, and one lane, whose requests share packets, is cheapest.
+/// Number of lanes on a high-latency path, where a lost packet blocks every request on its lane for a round trip. On a
+/// low-latency path that stall is short, and a single lane is cheapest because its requests share packets.
 const LANES_FAR: usize = 16;
-/// Requests after which the length of the path is looked at again.
+/// Number of requests between checks of the path's latency.
 const LOOK_EVERY: usize = 64;
-/// A peer that is always slow to answer is asked so often. It has the quickest of these to measure by then.
+/// Maximum number of calibration requests. If the peer answers all of them slowly, it uses the fastest as its baseline.
 const CALIBRATIONS: usize = 5;
-/// Time to read replies that have arrived.
+/// Grace period for reading large replies that have already arrived when the last lane ends.
 const READING_LAST: Duration = Duration::from_millis(20);
 
-/// What the connection's tasks hold.
+/// State shared by the connection's tasks.
 pub(crate) struct Shared {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     pending: Pending,
     bulk: Semaphore,
-    /// Lanes that the peer has not ended.
+    /// Number of lanes that the peer has not finished.
     lanes_open: AtomicUsize,
-    /// Requests in bulk that wait for their reply.
+    /// Number of bulk requests awaiting a reply.
     bulk_pending: AtomicUsize,
     silence: Silence,
-    /// Notified when somebody begins to care whether the peer is there.
+    /// Wakes the keepalive task when a request starts or the peer becomes suspect.
     wakeup: Arc<Wakeup>,
     answered: AtomicBool,
     counters: Arc<NetCounters>,
-    /// Counts it among the connections with its peer.
+    /// Census entry that counts this connection under its peer.
     party: Arc<Party>,
     patience: Duration,
 }
 
-/// What a connection is made from.
+/// Parameters for creating a connection.
 pub(crate) struct ConnectionParts {
     pub(crate) established: Arc<Established>,
-    /// What serves the peer on it, if that asks, too.
+    /// The scope that serves the peer's requests, if the connection is duplex.
     pub(crate) serving: Option<Env>,
-    /// How many, or 0 for as many as the path's length suggests.
+    /// Number of lanes, or 0 to choose according to the path's latency.
     pub(crate) lanes: usize,
     pub(crate) counters: Arc<NetCounters>,
-    /// How long a peer that ends its lanes may take to close the connection.
+    /// Time allowed for the peer to close the connection after it finishes a lane.
     pub(crate) patience: Duration,
-    /// Of the keepalive that it is watched by.
+    /// Wakes the keepalive task that monitors the connection.
     pub(crate) wakeup: Arc<Wakeup>,
     pub(crate) env: Env,
 }
@@ -164,16 +173,19 @@ impl Connection {
         }))
     }
 
-    /// Sends a request, whose body `encode` appends to the buffer it is given, and waits for the reply's body.
-    /// Cancel-safe: when dropped before the request went out, it never goes out; afterwards the reply is discarded.
+    /// Sends a request and returns the body of the reply. `encode` appends the request body to the given buffer.
+    ///
+    /// Cancel-safe: if the future is dropped before the request is queued, the request is never sent. If it is dropped
+    /// later, the reply is discarded.
     ///
     /// # Errors
-    /// See [`NetError`]; after `timeout` (at most [`limits::DEADLINE_MAX`]) it is `NotSent` or `Unanswered`.
+    /// See [`NetError`]. When `timeout` (capped at [`limits::DEADLINE_MAX`]) expires, returns `NotSent` or
+    /// `Unanswered`.
     pub async fn request(&self, timeout: Duration, encode: impl FnOnce(&mut BytesMut)) -> Result<Bytes, NetError> {
         self.request_until(Instant::now() + timeout.min(limits::DEADLINE_MAX), encode).await
     }
 
-    /// Like [`Connection::request`] for a deadline that is known already, at most [`limits::DEADLINE_MAX`] from now.
+    /// Like [`Connection::request`], with an absolute deadline at most [`limits::DEADLINE_MAX`] from now.
     ///
     /// # Errors
     /// See [`Connection::request`].
@@ -197,7 +209,8 @@ impl Connection {
             Placed::Lane => {}
             Placed::Bulk(body) => {
                 drop(ticket);
-                // Boxed, as what opens a lane: most requests need no room for it.
+                // Boxed, like the future that opens a lane, so that this rare path does not enlarge every request's
+                // future.
                 return Box::pin(self.ask_in_bulk(Bytes::from_static(&[frame::BULK]), body, deadline)).await;
             }
             Placed::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
@@ -212,8 +225,10 @@ impl Connection {
         }
     }
 
-    /// Sees to it that the peer can tell how late requests are: unless the handshake was prompt, it is sent a request
-    /// of no consequence, which `encode` writes, until one is. See [`transit`].
+    /// Ensures that the peer has a baseline for measuring request delays. See [`transit`].
+    ///
+    /// A prompt handshake already provides the baseline. Otherwise this sends the no-op request written by `encode`
+    /// until one exchange is prompt, at most `CALIBRATIONS` times per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
         let left = &self.0.calibrations;
         if left.load(Ordering::Relaxed) == 0 {
@@ -223,10 +238,11 @@ impl Connection {
         let turn = timeout_at(deadline, self.0.calibrating.lock()).await;
         let _turn = turn.map_err(|_| self.0.shared.not_sent("no answer came before the deadline"))?;
         while left.load(Ordering::Relaxed) > 0 {
-            // Counted before the answer: askers with little patience would never get to the end otherwise.
+            // Count the attempt before the reply arrives. Otherwise callers with short timeouts would never finish
+            // calibrating.
             left.fetch_sub(1, Ordering::Relaxed);
             let sent = Instant::now();
-            // Whatever became of this one, the caller's own request is not sent yet.
+            // Whatever happens to the calibration request, the caller's own request has not been sent yet.
             self.request_until(deadline, &encode).await.map_err(NetError::before_sending)?;
 
             if transit::is_prompt(sent.elapsed(), self.peer().rtt()) {
@@ -236,7 +252,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Like [`Connection::request`] for a body that exists already; a large one is not copied.
+    /// Like [`Connection::request`], for a body that is already encoded. A large body is not copied.
     ///
     /// # Errors
     /// See [`Connection::request`].
@@ -247,8 +263,8 @@ impl Connection {
         self.request_in_bulk(timeout, body).await
     }
 
-    /// Like [`Connection::request_bytes`], but on a stream of its own and at lower priority however small the body is,
-    /// and the reply, too; both are packed where the path is a far one.
+    /// Like [`Connection::request_bytes`], but the request and its reply use a separate low-priority stream regardless
+    /// of their size. Both are compressed on high-latency paths.
     ///
     /// # Errors
     /// See [`Connection::request`].
@@ -257,7 +273,7 @@ impl Connection {
         self.request_aside(timeout, body, is_far).await
     }
 
-    /// The same, packed or not.
+    /// Like `request_in_bulk`, but the caller decides whether to compress.
     pub(crate) async fn request_aside(
         &self,
         timeout: Duration,
@@ -269,7 +285,7 @@ impl Connection {
         }
 
         let deadline = Instant::now() + timeout.min(limits::DEADLINE_MAX);
-        // The id matters on lanes only: this request has a stream to itself.
+        // IDs are only needed to match replies on a lane, and this request has its own stream.
         let head = RequestHead { id: 0, deadline_ms: remaining_ms(deadline) };
         let kind = if is_packed { frame::PACKED } else { frame::BULK };
 
@@ -283,7 +299,7 @@ impl Connection {
         pack::unpack(reply, is_packed).map_err(|error| self.0.shared.lost(error.to_string()))
     }
 
-    /// Sends a request on a stream of its own and reads the reply there.
+    /// Sends a request on a new bulk stream and reads the reply from the same stream.
     async fn ask_in_bulk(&self, prefix: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
         if let Some(error) = shared.pending.ended() {
@@ -293,7 +309,8 @@ impl Connection {
         let _waiting = Waiting::of(&shared.bulk_pending);
         shared.wakeup.notify();
 
-        // Until its last byte is written, the peer cannot have executed the request.
+        // The peer cannot execute the request before its last byte is written, so errors up to that point mean that it
+        // was not executed.
         let sent = timeout_at(deadline, async {
             let permit = bulk::acquire(&shared.bulk, body.len()).await;
             let (send, receive) =
@@ -321,7 +338,7 @@ impl Connection {
         shared.verdict(status, reply)
     }
 
-    /// The lane for the next request; opened when it is first needed.
+    /// Returns the lane for the next request, opening it on first use.
     async fn lane(&self, deadline: Instant) -> Result<&Arc<Lane>, NetError> {
         let lanes = &self.0.lanes;
         let turn = self.turn();
@@ -333,7 +350,7 @@ impl Connection {
         opened.map_err(|_| self.0.shared.not_sent("no lane opened before the deadline"))?
     }
 
-    /// Which lane is next.
+    /// Returns the index of the lane for the next request.
     fn turn(&self) -> usize {
         let handle = &*self.0;
         if handle.lanes.len() == 1 {
@@ -341,14 +358,14 @@ impl Connection {
         }
 
         let number = handle.next_lane.fetch_add(1, Ordering::Relaxed);
-        // Not each time: the round trip stands behind a lock of the connection's.
+        // Check only periodically, because reading the RTT takes the QUIC connection's lock.
         if handle.by_distance && number.is_multiple_of(LOOK_EVERY) {
             handle.is_far.store(congestion::is_far(&handle.shared.quic), Ordering::Relaxed);
         }
         if self.is_spread() { number % handle.lanes.len() } else { 0 }
     }
 
-    /// Whether requests go on several lanes in turn.
+    /// Returns whether requests are distributed round-robin over several lanes.
     pub(crate) fn is_spread(&self) -> bool {
         let handle = &*self.0;
         handle.lanes.len() > 1 && (!handle.by_distance || handle.is_far.load(Ordering::Relaxed))
@@ -366,11 +383,11 @@ impl Connection {
         let writer = shared.clone();
         let writing = lane.clone();
         self.0.env.spawn("net/lane-writer", async move {
-            // A peer that is busy may stop reading for a while. Requests have deadlines of their own, and QUIC tells
-            // when the peer is gone.
+            // The write timeout is long because a busy peer may stop reading for a while. Requests have their own
+            // deadlines, and QUIC reports when the peer is gone.
             match writing.write(send, limits::DEADLINE_MAX).await {
                 Ok(()) => {}
-                // It reads no more, and still answers what it has read.
+                // The peer has stopped reading, but still answers the requests that it has read.
                 Err(WriteFailed::Stream(WriteError::Stopped(_))) => writer.drain().await,
                 Err(error) => writer.fail(CloseCode::SlowReader, &error.to_string()),
             }
@@ -390,57 +407,57 @@ impl Connection {
         Ok(lane)
     }
 
-    /// The other side.
+    /// Returns the remote peer.
     pub fn peer(&self) -> &Arc<Peer> {
         &self.0.shared.peer
     }
 
-    /// Requests that wait for their reply, without those in bulk.
+    /// Returns the number of requests awaiting a reply, excluding bulk requests.
     pub fn pending(&self) -> usize {
         self.0.shared.pending.len()
     }
 
-    /// Why no request can be sent any more, once that is so.
+    /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.
     pub fn ended(&self) -> Option<NetError> {
         self.0.shared.pending.ended()
     }
 
-    /// Waits until the connection is gone, and says why.
+    /// Waits until the connection is closed and returns the reason.
     pub async fn closed(&self) -> NetError {
         let error = self.0.shared.quic.closed().await;
         self.ended().unwrap_or_else(|| self.0.shared.lost_by(&error))
     }
 
-    /// Whether any request was ever answered on it.
+    /// Returns whether any reply has been received on this connection.
     pub fn has_answered(&self) -> bool {
         self.0.shared.answered.load(Ordering::Relaxed)
     }
 
-    /// Finds out whether the peer is still there: if it does not answer within the endpoint's idle timeout, the
-    /// connection is lost, and at once if the peer was restarted.
+    /// Marks the peer as suspect and probes it. The connection is closed if the peer stays silent for the endpoint's
+    /// idle timeout, or immediately if the peer has restarted.
     pub fn doubt(&self) {
         self.0.shared.silence.doubt(&*self.0.shared, Instant::now());
         self.0.shared.wakeup.notify();
     }
 
-    /// What watches over it needs.
+    /// Returns the state that the keepalive task monitors.
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.0.shared
     }
 
-    /// Closes the connection; requests that wait fail as `Unanswered`.
+    /// Closes the connection. Pending requests fail with `Unanswered`.
     pub fn close(&self) {
         self.0.shared.pending.end(self.0.shared.lost("this side closed the connection"));
         self.0.shared.quic.close(CloseCode::Done.code(), b"no longer needed");
     }
 }
 
-/// Counts a request for as long as it waits.
+/// Guard that counts a request while it is in flight.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
     fn of(count: &'a AtomicUsize) -> Self {
-        // Ordered with the wakeup that is notified next.
+        // `SeqCst` orders this increment before the keepalive wakeup that follows.
         count.fetch_add(1, Ordering::SeqCst);
         Self(count)
     }
@@ -472,7 +489,7 @@ impl Watched for Shared {
     }
 
     fn call(&self) {
-        // Fails only where the connection is about to end anyway, or an older datagram has not gone out yet.
+        // Fails only if the connection is about to end anyway, or if an earlier datagram is still unsent.
         if let Err(error) = self.quic.send_datagram(Bytes::from_static(SIGN_OF_LIFE)) {
             tracing::trace!(peer = %self.peer.label(), %error, "no sign of life was asked for");
         }
@@ -495,9 +512,10 @@ impl Shared {
         NetError::unanswered(self.peer.label(), reason)
     }
 
-    /// A request has met its deadline.
+    /// Returns the error for a request that timed out, and marks the peer as suspect.
     fn unanswered(&self) -> NetError {
-        // Else requests with little patience would never find out that the peer is gone.
+        // Keep timing the silence after the request is gone. Otherwise requests with short timeouts would never detect
+        // a dead peer.
         self.silence.keep_counting(self, Instant::now());
         self.lost("no reply came before the deadline")
     }
@@ -506,12 +524,12 @@ impl Shared {
         lost(self.peer.label(), error)
     }
 
-    /// Why a closed lane takes no request.
+    /// Returns the error for a request that found its lane closed.
     fn gone(&self) -> NetError {
         self.pending.ended().unwrap_or_else(|| self.lost("its lane is closed")).before_sending()
     }
 
-    /// What a reply's status means to the caller.
+    /// Converts a reply's status and body into the caller's result.
     fn verdict(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
         match status {
             Status::Done => Ok(body),
@@ -521,7 +539,8 @@ impl Shared {
         }
     }
 
-    /// Ends the connection because of what the peer did, unless it is gone already.
+    /// Closes the connection because the peer misbehaved. If it is already closed, pending requests fail with the
+    /// original close reason.
     fn fail(&self, code: CloseCode, reason: &str) {
         let error = self.quic.close_reason().map_or_else(
             || {
@@ -536,8 +555,10 @@ impl Shared {
         self.quic.close(code.code(), reason.as_bytes());
     }
 
-    /// Takes no more requests, because the peer ended a lane. It will close the connection when it has answered what
-    /// it took, and has the answers that it wants; this side closes it when that takes too long.
+    /// Stops accepting requests because the peer ended a lane.
+    ///
+    /// The peer closes the connection once it has answered the requests it accepted and has received the replies to its
+    /// own requests. If that takes too long, this side closes the connection.
     async fn drain(&self) {
         self.pending.drain(self.not_sent("it is shutting down"));
         if tokio::time::timeout(self.patience, self.quic.closed()).await.is_err() {
@@ -545,10 +566,11 @@ impl Shared {
         }
     }
 
-    /// With the last lane, requests that the peer has not read fail: the connection may stay for long after it.
+    /// Records the end of a lane. After the last lane, fails the requests that the peer never read, because the
+    /// connection may stay open much longer.
     async fn lane_ended(&self) {
         if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
-            // Large replies have arrived by now, and are still being read.
+            // Large replies have arrived by now, but other tasks may still be reading them.
             tokio::time::sleep(READING_LAST).await;
             self.pending.end(self.lost("it is shutting down"));
         }
@@ -577,7 +599,7 @@ impl Shared {
         self.counters.replies_late.count(self.pending.complete(replies));
     }
 
-    /// Reads one reply too large for a lane.
+    /// Reads a reply that was too large for a lane from its unidirectional stream.
     async fn read_large_reply(&self, mut receive: RecvStream) -> Result<(), FrameError> {
         if FrameReader::kind(&mut receive).await? != Some(frame::BULK) {
             return Err(FrameError::Malformed);
@@ -590,7 +612,7 @@ impl Shared {
     }
 }
 
-/// Reads the replies that come on streams of their own, until the connection ends; then fails all who wait.
+/// Accepts the streams that carry large replies. When the connection ends, fails all pending requests.
 async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
     loop {
         match shared.quic.accept_uni().await {
@@ -599,7 +621,7 @@ async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
                 env.spawn("net/large-reply", async move {
                     let read = shared.read_large_reply(receive).await;
                     if let Err(FrameError::Read(ReadError::Reset(_))) = read {
-                        // The peer gave up on this one reply; its request meets its deadline.
+                        // The peer abandoned only this reply. The request will time out.
                         tracing::debug!(peer = %shared.peer.label(), "a large reply was broken off");
                     } else if let Err(error) = read {
                         shared.fail(CloseCode::Protocol, &error.to_string());
@@ -614,7 +636,8 @@ async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
     }
 }
 
-/// What is left until the deadline, rounded up so that a request never arrives already expired.
+/// Returns the milliseconds remaining until `deadline`, rounded up so that rounding never makes a request arrive
+/// already expired.
 fn remaining_ms(deadline: Instant) -> u32 {
     let left = deadline.saturating_duration_since(Instant::now());
     u32::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)

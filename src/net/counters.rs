@@ -1,13 +1,13 @@
-//! Counts of what the network did, for metrics and tests.
+//! Network counters for metrics and tests.
 
 use crate::meter::Counter;
 use crate::meter::Gauge;
 use crate::net::census::Census;
 
-/// Why a handshake failed.
+/// The cause of a failed handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HandshakeFailure {
-    /// The certificate does not chain to the cluster's roots.
+    /// The certificate does not chain to the cluster's CA.
     WrongAuthority,
     /// The certificate is expired or not yet valid.
     Expired,
@@ -15,16 +15,16 @@ pub enum HandshakeFailure {
     NoCertificate,
     /// The certificate's role is missing or wrong.
     Role,
-    /// No protocol version is shared.
+    /// The two sides have no protocol version in common.
     Protocol,
-    /// The other side fell silent.
+    /// The peer stopped responding.
     Timeout,
-    /// Anything else.
+    /// Any other cause.
     Other,
 }
 
 impl HandshakeFailure {
-    /// All kinds.
+    /// All variants.
     pub const ALL: [Self; 7] = [
         Self::WrongAuthority,
         Self::Expired,
@@ -35,7 +35,7 @@ impl HandshakeFailure {
         Self::Other,
     ];
 
-    /// A label for metrics.
+    /// Returns the metric label.
     pub fn label(self) -> &'static str {
         match self {
             Self::WrongAuthority => "wrong_authority",
@@ -49,15 +49,15 @@ impl HandshakeFailure {
     }
 }
 
-/// Counts of one endpoint and everything on it.
+/// Counters of one endpoint and all its connections.
 #[derive(Debug, Default)]
 pub struct NetCounters {
-    /// Handshakes that succeeded, of both directions.
+    /// Successful handshakes, both incoming and outgoing.
     pub handshakes_ok: Counter,
     handshakes_failed: [Counter; HandshakeFailure::ALL.len()],
-    /// Refused peers that were logged (each address and reason once).
+    /// Rejected handshakes that were logged (once per address and reason).
     pub refusals_logged: Counter,
-    /// Connections turned away because there are too many already.
+    /// Connections rejected because the connection or handshake limit was reached.
     pub connections_over_limit: Counter,
     /// Frames written to lanes and bulk streams.
     pub frames_sent: Counter,
@@ -67,30 +67,30 @@ pub struct NetCounters {
     pub bytes_sent: Counter,
     /// Bytes of frames read.
     pub bytes_received: Counter,
-    /// Writes into which the sent frames were gathered.
+    /// Batched writes to lanes.
     pub batches_sent: Counter,
     /// Times a sender waited because its lane was full.
     pub lane_full_waits: Counter,
-    /// Streams opened for a frame too large for a lane.
+    /// Bulk streams on which a request or reply was sent.
     pub bulk_streams: Counter,
-    /// Bytes that were not sent since what moves over far paths is packed.
+    /// Bytes saved by compressing bulk frames on high-latency paths.
     pub packing_saved: Counter,
     /// Requests whose deadline had passed before they could start.
     pub requests_expired: Counter,
-    /// Replies that came after their request was given up.
+    /// Replies that arrived after their request had timed out or been cancelled.
     pub replies_late: Counter,
-    /// Peers disconnected for breaking the protocol or for not reading.
+    /// Peers disconnected for violating the protocol or for not reading.
     pub peers_disconnected: Counter,
-    /// Connections that a link made again after it had lost one.
+    /// Connections that a link re-established after a loss.
     pub reconnects: Counter,
-    /// Connections that peers and clients made to this endpoint and that are served now.
+    /// Connections currently being served, including duplex connections that this endpoint opened.
     pub served: Gauge,
     /// Connections and lanes by peer.
     pub census: Census,
 }
 
 impl NetCounters {
-    /// Handshakes that failed for this reason.
+    /// Returns the number of handshakes that failed with this cause.
     pub fn handshakes_failed(&self, kind: HandshakeFailure) -> u64 {
         self.handshakes_failed[kind as usize].get()
     }

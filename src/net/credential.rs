@@ -1,9 +1,11 @@
-//! Credentials: a node's certificate, and a signature of its key under a smaller key that signs what the node says.
+//! Credentials, which bind a compact signing key to a node's certificate.
 //!
-//! The certificate's own key may be of any kind that TLS takes, and its signatures too long for a datagram. So it signs
-//! once, for an Ed25519 key which is derived from it and is thus the same for as long as the certificate's key is.
-//! Whoever has seen the credential, and trusts the authority, can check what that key signs. What is signed is not
-//! known here.
+//! A certificate may have any key type that TLS supports, and its signatures may be too long for a datagram. So a node
+//! derives an Ed25519 key from the certificate's private key, and signs the Ed25519 public key once with the
+//! certificate's key. The derived key stays the same as long as the certificate's key does. Anyone who has the
+//! credential and trusts the CA can then verify the node's Ed25519 signatures.
+//!
+//! This module does not interpret the signed messages.
 
 use std::fmt;
 
@@ -28,65 +30,65 @@ use crate::net::tls::TlsMaterial;
 use crate::types::ClusterName;
 use crate::types::NodeName;
 
-/// Kinds of signatures that a certificate's key may make, best first.
+/// Signature schemes accepted for the certificate's key, in order of preference.
 const SCHEMES: &[SignatureScheme] = &[
     SignatureScheme::ED25519,
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ECDSA_NISTP384_SHA384,
     SignatureScheme::RSA_PSS_SHA256,
 ];
-/// Certificates of one chain.
+/// Maximum number of certificates in a chain.
 const CHAIN_MAX: usize = 8;
 
-/// A node's claim to its name, as it travels.
+/// A node's proof of identity in its wire format, not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// The node's certificate, and those between it and the authority's, in DER.
+    /// The node's certificate followed by any intermediate certificates, in DER.
     chain: Vec<Vec<u8>>,
-    /// The Ed25519 key that signs for the node.
+    /// The node's Ed25519 public key.
     key: [u8; 32],
-    /// How the certificate's key signed, by its number in TLS.
+    /// The TLS code of the signature scheme used for `proof`.
     scheme: u16,
-    /// The signature of the certificate's key.
+    /// Signature by the certificate's key over `key`, the certificate's fingerprint and the cluster name.
     proof: Vec<u8>,
 }
 
-/// A credential that was checked.
+/// A verified credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vouched {
     pub node: NodeName,
     pub certificate: Certificate,
-    /// The key that signs for it.
+    /// The node's Ed25519 public key.
     pub key: [u8; 32],
 }
 
-/// Why a credential is not believed.
+/// The reason why a credential was rejected.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CredentialError {
-    /// The certificate cannot be read or names no role.
+    /// The certificate cannot be parsed or has no valid role.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The certificate is not a node's.
+    /// The certificate does not have the node role.
     #[error("the certificate is of {0}, and only nodes speak for themselves")]
     NotANode(Identity),
-    /// The certificate does not chain to the authority, or is not valid now.
+    /// The certificate does not chain to the CA, or is not currently valid.
     #[error("the certificate of node {0} is not to be trusted: {1}")]
     Untrusted(NodeName, String),
-    /// The signature under the key is not the certificate's.
+    /// The proof is not a valid signature by the certificate's key.
     #[error("the key of node {0} is not signed by its certificate")]
     Unproven(NodeName),
 }
 
 impl Credential {
-    /// The fingerprint of its certificate; whether the rest is right is not said by that.
+    /// Returns the fingerprint of the leaf certificate, without verifying the credential.
     pub fn fingerprint(&self) -> Option<[u8; 32]> {
         self.chain.first().map(|leaf| crate::net::identity::fingerprint(leaf))
     }
 
-    /// Checks everything: the chain, its validity at `wall_ms`, the role, and the proof.
+    /// Verifies the certificate chain, its validity at `wall_ms`, the role, and the proof.
     ///
     /// # Errors
-    /// [`CredentialError`] says why it is not believed.
+    /// Returns a [`CredentialError`] for the first check that fails.
     pub fn check(
         &self,
         cluster: &ClusterName,
@@ -117,13 +119,13 @@ impl Credential {
 }
 
 impl Vouched {
-    /// Whether the node signed this.
+    /// Returns whether `signature` is the node's signature of `message`.
     pub fn signed(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.key).verify(message, signature).is_ok()
     }
 }
 
-/// Signs for this node.
+/// Signs records with this node's derived Ed25519 key.
 pub struct RecordSigner {
     key: Ed25519KeyPair,
     credential: Credential,
@@ -136,10 +138,10 @@ impl fmt::Debug for RecordSigner {
 }
 
 impl RecordSigner {
-    /// The signer of the node that this material is of.
+    /// Creates the signer for the node that `material` identifies.
     ///
     /// # Errors
-    /// When the certificate's key can make no signature of a kind that is known here.
+    /// Fails if the certificate's key cannot sign with any supported scheme.
     pub fn new(material: &TlsMaterial, cluster: &ClusterName) -> Result<Self, TlsError> {
         let key = Ed25519KeyPair::from_seed_unchecked(material.record_seed());
         let key = key.map_err(|error| TlsError::Setup(format!("the key for records: {error}")))?;
@@ -156,25 +158,25 @@ impl RecordSigner {
         Ok(Self { key, credential })
     }
 
-    /// Signs a message: 64 bytes.
+    /// Returns the 64-byte signature of a message.
     pub fn sign(&self, message: &[u8]) -> Vec<u8> {
         self.key.sign(message).as_ref().to_vec()
     }
 
-    /// What others check the signatures with.
+    /// Returns the credential that peers need to verify the signatures.
     pub fn credential(&self) -> &Credential {
         &self.credential
     }
 
-    /// The key that signs.
+    /// Returns the Ed25519 public key.
     pub fn public_key(&self) -> [u8; 32] {
         self.credential.key
     }
 }
 
-/// What the certificate's key signs.
+/// Returns the message that the certificate's key signs as the proof.
 fn signed(cluster: &ClusterName, fingerprint: &[u8; 32], key: &[u8; 32]) -> Vec<u8> {
-    // Name last: nothing before it varies in length.
+    // The cluster name is the only variable-length field and comes last, so the encoding is unambiguous.
     [LABEL, fingerprint, key, cluster.as_str().as_bytes()].concat()
 }
 

@@ -1,6 +1,6 @@
-//! Plain datagrams for gossip: a UDP socket, or whatever stands for one in a simulation.
+//! Plain datagram sockets for gossip: UDP, or a simulated replacement.
 //!
-//! Nothing is sealed, repeated or understood here.
+//! This layer does not encrypt, retransmit or interpret datagrams.
 
 use std::fmt;
 use std::io;
@@ -24,37 +24,38 @@ use tokio::time::timeout;
 use crate::limits;
 use crate::net::endpoint::BindError;
 
-/// What is sent to find out whether anybody listens; nobody needs to understand it.
+/// Payload sent to check whether a port is open. The receiver does not need to understand it.
 pub const PORT_PROBE: &[u8] = &[0];
 
-/// Time between two probes.
+/// Interval between port probes.
 const PORT_PROBE_EVERY: Duration = Duration::from_millis(100);
 
-/// A socket for datagrams. Datagrams may get lost without an error.
+/// A datagram socket. Datagrams may be lost without an error.
 pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
-    /// Sends a datagram now or not at all.
+    /// Sends a datagram without blocking or queueing it for later.
     ///
     /// # Errors
-    /// When it was surely not sent.
+    /// Fails if the datagram was definitely not sent.
     fn send(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()>;
 
-    /// Receives a datagram: its length and its sender. What does not fit the buffer is cut off.
+    /// Receives a datagram and returns its length and sender. A datagram larger than the buffer is truncated.
     ///
     /// # Errors
-    /// When the socket failed; it may go on afterwards.
+    /// Returns socket errors. The socket may still be usable afterwards.
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>>;
 
-    /// Whether the host at this address says within `patience` that nobody listens there. Silence says nothing.
+    /// Returns whether the host reports within `patience` that the port is closed. A timeout is inconclusive and yields
+    /// `false`.
     fn is_closed(&self, address: SocketAddr, patience: Duration) -> BoxFuture<'static, bool>;
 
-    /// The address it is bound to.
+    /// Returns the local address of the socket.
     ///
     /// # Errors
-    /// When the system does not say.
+    /// Fails if the operating system cannot report the address.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
-/// A UDP socket. An IPv6 socket on all addresses also serves IPv4.
+/// A UDP socket. When bound to the IPv6 wildcard address, it also handles IPv4.
 #[derive(Debug)]
 pub struct Udp {
     socket: UdpSocket,
@@ -62,10 +63,10 @@ pub struct Udp {
 }
 
 impl Udp {
-    /// Binds a socket; port 0 takes a free one.
+    /// Binds a socket. Port 0 selects a free port.
     ///
     /// # Errors
-    /// [`BindError`] names the address and what to do.
+    /// Returns a [`BindError`] that names the address.
     pub fn bind(address: SocketAddr) -> Result<Self, BindError> {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse(address),
@@ -95,14 +96,14 @@ impl Datagrams for Udp {
             SocketAddr::V4(v4) if self.dual => SocketAddr::from((v4.ip().to_ipv6_mapped(), v4.port())),
             other => other,
         };
-        // Past tokio, which would not send before it has heard that the socket is writable.
+        // Bypass tokio, which does not send until it has observed that the socket is writable.
         SockRef::from(&self.socket).send_to(datagram, &to.into()).map(drop)
     }
 
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
         let mut buffer = ReadBuf::new(buffer);
         let from = ready!(self.socket.poll_recv_from(context, &mut buffer))?;
-        // Members are known by their plain address, whichever socket they are heard on.
+        // Convert IPv4-mapped addresses, so that a member has the same address on every kind of socket.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         Poll::Ready(Ok((buffer.filled().len(), from)))
     }
@@ -116,8 +117,11 @@ impl Datagrams for Udp {
     }
 }
 
-/// Knocks from a connected socket, which is told of closed ports, again and again for as long as there is no such news:
-/// hosts say so to each other one at most about once a second, and other traffic to closed ports uses that up.
+/// Returns whether probes of `address` are refused. A connected socket is used because it receives ICMP "port
+/// unreachable" errors.
+///
+/// The probe repeats until there is a response, because hosts limit these errors to about one per second for each peer,
+/// and other traffic to closed ports can use up that allowance.
 async fn refuses(address: SocketAddr) -> bool {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -1,10 +1,15 @@
-//! One connection for two nodes, on which both ask. That halves their handshakes and signs of life, and the requests
-//! and answers of one share packets, which acknowledge those of the other.
+//! Duplex connections, on which two nodes both send requests.
 //!
-//! A node's link proposes it in the handshake ([`tls::DUPLEX`]) and serves what the other side asks. There the
-//! connection is an *offer*, which the link to that node takes in place of making its own, but only if it comes from
-//! where that link leads: a certificate does not say that its holder is the member, and a wrong address must show. Where
-//! both have made one at the same time, that of the node whose name sorts first stays.
+//! Sharing one connection halves the number of handshakes and keepalives. It also lets a node's requests and replies
+//! share packets, which carry the acknowledgements for the other node's packets.
+//!
+//! 1. A node's link proposes duplex mode in the handshake ([`tls::DUPLEX`]) and serves the peer's requests on the
+//!    resulting connection.
+//! 2. The accepting node registers the connection as an *offer*.
+//! 3. The accepting node's link to the initiator takes the offer instead of opening its own connection, but only if the
+//!    offer comes from the address that the link points to. A certificate alone does not prove that its holder is the
+//!    cluster member, and a misconfigured address must not be masked.
+//! 4. If both nodes connect simultaneously, they keep the connection opened by the node whose name sorts first.
 //!
 //! [`tls::DUPLEX`]: crate::net::tls::DUPLEX
 
@@ -26,19 +31,21 @@ use crate::net::identity::Identity;
 use crate::net::peer::plain;
 use crate::types::NodeName;
 
-/// How long after its first packet a handshake is waited for that may become an offer. Anybody can begin one.
+/// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
+/// because anyone can start a handshake.
 const HEAD_START: Duration = Duration::from_millis(500);
 
-/// A connection on which both sides ask.
+/// A connection on which both sides send requests.
 #[derive(Clone)]
 pub(crate) struct Duplex {
     pub(super) established: Arc<Established>,
-    /// Stopped when this side is to serve it no longer.
+    /// Stopping this scope stops serving the peer's requests.
     pub(super) serving: Env,
 }
 
 impl Duplex {
-    /// The same connection with room for both, if it is with a node that has agreed to it.
+    /// Raises the stream and flow control limits for use in both directions. Returns `None` unless the peer is a node
+    /// that negotiated duplex mode.
     pub(super) fn of(established: &Arc<Established>, serving: &Env) -> Option<Self> {
         let Established { quic, peer, .. } = &**established;
         if !peer.is_duplex() {
@@ -47,7 +54,7 @@ impl Duplex {
 
         quic.set_max_concurrent_bi_streams(VarInt::from_u32(limits::LANES_MAX + limits::BULK_STREAMS_MAX));
         quic.set_max_concurrent_uni_streams(VarInt::from_u32(limits::BULK_STREAMS_MAX));
-        // The requests of one side, also while they wait unread, must leave its answers room.
+        // One side's requests, even while they are unread, must leave enough flow control window for its replies.
         let in_bulk = limits::FRAME_MAX as u64;
         let on_lanes = u64::from(limits::LANES_MAX * limits::STREAM_RECEIVE_WINDOW);
         let window = u64::from(limits::RECEIVE_WINDOW) + in_bulk + on_lanes;
@@ -61,16 +68,16 @@ impl Duplex {
     }
 }
 
-/// What other nodes offer to one endpoint, or are about to.
+/// The connections that other nodes have offered to one endpoint, and the incoming handshakes that may become offers.
 #[derive(Default)]
 pub(crate) struct Offers {
     nodes: Mutex<BTreeMap<NodeName, Weak<Offer>>>,
-    /// When the latest handshake from an address began, and its end.
+    /// The latest handshake in progress from each address: its start time, and a token that is cancelled when it ends.
     handshakes: Mutex<BTreeMap<SocketAddr, (Instant, CancellationToken)>>,
 }
 
 impl Offers {
-    /// The place for what a node offers.
+    /// Returns the slot for a node's offers, creating it if necessary.
     pub(super) fn of(&self, node: &NodeName) -> Arc<Offer> {
         let mut nodes = lock(&self.nodes);
         if let Some(known) = nodes.get(node).and_then(Weak::upgrade) {
@@ -83,7 +90,7 @@ impl Offers {
         offer
     }
 
-    /// Offers a connection, in place of an earlier one of that node, until the result is dropped.
+    /// Offers a connection until the returned guard is dropped, replacing any earlier offer from the same node.
     pub(super) fn make(&self, duplex: Duplex) -> Option<Offered> {
         let Identity::Node(node) = duplex.established.peer.identity() else { return None };
         let offered = Offered { offer: self.of(node), established: duplex.established.clone() };
@@ -93,22 +100,22 @@ impl Offers {
         Some(offered)
     }
 
-    /// Notes that a handshake from an address is under way, until the result is dropped.
+    /// Records an incoming handshake from an address until the returned guard is dropped.
     pub(super) fn expect(self: &Arc<Self>, from: SocketAddr) -> Expected {
         let expected = Expected { offers: self.clone(), from: plain(from), ended: CancellationToken::new() };
         lock(&self.handshakes).insert(expected.from, (Instant::now(), expected.ended.clone()));
         expected
     }
 
-    /// Waits a little for the end of such a handshake, if there is one.
+    /// Waits briefly for an incoming handshake from this address to finish, if one is in progress.
     pub(super) async fn after_handshake(&self, from: SocketAddr) {
         let Some((begun, ended)) = lock(&self.handshakes).get(&plain(from)).cloned() else { return };
-        // Either way the caller looks for an offer next.
+        // The caller checks for an offer next, whether or not the wait timed out.
         drop(timeout_at(begun + HEAD_START, ended.cancelled()).await);
     }
 }
 
-/// The latest connection that one node has offered, until its link takes it.
+/// Holds the latest connection offered by one node until the link to that node takes it.
 #[derive(Default)]
 pub(crate) struct Offer {
     latest: Mutex<Option<Duplex>>,
@@ -116,25 +123,25 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    /// Takes it, if it stands and comes from this address.
+    /// Takes the offered connection if it is still open and comes from this address.
     pub(super) fn take(&self, from: SocketAddr) -> Option<Duplex> {
-        // Whoever has looked need not be told of it any more.
+        // Consume any pending notification, since the caller is about to see the latest offer.
         self.made.notified().now_or_never();
         lock(&self.latest).take_if(|latest| latest.stands(from))
     }
 
-    /// Whether there is one to take.
+    /// Returns whether `take` would return a connection.
     pub(super) fn stands(&self, from: SocketAddr) -> bool {
         lock(&self.latest).as_ref().is_some_and(|latest| latest.stands(from))
     }
 
-    /// Waits until one was made since the last look or wait.
+    /// Waits for an offer made since the last call to `take` or `made`.
     pub(super) async fn made(&self) {
         self.made.notified().await;
     }
 }
 
-/// Withdraws an offer that was not taken.
+/// Guard that withdraws an offer on drop if it was not taken.
 pub(super) struct Offered {
     offer: Arc<Offer>,
     established: Arc<Established>,
@@ -146,7 +153,7 @@ impl Drop for Offered {
     }
 }
 
-/// A handshake that is under way.
+/// Guard for an incoming handshake in progress.
 pub(super) struct Expected {
     offers: Arc<Offers>,
     from: SocketAddr,
@@ -157,7 +164,7 @@ impl Drop for Expected {
     fn drop(&mut self) {
         self.ended.cancel();
         let mut handshakes = lock(&self.offers.handshakes);
-        // A later one from the same address keeps its place.
+        // Keep the entry if it belongs to a later handshake from the same address.
         if handshakes.get(&self.from).is_some_and(|(_, ended)| ended.is_cancelled()) {
             handshakes.remove(&self.from);
         }
@@ -165,6 +172,6 @@ impl Drop for Expected {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in here can be left half done by a panic.
+    // A panic cannot leave this state inconsistent, so poisoning is ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

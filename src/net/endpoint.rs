@@ -1,4 +1,4 @@
-//! One UDP socket with its QUIC: what a process listens on and connects from.
+//! A QUIC endpoint: the UDP socket on which a process accepts and opens connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,66 +44,66 @@ use crate::net::tls::TlsMaterial;
 use crate::net::tls::server_name;
 use crate::types::NodeName;
 
-/// How long a closed endpoint stays so that the word of it goes out. A peer that is dead, or was being connected to,
-/// would hold it up for three probe timeouts.
+/// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
+/// an unfinished handshake would delay shutdown for three probe timeouts.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// Where an endpoint's packets come from and go to.
+/// The socket that an endpoint uses.
 #[derive(Debug)]
 pub enum Socket {
-    /// Bind a UDP socket to this address; port 0 takes a free one.
+    /// Binds a UDP socket to this address. Port 0 selects a free port.
     Address(SocketAddr),
-    /// A socket that is bound already.
+    /// A socket that is already bound.
     Bound(UdpSocket),
-    /// Anything that moves packets: a simulated network.
+    /// A custom packet transport, such as a simulated network.
     Abstract(Arc<dyn AsyncUdpSocket>),
 }
 
-/// What an endpoint is made from.
+/// Parameters for creating an endpoint.
 #[derive(Debug)]
 pub struct BindConfig {
-    /// Where packets come from and go to.
+    /// The socket to send and receive on.
     pub socket: Socket,
-    /// Who this process is and whom it trusts.
+    /// This process's certificate and key, and the trusted CAs.
     pub material: TlsMaterial,
-    /// The cryptography: [`crate::net::tls::ring_provider`], except in a simulation.
+    /// The crypto provider: [`crate::net::tls::ring_provider`], except in simulations.
     pub provider: Arc<CryptoProvider>,
-    /// Keys that should outlive a restart of a node.
+    /// Keys that a node should persist across restarts.
     pub keys: EndpointKeys,
-    /// How connections behave.
+    /// Transport settings for all connections.
     pub settings: TransportSettings,
 }
 
-/// Why an endpoint could not be made.
+/// An error in creating an endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Another process has the port.
+    /// The port is already in use.
     #[error("UDP port {0} is in use: stop what listens there, or configure another address")]
     InUse(SocketAddr),
-    /// The socket could not be made or used.
+    /// The socket could not be created or configured.
     #[error("UDP socket on {address}: {source}")]
     Socket {
-        /// Where it was to be bound, or `given socket` for one that existed already.
+        /// The address to bind, or `given socket` if the caller supplied the socket.
         address: String,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Certificates or settings do not work.
+    /// The certificates or transport settings are invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
-/// Whom a connection must reach.
+/// The peer that a connection is required to reach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expect {
-    /// This node and no other.
+    /// Only the named node.
     Node(NodeName),
-    /// Whichever node of the cluster answers.
+    /// Any node of the cluster.
     AnyNode,
 }
 
 impl Expect {
-    /// The node that is expected, if a certain one is.
+    /// Returns the expected node's name, or `None` if any node is acceptable.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
             Self::Node(name) => Some(name),
@@ -112,7 +112,7 @@ impl Expect {
     }
 }
 
-/// A process's end of the network. Clones share it.
+/// A QUIC endpoint that accepts and opens connections. Clones share the endpoint.
 #[derive(Clone)]
 pub struct Endpoint(Arc<Shared>);
 
@@ -121,21 +121,21 @@ struct Shared {
     config: Mutex<QuicConfig>,
     /// The certificate in use.
     certificate: Mutex<Certificate>,
-    /// It and those that stand for it.
+    /// The chain from the certificate in use up to the CA.
     chain: Mutex<Arc<[ChainLink]>>,
-    /// What is to be served, until that begins.
+    /// Sources of connections to serve. Taken when `serve` is called.
     unserved: Mutex<Option<Arrivals>>,
-    /// Has a connection served that this side has made.
+    /// Hands outgoing duplex connections to the accept loop, which serves them.
     made: mpsc::Sender<Duplex>,
     offers: Arc<Offers>,
-    /// What is needed to build the configuration again when certificates change.
+    /// Inputs for rebuilding the configuration when certificates are reloaded.
     rebuild: Rebuild,
     counters: Arc<NetCounters>,
-    /// Looks after the connections on which this side asks.
+    /// Monitors the connections on which this side sends requests.
     keepalive: Arc<Keepalive<Connected>>,
-    /// Scope of everything that serves.
+    /// Scope of the tasks that serve requests.
     serving: Env,
-    /// Scope of everything that asks, and of quinn itself.
+    /// Scope of the tasks that send requests, and of quinn's own tasks.
     env: Env,
 }
 
@@ -152,10 +152,10 @@ impl std::fmt::Debug for Endpoint {
 }
 
 impl Endpoint {
-    /// Makes an endpoint. Its tasks live in a scope inside `env`: they end with [`Endpoint::close`].
+    /// Creates an endpoint. Its tasks run in a child scope of `env` and end with [`Endpoint::close`].
     ///
     /// # Errors
-    /// [`BindError`] when the socket or the certificates cannot be used.
+    /// Returns [`BindError`] if the socket or the certificates cannot be used.
     pub fn bind(config: BindConfig, env: &Env) -> Result<Self, BindError> {
         let BindConfig { socket, material, provider, keys, settings } = config;
         let rebuild = Rebuild { provider, keys, settings };
@@ -193,7 +193,7 @@ impl Endpoint {
         })))
     }
 
-    /// Begins to accept connections and to answer requests with the handler. To be called once.
+    /// Starts accepting connections and passing their requests to `handler`. Only the first call has an effect.
     pub fn serve(&self, handler: impl Handler) {
         let Some(arrivals) = self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         self.0.quic.set_server_config(Some(self.config().server));
@@ -207,24 +207,25 @@ impl Endpoint {
         self.0.serving.spawn("net/accept", accept::accept(arrivals, handler, site));
     }
 
-    /// Connects to a node, with the given number of lanes (at most [`crate::limits::LANES_MAX`]; 0 takes as many as the
-    /// length of the path suggests). Cancel-safe.
+    /// Connects to a node. `lanes` is capped at [`crate::limits::LANES_MAX`]; 0 chooses the number of lanes according
+    /// to the path's latency. Cancel-safe.
     ///
     /// # Errors
-    /// `NotSent` when nobody answers, `Refused` when one side does not accept the other.
+    /// Returns `NotSent` if the node does not respond, and `Refused` if either side rejects the other.
     pub async fn connect(&self, address: SocketAddr, expect: &Expect, lanes: usize) -> Result<Connection, NetError> {
         let established = self.shake_hands(self.config().client, address, expect).await?;
         Ok(self.ask_on(established, None, lanes))
     }
 
-    /// The same, and if the node agrees, it is served on this connection, too.
+    /// Like `connect`, but proposes a duplex connection. If the node agrees, its requests are served on this
+    /// connection.
     pub(super) async fn connect_duplex(
         &self,
         address: SocketAddr,
         expect: &Expect,
         lanes: usize,
     ) -> Result<Connection, NetError> {
-        // One that is ending takes no requests, and still has some of its own.
+        // An endpoint that is shutting down accepts no requests, but may still need to send some.
         if self.0.serving.is_stopping() {
             return self.connect(address, expect, lanes).await;
         }
@@ -262,7 +263,8 @@ impl Endpoint {
         Ok(established)
     }
 
-    /// Begins to ask on a connection. What serves it, if anything does, is stopped when that ends.
+    /// Creates the requesting side of an established connection. The `serving` scope, if any, is stopped when the last
+    /// clone of the result is dropped.
     pub(super) fn ask_on(&self, established: Arc<Established>, serving: Option<Env>, lanes: usize) -> Connection {
         let connection = Connection::new(ConnectionParts {
             established,
@@ -277,15 +279,15 @@ impl Endpoint {
         connection
     }
 
-    /// The connections of other nodes on which they may be asked.
+    /// Returns the duplex connections that other nodes have offered to this endpoint.
     pub(super) fn offers(&self) -> &Offers {
         &self.0.offers
     }
 
-    /// Uses new certificates from now on. Connections that exist stay as they are.
+    /// Uses the given certificates for new connections. Existing connections are unaffected.
     ///
     /// # Errors
-    /// When they cannot be used; the old ones then stay in use.
+    /// Fails if the certificates cannot be used, in which case the old ones remain in use.
     pub fn reload(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let fresh = self.0.rebuild.build(material, &self.0.env)?;
         if self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
@@ -297,49 +299,51 @@ impl Endpoint {
         Ok(())
     }
 
-    /// The certificate that it shows now.
+    /// Returns the certificate that the endpoint currently presents.
     pub fn certificate(&self) -> Certificate {
         self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// That certificate and those that stand for it, with their ends.
+    /// Returns the current certificate chain up to the CA, with validity periods.
     pub fn chain(&self) -> Arc<[ChainLink]> {
         self.0.chain.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The cryptography it uses.
+    /// Returns the crypto provider.
     pub fn provider(&self) -> &Arc<CryptoProvider> {
         &self.0.rebuild.provider
     }
 
-    /// Moves to another socket; connections go on from there.
+    /// Switches to another socket. Existing connections migrate to it.
     ///
     /// # Errors
-    /// When the socket cannot be used; the old one then stays in use.
+    /// Fails if the socket cannot be used, in which case the old one remains in use.
     pub fn rebind(&self, socket: UdpSocket) -> io::Result<()> {
         self.0.quic.rebind(socket)
     }
 
-    /// The address it is bound to.
+    /// Returns the local address of the socket.
     ///
     /// # Errors
-    /// When the system does not say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.quic.local_addr()
     }
 
-    /// What happened so far.
+    /// Returns the endpoint's counters.
     pub fn counters(&self) -> &Arc<NetCounters> {
         &self.0.counters
     }
 
-    /// Connections that exist now, of both directions.
+    /// Returns the number of open connections, both incoming and outgoing.
     pub fn open_connections(&self) -> usize {
         self.0.quic.open_connections()
     }
 
-    /// Ends in good order: takes no new connections and requests, lets those under way end for up to `patience`, closes
-    /// all connections and lingers until the peers were told. Returns how many tasks had to be dropped.
+    /// Shuts down gracefully and returns the number of tasks that had to be aborted.
+    ///
+    /// Stops accepting connections and requests, waits up to `patience` for requests in flight, closes all connections,
+    /// and then waits briefly for the peers to be notified.
     pub async fn close(&self, patience: Duration) -> usize {
         self.0.quic.set_server_config(None);
         let dropped = self.0.serving.shutdown(patience).await;
@@ -378,15 +382,15 @@ fn open(socket: Socket, runtime: &dyn Runtime) -> Result<Arc<dyn AsyncUdpSocket>
     runtime.wrap_udp_socket(socket).map_err(|source| BindError::Socket { address, source })
 }
 
-/// Binds a UDP socket with buffers that hold a burst: the system's default of about 200 KiB loses packets whenever a
-/// busy process is not scheduled for a millisecond. `[::]` serves IPv4 too.
+/// Binds a UDP socket with buffers large enough for a burst. The system default of about 200 KiB drops packets whenever
+/// a busy process is descheduled for a millisecond. `[::]` also accepts IPv4.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::DGRAM, None)?;
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
 
-    // The system grants what its own limit allows, silently; less costs speed, not correctness.
+    // The kernel silently caps these sizes at its own limit. Smaller buffers only affect performance.
     socket.set_recv_buffer_size(limits::SOCKET_BUFFER)?;
     socket.set_send_buffer_size(limits::SOCKET_BUFFER)?;
     socket.bind(&address.into())?;

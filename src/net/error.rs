@@ -1,4 +1,4 @@
-//! What can go wrong between two processes, by what the caller can do about it, and the codes that say it on the wire.
+//! Network errors, classified by how the caller can react, and the close codes that report them on the wire.
 
 use std::sync::Arc;
 
@@ -7,40 +7,41 @@ use quinn::VarInt;
 
 use crate::net::counters::HandshakeFailure;
 
-/// Why a request got no reply. Cheap to clone: all requests that waited for one connection share its reason.
+/// The reason why a request got no reply. Cheap to clone, since all pending requests of a connection share one error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetError {
-    /// The request was not executed: it was not delivered, or was refused unread. Safe to repeat anywhere.
+    /// The request was not executed: it was not delivered, or was rejected before it started. It is safe to retry on
+    /// any node.
     #[error("{peer} cannot be reached: {reason}")]
     NotSent {
-        /// Whom it was for.
+        /// The destination.
         peer: Arc<str>,
-        /// Why it did not go out.
+        /// The cause of the failure.
         reason: Arc<str>,
     },
-    /// The request went out and no answer came: it may or may not have been executed.
+    /// The request was sent, but no reply arrived. It may or may not have been executed.
     #[error("{peer} did not answer: {reason}; the request may have been executed")]
     Unanswered {
-        /// Whom it was for.
+        /// The destination.
         peer: Arc<str>,
-        /// What happened instead.
+        /// The cause of the failure.
         reason: Arc<str>,
     },
-    /// One side does not accept the other (authority, role, protocol). The request was not executed; repeating it
-    /// does not help until certificates or versions change.
+    /// One side rejects the other's CA, role or protocol version. The request was not executed, and retrying does not
+    /// help until certificates or versions change.
     #[error("{peer} and this process do not accept each other: {reason}")]
     Refused {
-        /// Whom it was for.
+        /// The destination.
         peer: Arc<str>,
-        /// Which of the two refuses, and why.
+        /// The side that rejected the other, and its reason.
         reason: Arc<str>,
     },
-    /// The request or its reply is larger than a frame may be. A request was not sent; make it smaller.
+    /// The request exceeds the maximum frame size and was not sent. An oversized reply is reported as `Unanswered`.
     #[error("a message of {size} bytes is too large: at most {max} fit")]
     TooLarge {
-        /// Its size, as far as it is known.
+        /// Size of the request in bytes.
         size: usize,
-        /// The most that fits.
+        /// Maximum size in bytes.
         max: usize,
     },
     /// This process is shutting down. The request was not sent.
@@ -61,12 +62,12 @@ impl NetError {
         Self::Refused { peer: peer.into(), reason: reason.as_ref().into() }
     }
 
-    /// Whether the request surely was not executed, so that repeating it cannot do it twice.
+    /// Returns whether the request was definitely not executed, so that a retry cannot execute it twice.
     pub fn surely_not_executed(&self) -> bool {
         !matches!(self, Self::Unanswered { .. })
     }
 
-    /// The error for a request that waits while this one ended the connection under it, before it was written.
+    /// Converts `Unanswered` to `NotSent`, for a request that had not been written when this error occurred.
     pub(crate) fn before_sending(self) -> Self {
         match self {
             Self::Unanswered { peer, reason } => Self::NotSent { peer, reason },
@@ -75,18 +76,18 @@ impl NetError {
     }
 }
 
-/// Why this side closes a connection, as the other side reads it.
+/// The application error code that tells the peer why a connection was closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CloseCode {
-    /// Nothing is wrong: this side is going away or needs the connection no longer.
+    /// Normal close: this side is shutting down or no longer needs the connection.
     Done = 0,
-    /// The peer's certificate names no usable role. Nothing it sent was executed.
+    /// The peer's certificate has no valid role. None of its requests were executed.
     Role = 1,
-    /// The peer sent what the protocol does not allow.
+    /// The peer violated the protocol.
     Protocol = 2,
-    /// The peer does not read what it asked for.
+    /// The peer stopped reading.
     SlowReader = 3,
-    /// This side broke.
+    /// An internal error occurred on this side.
     Internal = 4,
 }
 
@@ -102,7 +103,7 @@ impl CloseCode {
     }
 }
 
-/// The TLS alert of a connection error, with its text and whether the other side raised it.
+/// Extracts the TLS alert from a connection error: its number, its text, and whether the peer raised it.
 fn alert(error: &ConnectionError) -> Option<(u8, String, bool)> {
     let (code, reason, theirs) = match error {
         ConnectionError::TransportError(error) => (error.code, error.reason.clone(), false),
@@ -112,16 +113,16 @@ fn alert(error: &ConnectionError) -> Option<(u8, String, bool)> {
         _ => return None,
     };
 
-    // What rustls puts around the text of this project's own verifier.
+    // Strip the wrapper that rustls puts around the errors of our own verifier.
     let own = reason.strip_prefix("invalid peer certificate: Other(OtherError(");
     let reason = own.and_then(|text| text.strip_suffix("))")).unwrap_or(&reason).to_owned();
 
-    // RFC 9001 section 4.8: a TLS alert travels as 0x100 plus its number.
+    // RFC 9001 section 4.8: a TLS alert is encoded as 0x100 plus the alert number.
     let number = u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok())?;
     Some((number, reason, theirs))
 }
 
-/// Which kind of handshake failure this is.
+/// Classifies a handshake error, mainly by its TLS alert number (RFC 8446 section 6).
 pub(crate) fn handshake_failure(error: &ConnectionError) -> HandshakeFailure {
     match (alert(error), error) {
         (Some((45, ..)), _) => HandshakeFailure::Expired,
@@ -137,7 +138,7 @@ pub(crate) fn handshake_failure(error: &ConnectionError) -> HandshakeFailure {
     }
 }
 
-/// A text for what ended a connection.
+/// Describes a connection error for users.
 pub(crate) fn describe(error: &ConnectionError) -> String {
     let Some((number, reason, theirs)) = alert(error) else {
         return match error {
@@ -155,7 +156,8 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
         (45, true) => {
             "the certificate of this process has expired, or is not valid yet: issue a new one, or correct the clocks"
         }
-        // 51: an authority of the same name but with another key, such as that of another `dynamomini dev`.
+        // Alert 51 (`decrypt_error`) indicates a CA with the same name but a different key, such as the CA of another
+        // `dynamomini dev` cluster.
         (48 | 51, true) => "the certificate of this process is of another authority: use one of this cluster's",
         (116, true) => "this process presented no certificate",
         (45, false) => "its certificate has expired, or is not valid yet: it needs a new one, or a clock is wrong",
@@ -169,11 +171,11 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
     format!("{who}: {what} ({reason})")
 }
 
-/// What a lost connection means for the requests that were on it.
+/// Returns the error for the requests that were pending when a connection was lost.
 pub(crate) fn lost(peer: &str, error: &ConnectionError) -> NetError {
     let reason = describe(error);
-    // After the handshake this side may hold the connection for up while the other still checks the certificate; it
-    // executes nothing before that is done, so a refusal is certain.
+    // A client may consider the connection established while the server is still verifying the client's certificate.
+    // The server executes nothing until then, so a TLS alert guarantees that no request was executed.
     let refused = alert(error).is_some();
 
     match error {

@@ -1,4 +1,4 @@
-//! A connection whose handshake is done: what asking on it and serving it begin from.
+//! A connection that has completed its handshake. Both the requesting and the serving side are built on it.
 
 use std::sync::Arc;
 
@@ -9,25 +9,25 @@ use crate::net::identity::IdentityError;
 use crate::net::peer::Peer;
 use crate::net::transit;
 
-/// Held by what asks on the connection and by what serves it. When neither is left, it is closed.
+/// An authenticated connection, shared by its requesting and serving sides. It is closed when both have dropped it.
 pub(crate) struct Established {
     pub(super) quic: quinn::Connection,
     pub(super) peer: Arc<Peer>,
-    /// Before this side sent its first packet.
+    /// A time no later than this side's first packet.
     pub(super) begun: Instant,
-    /// When the other side's first packet had come.
+    /// A time no earlier than the arrival of the peer's first packet.
     pub(super) heard: Instant,
-    /// Whether nothing of the handshake was sent twice.
+    /// Whether the handshake was fast enough to rule out a retransmission.
     pub(super) is_prompt: bool,
 }
 
 impl Established {
-    /// Of a handshake that this side began then, and that has just ended.
+    /// Wraps an outgoing connection whose handshake started at `begun` and has just completed.
     pub(super) fn made(quic: quinn::Connection, begun: Instant) -> Result<Arc<Self>, IdentityError> {
         Self::new(quic, begun, Instant::now())
     }
 
-    /// Of a handshake whose first packet came then, and that has just ended.
+    /// Wraps an incoming connection whose first packet arrived at `heard` and whose handshake has just completed.
     pub(super) fn accepted(quic: quinn::Connection, heard: Instant) -> Result<Arc<Self>, IdentityError> {
         Self::new(quic, heard, heard)
     }
@@ -42,7 +42,7 @@ impl Established {
 
 impl Drop for Established {
     fn drop(&mut self) {
-        // The usual reason of each side.
+        // Report the most likely reason for this side to close the connection.
         let reason: &[u8] = if self.quic.side().is_server() { b"shutting down" } else { b"no longer needed" };
         self.quic.close(CloseCode::Done.code(), reason);
     }

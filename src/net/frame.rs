@@ -1,9 +1,15 @@
-//! How requests and replies lie in a stream of bytes.
+//! Wire format of requests and replies.
 //!
-//! A frame is a length (u32, little endian, of what follows) and then either a request: id (u64), milliseconds left
-//! until its deadline (u32), body; or a reply: id (u64), status (u8), body. The upper half of an id says when the
-//! request was sent (`transit`), except in protocol 1. Every stream begins with one byte that says what it is: a lane
-//! of many frames, or a bulk stream of a single frame too large for a lane, whose body may be packed (`pack`).
+//! A frame starts with the length of the rest of the frame (u32). All integers are little endian. The rest is one of:
+//!
+//! - Request: ID (u64), milliseconds remaining until the deadline (u32), body.
+//! - Reply: ID (u64), status (u8), body.
+//!
+//! Except in protocol 1, the upper half of an ID is the time at which the request was sent (see `transit`).
+//!
+//! The side that opens a stream first writes one byte that identifies the stream's kind: a lane, which carries many
+//! frames, or a bulk stream, which carries a single frame that is typically too large for a lane. The body of a bulk
+//! frame may be compressed (see `pack`).
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -19,28 +25,29 @@ use crate::limits;
 pub(crate) const LANE: u8 = 1;
 /// First byte of a bulk stream.
 pub(crate) const BULK: u8 = 2;
-/// First byte of a bulk stream on which the bodies of the request and of its reply are packed.
+/// First byte of a bulk stream whose request and reply bodies use the compressed encoding of `pack`.
 pub(crate) const PACKED: u8 = 3;
 
-/// Of a length that stands first: that of a frame, and that of what is packed.
+/// Size of a length prefix, both of a frame and of a compressed body.
 pub(crate) const LENGTH: usize = size_of::<u32>();
 const REQUEST_HEAD: usize = size_of::<u64>() + size_of::<u32>();
 const REPLY_HEAD: usize = size_of::<u64>() + size_of::<u8>();
-/// The longest of the heads, which limits do not count.
+/// Size of the largest frame header. The frame size limits exclude the header.
 const HEAD_MAX: usize = REQUEST_HEAD;
-/// Room a reader asks for at a time: a few packets' worth for a slow stream, one system call's for a fast one.
+/// Buffer space that a reader reserves at a time: enough for several packets of a slow stream, or for one system call's
+/// worth of a fast stream.
 const READ_AHEAD: usize = 32 * 1024;
 
-/// What became of a request.
+/// The outcome of a request, as reported in the reply header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// It was handled; the body is the reply.
+    /// The request was handled, and the body is the handler's reply.
     Done = 0,
-    /// Its deadline passed before it was started.
+    /// The deadline passed before the request was started.
     Expired = 1,
-    /// Its reply is larger than [`limits::FRAME_MAX`]; the body is empty.
+    /// The reply is larger than [`limits::FRAME_MAX`]; the body is empty.
     ReplyTooLarge = 2,
-    /// The handler broke off; it may have done part of the work.
+    /// The handler panicked or was dropped. The request may have been partly executed.
     Broken = 3,
 }
 
@@ -50,7 +57,7 @@ pub(crate) struct RequestHead {
     pub(crate) deadline_ms: u32,
 }
 
-/// Why a stream's bytes are not frames.
+/// An error in reading or decoding frames from a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("a frame of {length} bytes came where at most {max} are allowed")]
@@ -63,18 +70,18 @@ pub(crate) enum FrameError {
     Read(#[from] ReadError),
 }
 
-/// What a frame written into a lane's buffer turned out to be.
+/// The result of encoding a frame into a lane's buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Placed {
-    /// It lies in the buffer.
+    /// The frame is in the buffer.
     Lane,
-    /// It was too large for a lane and was taken out again, complete: it goes on a bulk stream.
+    /// The frame is too large for a lane. It was removed from the buffer and must be sent on a bulk stream.
     Bulk(Bytes),
-    /// It is too large altogether; nothing of it is left in the buffer.
+    /// The frame, of the given length, exceeds the maximum frame size. It was removed from the buffer.
     TooLarge(usize),
 }
 
-/// Writes a request to the end of the buffer.
+/// Appends a request frame to the buffer.
 pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl FnOnce(&mut BytesMut)) -> Placed {
     put(buffer, |buffer| {
         buffer.put_u64_le(head.id);
@@ -83,19 +90,21 @@ pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl
     })
 }
 
-/// Writes a reply that fits a lane to the end of the buffer.
+/// Appends a reply frame to the buffer. The caller must ensure that the body fits on a lane.
 pub(crate) fn put_reply(buffer: &mut BytesMut, id: u64, status: Status, body: &[u8]) {
     buffer.reserve(LENGTH + REPLY_HEAD + body.len());
     let placed = put(buffer, |buffer| put_reply_head(buffer, id, status).put_slice(body));
     debug_assert_eq!(placed, Placed::Lane, "the caller sends large replies on streams of their own");
 }
 
-/// Writes a reply whose body `encode` appends; false, and nothing of it is left, if that does not fit a lane.
+/// Appends a reply frame whose body is written by `encode`. If the frame is too large for a lane, returns `false` and
+/// leaves the buffer's contents unchanged.
 pub(crate) fn put_reply_if_small(buffer: &mut BytesMut, id: u64, encode: impl FnOnce(&mut BytesMut)) -> bool {
     put(buffer, |buffer| encode(put_reply_head(buffer, id, Status::Done))) == Placed::Lane
 }
 
-/// The beginning of a bulk stream of this kind that carries this request or reply head and then `body` bytes.
+/// Returns the start of a bulk stream: the `kind` byte, the frame length, and the header written by `head`. `body` is
+/// the number of bytes that will follow.
 pub(crate) fn bulk_prefix(kind: u8, body: usize, head: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut prefix = BytesMut::with_capacity(1 + LENGTH + HEAD_MAX);
     prefix.put_u8(kind);
@@ -106,13 +115,13 @@ pub(crate) fn bulk_prefix(kind: u8, body: usize, head: impl FnOnce(&mut BytesMut
     prefix.freeze()
 }
 
-/// Writes the head of a request.
+/// Writes a request header.
 pub(crate) fn put_request_head(buffer: &mut BytesMut, head: RequestHead) {
     buffer.put_u64_le(head.id);
     buffer.put_u32_le(head.deadline_ms);
 }
 
-/// Writes the head of a reply.
+/// Writes a reply header.
 pub(crate) fn put_reply_head(buffer: &mut BytesMut, id: u64, status: Status) -> &mut BytesMut {
     buffer.put_u64_le(id);
     buffer.put_u8(status as u8);
@@ -142,7 +151,7 @@ fn length_bytes(length: usize) -> [u8; LENGTH] {
     u32::try_from(length).expect("a frame's length was checked against FRAME_MAX").to_le_bytes()
 }
 
-/// Takes the head off a request frame; the body is left.
+/// Parses and removes the header of a request frame, leaving the body in `frame`.
 pub(crate) fn take_request(frame: &mut Bytes) -> Result<RequestHead, FrameError> {
     if frame.len() < REQUEST_HEAD {
         return Err(FrameError::Malformed);
@@ -150,7 +159,7 @@ pub(crate) fn take_request(frame: &mut Bytes) -> Result<RequestHead, FrameError>
     Ok(RequestHead { id: frame.get_u64_le(), deadline_ms: frame.get_u32_le() })
 }
 
-/// Takes the head off a reply frame; the body is left.
+/// Parses and removes the header of a reply frame, leaving the body in `frame`.
 pub(crate) fn take_reply(frame: &mut Bytes) -> Result<(u64, Status), FrameError> {
     if frame.len() < REPLY_HEAD {
         return Err(FrameError::Malformed);
@@ -162,31 +171,31 @@ pub(crate) fn take_reply(frame: &mut Bytes) -> Result<(u64, Status), FrameError>
     Ok((id, status))
 }
 
-/// Splits what arrives on a stream into frames. Bytes are copied once, out of the packets; frames share the buffer.
+/// Reads frames from a stream. Bytes are copied once, from the packets into a buffer that the returned frames share.
 pub(crate) struct FrameReader {
     stream: RecvStream,
     splitter: Splitter,
 }
 
 impl FrameReader {
-    /// A reader of a stream whose frames may be as large as a lane allows.
+    /// Creates a reader that enforces the frame size limit of a lane.
     pub(crate) fn lane(stream: RecvStream) -> Self {
         Self { stream, splitter: Splitter::new(limits::LANE_FRAME_MAX + HEAD_MAX) }
     }
 
-    /// A reader of a stream with a single large frame.
+    /// Creates a reader for a bulk stream, which carries a single large frame.
     pub(crate) fn bulk(stream: RecvStream) -> Self {
         Self { stream, splitter: Splitter::new(limits::FRAME_MAX + HEAD_MAX + LENGTH) }
     }
 
-    /// The byte that says what the stream is; `None` when it ended before.
+    /// Reads the stream's kind byte. Returns `None` if the stream ends first.
     pub(crate) async fn kind(stream: &mut RecvStream) -> Result<Option<u8>, FrameError> {
         let mut kind = [0];
         let read = stream.read(&mut kind).await?;
         Ok(read.map(|_| kind[0]))
     }
 
-    /// Waits until more bytes are there. `false` when the stream ended, between frames. Cancel-safe.
+    /// Reads more bytes into the buffer. Returns `false` if the stream ended at a frame boundary. Cancel-safe.
     pub(crate) async fn fill(&mut self) -> Result<bool, FrameError> {
         self.splitter.make_room();
         let read = self.stream.read_buf(&mut self.splitter.buffer).await.map_err(read_error)?;
@@ -196,17 +205,17 @@ impl FrameReader {
         if self.splitter.buffer.is_empty() { Ok(false) } else { Err(FrameError::Truncated) }
     }
 
-    /// The next frame, without its length, if it has arrived whole.
+    /// Returns the next frame without its length prefix, if the frame is completely buffered.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         self.splitter.next()
     }
 
-    /// The length of the frame that has begun to arrive.
+    /// Returns the length of the next frame, if its length prefix has arrived.
     pub(crate) fn announced(&self) -> Option<usize> {
         self.splitter.announced()
     }
 
-    /// Waits for one whole frame.
+    /// Waits for the next complete frame.
     pub(crate) async fn whole(&mut self) -> Result<Bytes, FrameError> {
         loop {
             if let Some(frame) = self.next()? {
@@ -226,7 +235,7 @@ fn read_error(error: std::io::Error) -> FrameError {
     }
 }
 
-/// Cuts bytes into frames.
+/// Splits buffered bytes into frames.
 struct Splitter {
     buffer: BytesMut,
     max: usize,
@@ -242,7 +251,8 @@ impl Splitter {
         usize::try_from(u32::from_le_bytes(*length)).ok()
     }
 
-    /// Makes room for the rest of the frame that has begun, or for the usual read.
+    /// Reserves space for the rest of a partly received frame, or for a normal read. A length above the limit is
+    /// ignored, so a peer cannot force a large allocation.
     fn make_room(&mut self) {
         let wanted = match self.announced() {
             Some(length) if length <= self.max => (LENGTH + length).saturating_sub(self.buffer.len()),

@@ -1,6 +1,6 @@
-//! What a client may do: verbs on namespaces and key prefixes, as its certificate says.
+//! Client authorization: the operations that a certificate grants on namespaces and key prefixes.
 //!
-//! This says yes or no. It does not know how certificates are read, nor which request asks.
+//! This module only evaluates grants. It does not parse certificates or map requests to permissions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use crate::limits;
 use crate::types::Invalid;
 use crate::types::Namespace;
 
-/// How a grant begins in a certificate.
+/// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
 
-/// What a client asks to do with a key.
+/// An operation that a client can be allowed to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Permission {
     /// Read one key.
@@ -26,7 +26,7 @@ pub enum Permission {
 }
 
 impl Permission {
-    /// All verbs, in the order in which they are written.
+    /// All permissions, in display order.
     pub const ALL: [Self; 4] = [Self::Get, Self::Put, Self::Delete, Self::Scan];
 
     fn bit(self) -> u8 {
@@ -60,20 +60,20 @@ impl FromStr for Permission {
     }
 }
 
-/// A set of verbs.
+/// A set of permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verbs(u8);
 
 impl Verbs {
-    /// Every verb.
+    /// The set of all permissions.
     pub const ALL: Self = Self(15);
 
-    /// The given verbs.
+    /// Creates a set from the given permissions.
     pub fn of(verbs: &[Permission]) -> Self {
         Self(verbs.iter().fold(0, |bits, verb| bits | verb.bit()))
     }
 
-    /// Whether the verb is in the set.
+    /// Returns whether the set contains the permission.
     pub fn contains(self, verb: Permission) -> bool {
         self.0 & verb.bit() != 0
     }
@@ -101,14 +101,14 @@ impl FromStr for Verbs {
     }
 }
 
-/// One permission: verbs, on one namespace or all, on the keys with a prefix.
+/// A set of permissions on the keys with a given prefix, in one namespace or in all namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// The namespace; `None` means every one.
+    /// The namespace, or `None` for all namespaces.
     pub namespace: Option<Namespace>,
-    /// What may be done.
+    /// The allowed operations.
     pub verbs: Verbs,
-    /// How the key must begin; empty means any key.
+    /// The required key prefix. An empty prefix matches every key.
     pub prefix: Vec<u8>,
 }
 
@@ -118,7 +118,7 @@ impl Grant {
     }
 }
 
-/// The URI that carries the grant in a certificate: `dynamomini://grant/NAMESPACE/VERBS/PREFIX`.
+/// Formats the grant as its certificate URI: `dynamomini://grant/NAMESPACE/VERBS/PREFIX`.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let namespace = self.namespace.as_ref().map_or("*", Namespace::as_str);
@@ -144,15 +144,15 @@ impl FromStr for Grant {
     }
 }
 
-/// All that one client may do. Without any grant it may do nothing.
+/// All grants of one client. A client without grants is denied everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grants(Vec<Grant>);
 
 impl Grants {
-    /// Takes the grants of one certificate.
+    /// Creates the set from the grants of one certificate.
     ///
     /// # Errors
-    /// When there are more than [`limits::GRANTS_MAX`].
+    /// Fails if there are more than [`limits::GRANTS_MAX`] grants.
     pub fn new(grants: Vec<Grant>) -> Result<Self, Invalid> {
         if grants.len() > limits::GRANTS_MAX {
             let allowed = format!("at most {} in one certificate", limits::GRANTS_MAX);
@@ -161,27 +161,27 @@ impl Grants {
         Ok(Self(grants))
     }
 
-    /// Whether there is none, so that every request will be refused.
+    /// Returns whether there are no grants, in which case every request is denied.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The grants.
+    /// Iterates over the grants.
     pub fn iter(&self) -> impl Iterator<Item = &Grant> {
         self.0.iter()
     }
 
-    /// Whether the verb is allowed on this key.
+    /// Returns whether the operation is allowed on this key.
     pub fn allows(&self, verb: Permission, namespace: &Namespace, key: &[u8]) -> bool {
         self.0.iter().any(|grant| grant.covers(verb, namespace) && key.starts_with(&grant.prefix))
     }
 
-    /// Whether all keys with this prefix may be listed.
+    /// Returns whether the client may list all keys with this prefix.
     pub fn allows_scan(&self, namespace: &Namespace, prefix: &[u8]) -> bool {
         self.allows(Permission::Scan, namespace, prefix)
     }
 
-    /// What to tell a client whose request was not allowed.
+    /// Returns the error message for a denied request.
     pub fn refusal(&self, client: &str, verb: Permission, namespace: &Namespace) -> String {
         if self.is_empty() {
             return format!(

@@ -1,7 +1,7 @@
-//! Who a peer is, as its certificate says: a node, a client with its grants, or an administrator.
+//! Peer identities as stated in certificates: a node, a client with its grants, or an administrator.
 //!
-//! Roles are URI names (subject alternative names), which any certificate authority can issue; other names in the
-//! certificate mean nothing here. This reads what a certificate says. Whether it may be believed is decided in `tls`.
+//! Roles are encoded as URI subject alternative names (SANs), which any CA can issue. All other names in a certificate
+//! are ignored. This module only parses certificates; `tls` decides whether they are trusted.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,40 +22,40 @@ const NODE_URI: &str = "dynamomini://node/";
 const CLIENT_URI: &str = "dynamomini://client/";
 const ADMIN_URI: &str = "dynamomini://admin/";
 
-/// Who a peer is.
+/// The role and name of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
     /// A node of the cluster.
     Node(NodeName),
-    /// A user of the store, bound by grants.
+    /// A client, restricted by its grants.
     Client {
-        /// Its name, for logs and error texts.
+        /// The client's name, for logs and error messages.
         name: Arc<str>,
-        /// What it may do.
+        /// The client's permissions.
         grants: Grants,
     },
-    /// An administrator, who may do everything.
+    /// An administrator, who has all permissions.
     Admin(Arc<str>),
 }
 
-/// Why a certificate says nothing usable.
+/// The reason why a certificate does not yield a valid identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The bytes are not an X.509 certificate, or its names cannot be read.
+    /// The input is not an X.509 certificate, or its SANs cannot be parsed.
     #[error("the certificate cannot be read ({0}): issue it anew")]
     Unreadable(String),
-    /// No name of the certificate is a role.
+    /// The certificate has no role URI.
     #[error(
         "the certificate names no role: issue one with a URI name {NODE_URI}NAME, {CLIENT_URI}NAME or {ADMIN_URI}NAME"
     )]
     NoRole,
-    /// More than one role.
+    /// The certificate has more than one role URI.
     #[error("the certificate names more than one role ({0} and {1}): issue one for each")]
     TwoRoles(String, String),
-    /// A name of this project that this version does not know, so that it cannot know what it would ignore.
+    /// The certificate has a `dynamomini://` URI that this version does not know and therefore cannot safely ignore.
     #[error("the certificate carries {0:?}, which this version does not understand")]
     Unknown(String),
-    /// Grants beside a role they do not bind.
+    /// The certificate has grants, but its role is not client.
     #[error("the certificate carries grants, but its role is not client: grants bind clients only")]
     GrantsWithoutClient,
     /// A name or grant is malformed.
@@ -64,7 +64,7 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// The role in one word: `node`, `client` or `admin`.
+    /// Returns the role: `node`, `client` or `admin`.
     pub fn role(&self) -> &'static str {
         match self {
             Self::Node(_) => "node",
@@ -73,7 +73,7 @@ impl Identity {
         }
     }
 
-    /// The name without the role.
+    /// Returns the name without the role.
     pub fn name(&self) -> &str {
         match self {
             Self::Node(name) => name.as_str(),
@@ -81,23 +81,23 @@ impl Identity {
         }
     }
 
-    /// A client.
+    /// Creates a client identity.
     ///
     /// # Errors
-    /// When the name is not allowed.
+    /// Fails if the name is invalid.
     pub fn client(name: &str, grants: Grants) -> Result<Self, Invalid> {
         Ok(Self::Client { name: person("client name", name)?, grants })
     }
 
-    /// An administrator.
+    /// Creates an administrator identity.
     ///
     /// # Errors
-    /// When the name is not allowed.
+    /// Fails if the name is invalid.
     pub fn admin(name: &str) -> Result<Self, Invalid> {
         Ok(Self::Admin(person("admin name", name)?))
     }
 
-    /// The URI names a certificate of this identity must carry: the role first, then the grants.
+    /// Returns the URI SANs that a certificate for this identity must carry: the role, followed by any grants.
     pub fn uris(&self) -> Vec<String> {
         let mut uris = vec![format!("{SCHEME}{}/{}", self.role(), self.name())];
         if let Self::Client { grants, .. } = self {
@@ -106,10 +106,10 @@ impl Identity {
         uris
     }
 
-    /// Reads the identity out of a certificate's URI names; those of other schemes are skipped.
+    /// Parses an identity from a certificate's URI SANs, ignoring URIs with other schemes.
     ///
     /// # Errors
-    /// [`IdentityError`] says what is missing or too much.
+    /// Returns an [`IdentityError`] unless there is exactly one valid role, with valid grants for clients only.
     pub fn from_uris<'a>(uris: impl IntoIterator<Item = &'a str>) -> Result<Self, IdentityError> {
         let mut role: Option<&str> = None;
         let mut grants = Vec::new();
@@ -146,24 +146,24 @@ impl fmt::Display for Identity {
     }
 }
 
-/// What is used of a certificate.
+/// The fields of a certificate that this crate uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whose it is.
+    /// The holder's identity.
     pub identity: Identity,
-    /// SHA-256 of the whole certificate, by which membership records pin it.
+    /// SHA-256 of the whole certificate. Membership records use it to pin the certificate.
     pub fingerprint: [u8; 32],
-    /// First second of its validity, in milliseconds since the Unix epoch.
+    /// Start of the validity period, in milliseconds since the Unix epoch.
     pub not_before_ms: i64,
-    /// Last second of its validity, in milliseconds since the Unix epoch.
+    /// Last second of the validity period, in milliseconds since the Unix epoch.
     pub not_after_ms: i64,
 }
 
 impl Certificate {
-    /// Reads a certificate in DER form.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// [`IdentityError`] when it cannot be read or does not name exactly one role.
+    /// Returns an [`IdentityError`] if the certificate is malformed or does not have exactly one role.
     pub fn parse(der: &[u8]) -> Result<Self, IdentityError> {
         let unreadable = |error: &dyn fmt::Display| IdentityError::Unreadable(error.to_string());
         let (rest, parsed) = X509Certificate::from_der(der).map_err(|error| unreadable(&error))?;
@@ -189,13 +189,13 @@ impl Certificate {
     }
 }
 
-/// Last second of a certificate's validity, in milliseconds since the Unix epoch; `None` when it cannot be read.
+/// Returns a certificate's expiry in milliseconds since the Unix epoch, or `None` if it cannot be parsed.
 pub(crate) fn not_after_ms(der: &[u8]) -> Option<i64> {
     let (_, parsed) = X509Certificate::from_der(der).ok()?;
     Some(parsed.validity().not_after.timestamp().saturating_mul(1000))
 }
 
-/// SHA-256 of a certificate.
+/// Returns the SHA-256 digest of a certificate.
 pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
     let mut fingerprint = [0; 32];
     fingerprint.copy_from_slice(digest::digest(&digest::SHA256, der).as_ref());

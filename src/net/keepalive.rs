@@ -1,12 +1,16 @@
-//! Finds out which connections are dead while something is awaited on them.
+//! Detects dead connections while requests are waiting on them.
 //!
-//! Connections on which nothing happens cost almost nothing: a sign of life goes out on all of them together every
-//! [`limits::QUIET_KEEP_ALIVE`] only. So whoever waits for an answer, or doubts that a peer is there, needs to be told
-//! sooner. While there is somebody, one task for each endpoint looks at its connections every so often; on those that
-//! are watched it sends a datagram, which QUIC acknowledges and nobody reads, and ends the connection when nothing at
-//! all comes back for long enough. While there is nobody it rests, until the [`Wakeup`] is notified.
+//! Idle connections cost almost nothing: they all send a keepalive at the same time, once every
+//! [`limits::QUIET_KEEP_ALIVE`]. That is too slow for a connection with pending requests or a suspect peer, so one task
+//! per endpoint monitors such connections:
 //!
-//! It does not judge answers that are slow: a peer that acknowledges is there.
+//! 1. Starting a request or suspecting a peer notifies the [`Wakeup`], which wakes the task.
+//! 2. At each interval, the task sends a probe on every monitored connection. A probe is a datagram that QUIC
+//!    acknowledges and the application never reads.
+//! 3. If no packet at all arrives within the timeout, the task closes the connection.
+//! 4. When no connection needs monitoring, the task sleeps until it is woken or the idle keepalives are due.
+//!
+//! Slow replies do not count as failures: a peer that acknowledges packets is alive.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -24,45 +28,46 @@ use tokio::time::sleep_until;
 use crate::env::Env;
 use crate::limits;
 
-/// A connection as it is watched here.
+/// The interface through which the keepalive task monitors a connection.
 pub(crate) trait Watched: Send + Sync {
-    /// Whether somebody waits for an answer on it.
+    /// Returns whether any request is awaiting a reply.
     fn awaits(&self) -> bool;
-    /// Whether this side has made it. That side's signs of life keep it open for both.
+    /// Returns whether this side opened the connection. The opener's keepalives keep it open for both sides.
     fn is_own(&self) -> bool;
-    /// Packets that have come on it so far.
+    /// Returns the number of packets received so far.
     fn heard(&self) -> u64;
-    /// Sends what its peer must acknowledge.
+    /// Sends a probe that the peer must acknowledge.
     fn call(&self);
-    /// Ends it, as nothing has come for this long.
+    /// Closes the connection because nothing has been received for `silent`.
     fn give_up(&self, silent: Duration);
 }
 
-/// What is held of one connection's silence.
+/// Tracks how long one connection has been silent.
 #[derive(Debug, Default)]
 pub(crate) struct Silence(Mutex<Silent>);
 
 #[derive(Debug, Default)]
 struct Silent {
-    /// Packets that had come, and since when there are no more; nothing while nobody cares.
+    /// The last observed packet count and the time at which it was first seen. `None` while the connection is not
+    /// monitored.
     since: Option<(u64, Instant)>,
-    /// Whether somebody doubts that the peer is there, though nothing is awaited.
+    /// Whether the peer is suspect, which keeps the connection monitored even without pending requests.
     doubted: bool,
 }
 
 impl Silence {
     fn lock(&self) -> MutexGuard<'_, Silent> {
-        // Nothing in here can be left half done by a panic.
+        // A panic cannot leave this state inconsistent, so poisoning is ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Doubts that the peer is there: it is called now, and the connection ends if it does not answer in time.
+    /// Marks the peer as suspect and probes it immediately. The connection is closed if it does not respond in time.
     pub(crate) fn doubt(&self, connection: &impl Watched, now: Instant) {
         self.keep_counting(connection, now);
         connection.call();
     }
 
-    /// Counts it until something comes after now, whether or not an answer is awaited.
+    /// Keeps timing the silence until another packet arrives, even if no request is pending.
     pub(crate) fn keep_counting(&self, connection: &impl Watched, now: Instant) {
         let heard = connection.heard();
         let mut silent = self.lock();
@@ -70,7 +75,8 @@ impl Silence {
         silent.since = silent.since.filter(|(before, _)| *before == heard).or(Some((heard, now)));
     }
 
-    /// Looks whether a connection is dead, if somebody cares. Returns whether somebody does.
+    /// Probes a monitored connection, or closes it if it has been silent for `patience`. Returns whether the connection
+    /// needed monitoring.
     fn look(&self, connection: &impl Watched, now: Instant, patience: Duration) -> bool {
         let mut silent = self.lock();
         if !silent.doubted && !connection.awaits() {
@@ -100,16 +106,16 @@ impl Silence {
     }
 }
 
-/// What whoever begins to wait for an answer, or to doubt, rings afterwards.
+/// Wakes the keepalive task. Callers notify it after they start a request or mark a peer as suspect.
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
-    /// Whether the next to ring is the first since all connections were looked at.
+    /// Set before each scan of the connections and cleared by the first notification, so that later ones are cheap.
     set: AtomicBool,
     rung: Notify,
 }
 
 impl Wakeup {
-    /// Ends the rest of the keepalive; costs next to nothing while it is awake.
+    /// Wakes the keepalive task. Repeated calls between two scans cost only an atomic load.
     pub(crate) fn notify(&self) {
         if self.set.load(Ordering::SeqCst) && self.set.swap(false, Ordering::SeqCst) {
             self.rung.notify_one();
@@ -117,7 +123,7 @@ impl Wakeup {
     }
 }
 
-/// The connections of one endpoint.
+/// The monitored connections of one endpoint.
 pub(crate) struct Keepalive<C> {
     connections: Mutex<Vec<Weak<C>>>,
     wakeup: Arc<Wakeup>,
@@ -140,19 +146,20 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For the connections that are to be watched.
+    /// Returns the wakeup that monitored connections must notify.
     pub(crate) fn wakeup(&self) -> &Arc<Wakeup> {
         &self.wakeup
     }
 
-    /// Watches a connection until it is dropped.
+    /// Monitors a connection until it is dropped.
     pub(crate) fn add(&self, connection: &Arc<C>) {
         let mut all = self.lock();
         all.retain(|known| known.strong_count() > 0);
         all.push(Arc::downgrade(connection));
     }
 
-    /// Looks after all of them, every `pause` while somebody cares, until the endpoint is gone or `env` is stopped.
+    /// Runs the keepalive task until the endpoint is dropped or `env` stops. Scans the connections every `pause` while
+    /// any of them needs monitoring.
     pub(crate) async fn keep(self: Arc<Self>, pause: Duration, patience: Duration, env: Env) {
         let keepalive = Arc::downgrade(&self);
         let wakeup = self.wakeup.clone();
@@ -166,7 +173,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
                 sign_at = env.next_tick(limits::QUIET_KEEP_ALIVE);
             }
 
-            // Before looking, so that whoever comes too late to be seen rings.
+            // Arm the wakeup before scanning, so that a request that the scan misses wakes the task.
             wakeup.set.store(true, Ordering::SeqCst);
             let watched = here.look(signs, patience);
             drop(here);
@@ -190,8 +197,8 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
         }
     }
 
-    /// Looks at each once, and if it is time, asks for signs of life on those that nobody cares for. Returns whether
-    /// somebody cares for any.
+    /// Checks each connection once. If `signs` is set, also sends keepalives on the idle connections that this side
+    /// opened. Returns whether any connection needed monitoring.
     fn look(&self, signs: bool, patience: Duration) -> bool {
         let all: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
         let now = Instant::now();
@@ -208,7 +215,7 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
     }
 }
 
-/// How often to look, for signs of life at this pace and this patience.
+/// Returns the scan interval for the given keepalive interval and timeout.
 pub(crate) fn pause(keep_alive: Duration, patience: Duration) -> Duration {
     keep_alive.min(patience / 3).max(limits::KEEPALIVE_PAUSE_MIN)
 }
@@ -253,7 +260,8 @@ mod tests {
     }
 
     impl Fake {
-        /// Looks after so many seconds; how often it was called so far, and whether it was ended.
+        /// Runs a check `seconds` after `began`. Returns the number of probes so far, and whether the connection was
+        /// closed.
         fn after(&self, began: Instant, seconds: u64) -> (u64, bool) {
             self.silence.look(self, began + Duration::from_secs(seconds), Duration::from_secs(3));
             (self.called.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))

@@ -1,7 +1,7 @@
-//! The sending half of a stream: frames gather in one buffer, and one writer puts out whatever has gathered.
+//! The sending half of a lane: senders append frames to a shared buffer, and one writer task flushes it in batches.
 //!
-//! Batching what is ready is what makes frames cheap. The buffer is bounded: senders wait while it is full, and a peer
-//! that takes nothing for the idle timeout is given up. A lane does not know what its frames mean.
+//! Batching keeps the cost per frame low. The buffer is bounded: senders wait while it is full, and the writer fails if
+//! the peer accepts no data for the write timeout. A lane does not interpret its frames.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -19,11 +19,11 @@ use crate::limits;
 use crate::net::census::Counted;
 use crate::net::counters::NetCounters;
 
-/// The lane is closed; nothing more goes out on it.
+/// The lane is closed and accepts no more frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LaneClosed;
 
-/// Why a writer ended before its lane was closed.
+/// An error that stopped a writer before it had written all of its data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteFailed {
     #[error("the other side took nothing for {0:?}")]
@@ -32,7 +32,7 @@ pub(crate) enum WriteFailed {
     Stream(#[from] WriteError),
 }
 
-/// Frames on their way into one stream.
+/// The send buffer of one stream.
 pub(crate) struct Lane {
     buffer: Mutex<Buffer>,
     ready: Notify,
@@ -43,7 +43,7 @@ pub(crate) struct Lane {
 #[derive(Default)]
 struct Buffer {
     bytes: BytesMut,
-    /// How many bytes went out last.
+    /// Size of the previous batch in bytes.
     last: usize,
     closed: bool,
 }
@@ -54,7 +54,7 @@ impl Lane {
     }
 
     fn lock(&self) -> MutexGuard<'_, Buffer> {
-        // A sender that panicked while encoding leaves half a frame; the writer then closes the lane.
+        // A sender that panicked while encoding left a partial frame. Discard the buffer and close the lane.
         self.buffer.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
             let mut buffer = poisoned.into_inner();
             buffer.closed = true;
@@ -63,8 +63,8 @@ impl Lane {
         })
     }
 
-    /// Lets `put` append to the buffer, once there is room. Cancel-safe: `put` has run when this returns, or not at
-    /// all.
+    /// Waits for free space, then calls `put` to append to the buffer. Cancel-safe: `put` runs only in the poll that
+    /// completes the future.
     pub(crate) async fn push<T>(&self, put: impl FnOnce(&mut BytesMut) -> T) -> Result<T, LaneClosed> {
         let put = match self.try_push(put) {
             Ok(result) => return result,
@@ -75,7 +75,7 @@ impl Lane {
         let mut put = put;
         loop {
             let space = self.space.notified();
-            // Asked again after registering for news, so that none is missed.
+            // Retry after registering for notification, so that no wakeup is missed.
             match self.try_push(put) {
                 Ok(result) => return result,
                 Err(again) => put = again,
@@ -84,12 +84,13 @@ impl Lane {
         }
     }
 
-    /// Appends without waiting; false when the lane is full. A closed one drops all.
+    /// Appends without waiting. Returns `false` if the lane is full. A closed lane discards the frame and returns
+    /// `true`.
     pub(crate) fn push_if_room(&self, put: impl FnOnce(&mut BytesMut)) -> bool {
         self.try_push(put).is_ok()
     }
 
-    /// Appends if there is room; gives `put` back if there is none.
+    /// Appends if the lane has free space, and otherwise returns `put` to the caller.
     fn try_push<T, F: FnOnce(&mut BytesMut) -> T>(&self, put: F) -> Result<Result<T, LaneClosed>, F> {
         let mut buffer = self.lock();
         if buffer.closed {
@@ -101,7 +102,7 @@ impl Lane {
 
         let was_empty = buffer.bytes.is_empty();
         if was_empty {
-            // A buffer that grows piece by piece is copied again and again.
+            // Reserve space based on the previous batch, to avoid repeated reallocation as the buffer grows.
             let expected = (2 * buffer.last).min(limits::LANE_FRAME_MAX);
             buffer.bytes.reserve(expected);
         }
@@ -113,7 +114,7 @@ impl Lane {
         Ok(Ok(result))
     }
 
-    /// Takes no more frames; what is in the buffer still goes out.
+    /// Rejects further frames. Frames that are already buffered are still sent.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         self.ready.notify_one();
@@ -136,7 +137,8 @@ impl Lane {
         Some(batch)
     }
 
-    /// Puts out what gathers until the lane is closed and drained, then waits until the peer has it all.
+    /// Writes batches to the stream until the lane is closed and drained, then waits up to `patience` for the peer to
+    /// acknowledge all data.
     pub(crate) async fn write(&self, mut stream: SendStream, patience: Duration) -> Result<(), WriteFailed> {
         let result = self.write_batches(&mut stream, patience).await;
         if result.is_err() {
@@ -144,7 +146,7 @@ impl Lane {
             return result;
         }
 
-        // Both fail only when the stream or connection is gone already, and then nothing is left to wait for.
+        // Both calls fail only if the stream or connection is already gone, in which case there is nothing to wait for.
         if stream.finish().is_ok() {
             drop(tokio::time::timeout(patience, stream.stopped()).await);
         }
@@ -155,7 +157,7 @@ impl Lane {
         while let Some(batch) = self.take() {
             if batch.is_empty() {
                 self.ready.notified().await;
-                // Whoever else is about to send gets its turn first, so that one write carries all of it.
+                // Let other runnable senders append first, so that a single write carries all of their frames.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -168,7 +170,7 @@ impl Lane {
     }
 }
 
-/// Writes all of a chunk. Fails when the peer takes nothing for `patience`, however long the whole takes.
+/// Writes a whole chunk. Fails if no progress is made for `patience`; the total time is not limited.
 pub(crate) async fn write_chunk(stream: &mut SendStream, chunk: Bytes, patience: Duration) -> Result<(), WriteFailed> {
     let mut chunks = [chunk];
     while !chunks[0].is_empty() {
@@ -231,7 +233,7 @@ mod tests {
         assert!(lane.take().is_none());
     }
 
-    /// Polls once.
+    /// Polls the future once.
     async fn futures_poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
         std::future::poll_fn(|cx| match std::pin::Pin::new(&mut *future).poll(cx) {
             std::task::Poll::Ready(output) => std::task::Poll::Ready(Some(output)),

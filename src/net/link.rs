@@ -1,7 +1,10 @@
-//! One connection to one peer that is made when it is first needed and made again whenever it is lost.
+//! A connection to one peer that is opened on first use and reopened whenever it is lost.
 //!
-//! While the peer is down, requests fail at once instead of waiting for their deadlines. A link repeats no request:
-//! only its caller knows whether that is safe.
+//! A link starts `Idle`. The first request moves it to `Connecting`, and the attempt leaves it `Up` or `Down`. When a
+//! working connection is lost, the link returns to `Connecting` immediately. While it is `Down`, it keeps trying with
+//! exponential backoff, and requests fail immediately instead of waiting for their deadlines.
+//!
+//! A link never retries a request, because only the caller knows whether a retry is safe.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,20 +32,20 @@ use crate::net::error::NetError;
 use crate::net::tls::FIRST_PROTOCOL;
 use crate::types::NodeName;
 
-/// How many times longer the waits are for a peer that is known to be gone.
+/// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
 const GONE: u32 = 60;
 
-/// How a link connects.
+/// Connection settings of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSettings {
-    /// Lanes of its connection. One is cheapest; with more, a lost packet holds up fewer requests. 0 uses one on near
-    /// paths and several on far ones.
+    /// Number of lanes (streams for small requests) per connection. A single lane is cheapest; with more, a lost packet
+    /// delays fewer requests. 0 selects one lane on low-latency paths and several on high-latency paths.
     pub lanes: usize,
-    /// How long one attempt to connect may take, name resolution included.
+    /// Timeout for one connection attempt, including name resolution.
     pub connect_timeout: Duration,
-    /// Longest wait after the first failed attempt.
+    /// Upper bound of the backoff after the first failed attempt.
     pub backoff_min: Duration,
-    /// Longest wait after many failed attempts.
+    /// Upper bound of the backoff after many failed attempts.
     pub backoff_max: Duration,
 }
 
@@ -57,20 +60,20 @@ impl Default for LinkSettings {
     }
 }
 
-/// How a link stands.
+/// The connection state of a link.
 #[derive(Debug, Clone)]
 pub enum LinkState {
-    /// Nothing was asked of it yet.
+    /// The link has not been used yet.
     Idle,
-    /// The first attempt is under way, or the first after a loss; requests wait for it.
+    /// The first attempt, or the first since the connection was lost, is in progress. Requests wait for its result.
     Connecting,
-    /// Requests go out.
+    /// The link is connected.
     Up,
-    /// Requests fail at once; attempts go on behind them.
+    /// Requests fail immediately while the link keeps reconnecting in the background.
     Down {
-        /// Since when.
+        /// Time at which the link went down.
         since: Instant,
-        /// Why the last attempt failed.
+        /// Error of the most recent attempt.
         error: NetError,
     },
 }
@@ -87,7 +90,7 @@ enum Phase {
     },
 }
 
-/// A lasting link to one peer. Clones share it; it ends when the last is dropped.
+/// A persistent link to one peer. Clones share the link, which stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Link(Arc<Handle>);
 
@@ -106,14 +109,14 @@ impl Drop for Handle {
 struct LinkCore {
     endpoint: Endpoint,
     expect: Expect,
-    /// Where the peer's own connection is found, if the two are to share one.
+    /// Slot for a connection opened by the peer. `None` unless this is a duplex link.
     offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,
     phase: Phases,
     retry: Notify,
     moved: Notify,
-    /// Whether the peer is known to be gone.
+    /// Whether the peer is known to be down. See `Link::set_gone`.
     gone: AtomicBool,
 }
 
@@ -124,13 +127,14 @@ impl std::fmt::Debug for Link {
 }
 
 impl Link {
-    /// A link to whoever is expected at the addresses (`IP:PORT` or `HOST:PORT`, tried in order, at most
-    /// [`limits::ADDRESSES_MAX`]). Nothing is connected yet.
+    /// Creates a link to the expected peer without connecting yet. The addresses are `IP:PORT` or `HOST:PORT`; up to
+    /// [`limits::ADDRESSES_MAX`] of them are tried, in order.
     pub fn new(endpoint: &Endpoint, expect: Expect, addresses: Vec<String>, settings: LinkSettings, env: &Env) -> Self {
         Self::with(endpoint, (expect, None), addresses, settings, env)
     }
 
-    /// The same from a node, whose endpoint serves, to another: where they can, their links share one connection.
+    /// Creates a link from one node to another. When possible, it shares one connection with the other node's link in
+    /// the opposite direction. `endpoint` must be serving.
     pub fn duplex(
         endpoint: &Endpoint,
         to: NodeName,
@@ -163,15 +167,15 @@ impl Link {
         Self(Arc::new(Handle { core: Arc::new(core), started: AtomicBool::new(false), scope: env.child() }))
     }
 
-    /// Sends a request and waits for its reply; see [`Connection::request`]. Connects first if need be.
+    /// Sends a request and waits for the reply, connecting first if necessary. See [`Connection::request`].
     ///
     /// # Errors
-    /// See [`NetError`]. While the peer is down this is at once the reason why.
+    /// See [`NetError`]. While the link is down, returns the last connection error immediately.
     pub async fn request(&self, timeout: Duration, encode: impl FnOnce(&mut BytesMut)) -> Result<Bytes, NetError> {
         self.request_until(Instant::now() + timeout.min(limits::DEADLINE_MAX), encode).await
     }
 
-    /// Like [`Link::request`] for a deadline that is known already, at most [`limits::DEADLINE_MAX`] from now.
+    /// Like [`Link::request`], with an absolute deadline at most [`limits::DEADLINE_MAX`] from now.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -183,8 +187,8 @@ impl Link {
         self.request_speaking(FIRST_PROTOCOL, deadline, encode).await
     }
 
-    /// Like [`Link::request_until`] for what only peers of this protocol version or a later one understand. Others are
-    /// not sent it.
+    /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer is
+    /// older, the request is not sent and fails with `Refused`.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -208,7 +212,7 @@ impl Link {
         Ok(connection)
     }
 
-    /// Like [`Link::request`] for a body that exists already; a large one is not copied.
+    /// Like [`Link::request`], for a body that is already encoded. A large body is not copied.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -218,7 +222,7 @@ impl Link {
         connection.request_bytes(deadline.saturating_duration_since(Instant::now()), body).await
     }
 
-    /// Like [`Link::request_speaking`], at lower priority than all requests that are not in bulk.
+    /// Like [`Link::request_speaking`], but on a bulk stream, which has lower priority than other requests.
     ///
     /// # Errors
     /// See [`Link::request`].
@@ -228,7 +232,7 @@ impl Link {
         connection.request_in_bulk(deadline.saturating_duration_since(Instant::now()), body).await
     }
 
-    /// The connection, waiting for a first attempt that is under way but not for a peer that is down.
+    /// Returns the current connection. Waits while the link is connecting, but fails immediately while it is down.
     ///
     /// # Errors
     /// `NotSent`, `Refused` or `Closed`.
@@ -244,7 +248,7 @@ impl Link {
         })
     }
 
-    /// Begins to connect without waiting for a request.
+    /// Starts connecting without waiting for the first request.
     pub fn start(&self) {
         if !self.0.started.swap(true, Ordering::Relaxed) {
             self.0.core.phase.set(Phase::Connecting);
@@ -254,7 +258,7 @@ impl Link {
         }
     }
 
-    /// How it stands.
+    /// Returns the current state.
     pub fn state(&self) -> LinkState {
         match &*self.0.core.phase.now() {
             Phase::Idle => LinkState::Idle,
@@ -264,7 +268,7 @@ impl Link {
         }
     }
 
-    /// The round trip to the peer, while the link is up.
+    /// Returns the round-trip time to the peer if the link is up.
     pub fn rtt(&self) -> Option<Duration> {
         match &*self.0.core.phase.now() {
             Phase::Up(connection) => Some(connection.peer().rtt()),
@@ -272,12 +276,12 @@ impl Link {
         }
     }
 
-    /// Whether the link is up, and the peer at this address.
+    /// Returns whether the link is up and connected to `address`.
     pub fn is_at(&self, address: SocketAddr) -> bool {
         matches!(&*self.0.core.phase.now(), Phase::Up(connection) if connection.peer().is_at(address))
     }
 
-    /// Whether requests are spread over several lanes now, so that a lost packet holds up few of them.
+    /// Returns whether requests are currently distributed over several lanes, so that a lost packet delays few of them.
     pub fn is_spread(&self) -> bool {
         match &*self.0.core.phase.now() {
             Phase::Up(connection) => connection.is_spread(),
@@ -285,7 +289,7 @@ impl Link {
         }
     }
 
-    /// The protocol version that the peer speaks, while the link is up.
+    /// Returns the negotiated protocol version if the link is up.
     pub fn protocol(&self) -> Option<u8> {
         match &*self.0.core.phase.now() {
             Phase::Up(connection) => Some(connection.peer().protocol()),
@@ -293,7 +297,7 @@ impl Link {
         }
     }
 
-    /// Requests that wait for their reply, without those in bulk.
+    /// Returns the number of requests awaiting a reply, excluding bulk requests.
     pub fn pending(&self) -> usize {
         match &*self.0.core.phase.now() {
             Phase::Up(connection) => connection.pending(),
@@ -301,7 +305,7 @@ impl Link {
         }
     }
 
-    /// Counts of the connection, while the link is up.
+    /// Returns the connection's statistics if the link is up.
     pub fn stats(&self) -> Option<quinn::ConnectionStats> {
         match &*self.0.core.phase.now() {
             Phase::Up(connection) => Some(connection.peer().stats()),
@@ -309,18 +313,20 @@ impl Link {
         }
     }
 
-    /// Whom it leads to.
+    /// Returns the expected peer.
     pub fn expect(&self) -> &Expect {
         &self.0.core.expect
     }
 
-    /// The addresses in use.
+    /// Returns the peer's configured addresses.
     pub fn addresses(&self) -> Vec<String> {
         self.0.core.addresses()
     }
 
-    /// Uses other addresses from the next attempt on, which comes at once if the link is down. A connection that stands
-    /// is replaced once there is one to the new addresses; what this side has asked on it is still answered.
+    /// Replaces the peer's addresses. If the link is down, it retries immediately.
+    ///
+    /// An existing connection is replaced only once a connection to the new addresses is established. Requests already
+    /// sent on the old connection still get their replies.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         let mut current = self.0.core.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *current != addresses;
@@ -333,7 +339,7 @@ impl Link {
         }
     }
 
-    /// Doubts that the peer is there, see [`Connection::doubt`].
+    /// Marks the peer as suspect and probes it. See [`Connection::doubt`].
     pub fn doubt(&self) {
         let connection = match &*self.0.core.phase.now() {
             Phase::Up(connection) => connection.clone(),
@@ -342,20 +348,20 @@ impl Link {
         connection.doubt();
     }
 
-    /// Says whether somebody else knows the peer to be gone, and tells when it is back, see [`Link::retry_now`]:
-    /// attempts, each of several large packets, then are rare.
+    /// Sets whether the peer is known to be down. While it is, connection attempts are rare, since each costs several
+    /// large packets. The caller must call [`Link::retry_now`] when the peer comes back.
     pub fn set_gone(&self, gone: bool) {
         self.0.core.gone.store(gone, Ordering::Relaxed);
     }
 
-    /// Ends the wait between attempts: there is news that the peer is back.
+    /// Skips the current backoff. Call this on learning that the peer is back.
     pub fn retry_now(&self) {
         self.0.core.retry.notify_one();
     }
 }
 
-/// The phase a link is in, and those who wait for another. Unlike tokio's watch channel, which wakes its receivers in
-/// a random order, this wakes them in the order in which they came, so that a simulation repeats itself.
+/// The current phase of a link, with change notification. Tokio's watch channel wakes receivers in random order; this
+/// type wakes them in FIFO order, which keeps simulations deterministic.
 #[derive(Default)]
 struct Phases {
     phase: Mutex<Phase>,
@@ -372,11 +378,11 @@ impl Phases {
         self.changed.notify_waiters();
     }
 
-    /// Waits until there is something for a request to get.
+    /// Waits until the link is up or down, and returns the connection or the error.
     async fn settled(&self) -> Result<Connection, NetError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // From here on no change is missed.
+            // Register before reading the phase, so that no change is missed.
             changed.as_mut().enable();
 
             let settled = self.now().settled();
@@ -389,7 +395,7 @@ impl Phases {
 }
 
 impl Phase {
-    /// What a request gets in this phase; `None` when it should wait for the next.
+    /// Returns the connection or error for a request in this phase, or `None` if the request should wait.
     fn settled(&self) -> Option<Result<Connection, NetError>> {
         match self {
             Self::Up(connection) => Some(Ok(connection.clone())),
@@ -411,7 +417,7 @@ impl LinkCore {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Connects, and connects again, until the link is dropped.
+    /// Keeps the link connected until it is dropped or its scope stops.
     async fn keep_up(&self, scope: Env) {
         scope.until_stopped(self.reconnect_forever(&scope)).await;
         self.phase.set(Phase::Down { since: Instant::now(), error: NetError::Closed });
@@ -440,7 +446,8 @@ impl LinkCore {
                     let is_replaced =
                         self.offer.as_ref().is_some_and(|offer| offer.stands(connection.peer().address()));
                     if connection.has_answered() || is_replaced {
-                        // It was a good connection: the peer was probably restarted, or the path broke for a moment.
+                        // The connection worked, so the peer probably restarted or the path failed briefly; or the peer
+                        // has offered a replacement. Reconnect without backoff.
                         backoff.reset();
                         self.phase.set(Phase::Connecting);
                         continue;
@@ -463,7 +470,8 @@ impl LinkCore {
         }
     }
 
-    /// Keeps the link up until its connection is lost; follows the peer to other addresses without a break.
+    /// Keeps the link up until its connection is lost, and returns that connection with the error. Switches to new
+    /// addresses, or to a connection offered by the peer, without interruption.
     async fn stay_up(&self, mut connection: Connection, mut used: Vec<String>) -> (Connection, NetError) {
         loop {
             self.phase.set(Phase::Up(connection.clone()));
@@ -482,7 +490,7 @@ impl LinkCore {
                 continue;
             }
 
-            // While this fails, the old connection is all there is; when that ends, the new addresses are tried again.
+            // On failure, keep the old connection. The new addresses are tried again when it ends.
             match self.attempt().await {
                 Ok(fresh) => (connection, used) = (fresh, addresses),
                 Err(error) => tracing::debug!(peer = %self.label(), %error, "not reached at its new address yet"),
@@ -490,7 +498,7 @@ impl LinkCore {
         }
     }
 
-    /// Waits until the peer has made a connection that the two may share.
+    /// Waits until the peer opens a connection that both sides can share.
     async fn offered(&self) {
         match &self.offer {
             Some(offer) => offer.made().await,
@@ -498,28 +506,29 @@ impl LinkCore {
         }
     }
 
-    /// Begins to ask on that connection, if there is one from this address.
+    /// Starts sending requests on the connection offered by the peer, if there is one from this address.
     fn take_offer(&self, from: SocketAddr) -> Option<Connection> {
         let duplex = self.offer.as_ref()?.take(from)?;
         let connection = self.endpoint.ask_on(duplex.established, Some(duplex.serving), self.settings.lanes);
-        // Its maker may have ended since.
+        // The peer may have exited since it opened the connection.
         connection.doubt();
         Some(connection)
     }
 
-    /// Which connection stays when the peer has made one beside this one.
+    /// Chooses between the current connection and one that the peer has just opened. The current connection is kept if
+    /// it is duplex and this node's name sorts first, or if the offer cannot be taken.
     fn one_of_both(&self, own: Connection) -> Connection {
         let is_first = self.endpoint.certificate().identity.name() < own.peer().identity().name();
         let theirs = if is_first && own.peer().is_duplex() { None } else { self.take_offer(own.peer().address()) };
 
         theirs.unwrap_or_else(|| {
-            // Unless both came at the same time, the peer has lost this one.
+            // Unless both sides connected simultaneously, the peer reconnected because it lost this connection.
             own.doubt();
             own
         })
     }
 
-    /// A connection to whoever is at an address: one that it has made or is making, or else a new one.
+    /// Returns a connection to `address`. A duplex link prefers a connection that the peer has opened or is opening.
     async fn connect(&self, address: SocketAddr) -> Result<Connection, NetError> {
         let Self { endpoint, expect, settings, .. } = self;
         if self.offer.is_none() {
@@ -532,7 +541,7 @@ impl LinkCore {
             if let Some(connection) = self.take_offer(address) {
                 return Ok(connection);
             }
-            // Its own first: once that handshake is done, the peer may ask on it.
+            // Prefer our own connection: once its handshake is complete, the peer may send requests on it.
             tokio::select! {
                 biased;
                 made = &mut own => return made,
@@ -541,14 +550,14 @@ impl LinkCore {
         }
     }
 
-    /// Tries every address once.
+    /// Tries each address once and returns the first connection that succeeds.
     async fn attempt(&self) -> Result<Connection, NetError> {
         let give_up = Instant::now() + self.settings.connect_timeout;
         let mut failure = NetError::not_sent(&self.label(), "it has no address");
         let addresses = self.addresses();
 
         for (tried, address) in addresses.iter().take(limits::ADDRESSES_MAX).enumerate() {
-            // One that is silent leaves the others their time.
+            // Divide the remaining time evenly, so that an unresponsive address cannot starve the others.
             let now = Instant::now();
             let others = u32::try_from(addresses.len().min(limits::ADDRESSES_MAX) - tried).unwrap_or(u32::MAX);
             let give_up = now + give_up.saturating_duration_since(now) / others;
@@ -578,10 +587,10 @@ impl LinkCore {
     }
 }
 
-/// The socket addresses of `IP:PORT` or `HOST:PORT`, at most [`limits::ADDRESSES_MAX`].
+/// Resolves `IP:PORT` or `HOST:PORT` to at most [`limits::ADDRESSES_MAX`] socket addresses.
 ///
 /// # Errors
-/// When the name cannot be resolved.
+/// Fails if the name cannot be resolved.
 pub async fn resolve(address: &str) -> std::io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);

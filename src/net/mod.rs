@@ -1,9 +1,15 @@
-//! Moves frames between processes over mutually authenticated QUIC, for nodes and clients alike.
+//! Request/reply transport over mutually authenticated QUIC, used by both nodes and clients.
 //!
-//! A request and its reply are opaque bytes: nothing here knows a command. An `Endpoint` is one UDP socket; it serves
-//! a `Handler` and makes `Connection`s; a `Link` keeps one connection to one node and makes it again when it is
-//! lost; a `Pool` holds the links of a process. The links of two nodes share a connection (`duplex`). Who a peer is
-//! comes from its certificate (`Identity`); what it may do is for the handler to decide.
+//! Request and reply bodies are opaque bytes; this module does not interpret commands. The main types are:
+//!
+//! - `Endpoint`: one UDP socket, which serves incoming requests with a `Handler` and opens `Connection`s.
+//! - `Connection`: sends requests over one QUIC connection. Small frames are multiplexed on *lanes*, which are
+//!   long-lived bidirectional streams. Each large frame gets its own low-priority *bulk stream*.
+//! - `Link`: maintains a connection to one node and reconnects when it is lost. Two nodes that have links to each other
+//!   share a single connection (see `duplex`).
+//! - `Pool`: holds the links of a process.
+//!
+//! A peer's `Identity` comes from its certificate. Authorization is left to the handler.
 
 #[doc(hidden)]
 pub mod census;
@@ -63,7 +69,7 @@ pub use tls::TlsError;
 pub use tls::TlsFiles;
 pub use tls::TlsMaterial;
 
-// For nodes and simulations.
+// Exported for nodes and simulations.
 #[doc(hidden)]
 pub use self::{
     census::PartyCount,

@@ -1,8 +1,10 @@
-//! Packing of what nodes send each other in bulk over far paths, where bandwidth is what lacks. On near paths it would
-//! cost more processor time than it saves, so nothing is packed there, nor on lanes, nor what clients ask.
+//! Compression of bulk traffic between nodes on high-latency paths, where bandwidth is the bottleneck.
 //!
-//! What is packed is a length (u32, little endian) and an LZ4 block of so many bytes; with a length of 0, the bytes as
-//! they are.
+//! On low-latency paths, compression would cost more CPU time than it saves. Lanes and client requests are never
+//! compressed.
+//!
+//! An encoded body consists of the uncompressed length (u32, little endian) followed by an LZ4 block. A length of 0
+//! means that the remaining bytes are not compressed.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -13,13 +15,13 @@ use crate::limits;
 use crate::meter::Counter;
 use crate::net::frame::FrameError;
 
-/// Less is not worth a try.
+/// Bodies smaller than this are not worth compressing.
 const LEAST: usize = 1024;
-/// How much of it must be saved: an eighth.
+/// Compression must save at least `1 / SAVED` of the size, or the body is sent uncompressed.
 const SAVED: usize = 8;
 
-/// What goes on a stream: the length that stands first, if the stream is for what is packed, and the rest. What that
-/// saves is counted.
+/// Encodes a body for a bulk stream. Returns the length prefix, which is present only if `is_packed` is set, and the
+/// payload. Adds the number of bytes saved to `saved`.
 pub(crate) fn pack(body: Bytes, is_packed: bool, saved: &Counter) -> (Option<u32>, Bytes) {
     if !is_packed {
         return (None, body);
@@ -41,17 +43,17 @@ fn try_pack(body: Bytes) -> (u32, Bytes) {
     (0, body)
 }
 
-/// Writes the length that stands first, if there is one.
+/// Writes the length prefix, if there is one.
 pub(crate) fn put_length(buffer: &mut BytesMut, length: Option<u32>) {
     if let Some(length) = length {
         buffer.put_u32_le(length);
     }
 }
 
-/// What came on a stream.
+/// Decodes a body received on a bulk stream.
 ///
 /// # Errors
-/// When it is no such thing, or more than may be packed.
+/// Fails if the body is malformed or its uncompressed length exceeds the limit.
 pub(crate) fn unpack(mut packed: Bytes, is_packed: bool) -> Result<Bytes, FrameError> {
     if !is_packed {
         return Ok(packed);

@@ -1,4 +1,4 @@
-//! The other side of a connection, as it proved itself.
+//! The authenticated remote side of a connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use crate::net::identity::IdentityError;
 use crate::net::tls;
 use crate::net::tls::FIRST_PROTOCOL;
 
-/// Tells the connections of one process apart, as long as they stand. The order means nothing.
+/// Identifies a connection among the open connections of one process. The ordering is arbitrary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionNumber(pub usize);
 
-/// The other side of a connection.
+/// The remote side of a connection.
 #[derive(Debug)]
 pub struct Peer {
     certificate: Certificate,
-    /// Identity and address, for error texts.
+    /// Identity and address, for error messages.
     label: Arc<str>,
     protocol: u8,
     is_duplex: bool,
@@ -28,7 +28,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Reads who is at the other end of an established connection.
+    /// Reads the peer's identity and the negotiated protocol from an established connection.
     pub(crate) fn of(quic: &quinn::Connection) -> Result<Self, IdentityError> {
         let identity = quic.peer_identity();
         let chain = identity.as_ref().and_then(|any| any.downcast_ref::<Vec<CertificateDer<'static>>>());
@@ -40,69 +40,69 @@ impl Peer {
         Ok(Self { certificate, label, protocol, is_duplex, quic: quic.clone() })
     }
 
-    /// Who it is.
+    /// Returns the peer's identity.
     pub fn identity(&self) -> &Identity {
         &self.certificate.identity
     }
 
-    /// The version of the protocol that both sides speak.
+    /// Returns the negotiated protocol version.
     pub fn protocol(&self) -> u8 {
         self.protocol
     }
 
-    /// The certificate it proved itself with.
+    /// Returns the certificate with which the peer authenticated.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// Where it is now; a peer may move to another address and keep its connection.
+    /// Returns the peer's current address, which changes if the connection migrates.
     pub fn address(&self) -> SocketAddr {
         self.quic.remote_address()
     }
 
-    /// Whether it is at this address now.
+    /// Returns whether the peer is currently at this address.
     pub fn is_at(&self, address: SocketAddr) -> bool {
         plain(self.address()) == plain(address)
     }
 
-    /// Which of this process's connections it is.
+    /// Returns the connection's identifier within this process.
     pub fn number(&self) -> ConnectionNumber {
         ConnectionNumber(self.quic.stable_id())
     }
 
-    /// Whether requests between it and this side say when they were sent: not in the first protocol.
+    /// Returns whether request IDs on this connection carry their send time, which is the case from protocol 2 on.
     pub(super) fn is_timed(&self) -> bool {
         self.protocol() > FIRST_PROTOCOL
     }
 
-    /// Whether it is a node with which both sides ask on this connection.
+    /// Returns whether the peer is a node and both sides send requests on this connection.
     pub(super) fn is_duplex(&self) -> bool {
         self.is_duplex
     }
 
-    /// The round trip to it, as QUIC estimates it.
+    /// Returns QUIC's estimate of the round-trip time.
     pub fn rtt(&self) -> Duration {
         self.quic.rtt()
     }
 
-    /// Counts of the connection and its path: packets lost, congestion, bytes, the packet size in use.
+    /// Returns connection and path statistics, such as lost packets, congestion events, bytes and the current MTU.
     pub fn stats(&self) -> quinn::ConnectionStats {
         self.quic.stats()
     }
 
-    /// Completes when the connection has ended, for whatever reason.
+    /// Waits until the connection has ended, for any reason.
     pub async fn gone(&self) {
-        // Why it ended concerns those who ask on it.
+        // The close reason matters only to callers with pending requests.
         drop(self.quic.closed().await);
     }
 
-    /// Identity and first address, for logs and error texts.
+    /// Returns the peer's identity and initial address, for logs and error messages.
     pub fn label(&self) -> &Arc<str> {
         &self.label
     }
 }
 
-/// An address as it is compared: a socket for both families has IPv4 addresses as IPv6 ones.
+/// Normalizes an address for comparison. A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6 addresses.
 pub(super) fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -1,8 +1,10 @@
-//! PEM files as people put them together.
+//! Normalization of hand-assembled PEM files.
 
-/// The same text with each block on lines of its own. Files without a last line break, as Vault writes them, are joined
-/// by `cat` in the middle of a line, and readers of PEM pass over the second block in silence.
+/// Returns the text with each PEM block starting on a new line.
+///
+/// Vault writes files without a trailing newline, so `cat` joins them in the middle of a line. PEM parsers then
+/// silently skip the second block.
 pub(crate) fn separated(text: &str) -> String {
-    // Editors on Windows begin a file with a byte order mark.
+    // Windows editors start a file with a byte order mark.
     text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ")
 }

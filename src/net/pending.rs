@@ -1,6 +1,6 @@
-//! Requests that wait for their reply, by id.
+//! The table of requests that are awaiting a reply, keyed by request ID.
 //!
-//! A request that is dropped leaves no trace here. When the connection ends, all that wait learn it at once.
+//! Dropping a request removes its entry. When the connection ends, all pending requests fail immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,24 +15,24 @@ use crate::net::error::NetError;
 use crate::net::frame::Status;
 use crate::net::transit;
 
-/// A reply, or why there will be none.
+/// A reply, or the error that prevented it.
 pub(crate) type Outcome = Result<(Status, Bytes), NetError>;
 
-/// The requests of one connection that wait for their reply.
+/// The pending requests of one connection.
 pub(crate) struct Pending(Mutex<Waiting>);
 
 struct Waiting {
-    /// When the connection was begun.
+    /// Start of the connection's handshake. The timestamps in request IDs are relative to it.
     born: Instant,
     count: u32,
     replies: BTreeMap<u64, oneshot::Sender<Outcome>>,
-    /// Why no new request is taken.
+    /// Error returned to new requests once the connection is draining or has ended.
     ended: Option<NetError>,
-    /// Whether those who wait may still be answered all the same.
+    /// Whether pending requests may still get replies although `ended` is set.
     draining: bool,
 }
 
-/// A place in [`Pending`], given up when dropped.
+/// An entry in [`Pending`], removed when the ticket is dropped.
 pub(crate) struct Ticket<'a> {
     pending: &'a Pending,
     pub(crate) id: u64,
@@ -47,11 +47,11 @@ impl Pending {
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        // Nothing in here can be left half done by a panic.
+        // A panic cannot leave this state inconsistent, so poisoning is ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new id with a place for its reply.
+    /// Allocates a request ID and registers it for a reply.
     pub(crate) fn register(&self) -> Result<Ticket<'_>, NetError> {
         let (sender, reply) = oneshot::channel();
         let mut waiting = self.lock();
@@ -65,7 +65,7 @@ impl Pending {
         Ok(Ticket { pending: self, id, reply, answered: false })
     }
 
-    /// Hands replies to those who wait for them; returns how many nobody waited for any more.
+    /// Delivers replies to their callers. Returns the number of replies whose caller had stopped waiting.
     pub(crate) fn complete(&self, replies: &mut Vec<(u64, Status, Bytes)>) -> usize {
         let mut matched = Vec::with_capacity(replies.len());
         let mut waiting = self.lock();
@@ -74,14 +74,14 @@ impl Pending {
         }
         drop(waiting);
 
-        // Outside the lock, because each of these may wake a task that registers its next request at once.
+        // Deliver outside the lock, because each reply may wake a task that immediately registers its next request.
         let delivered = |(sender, reply): (Option<oneshot::Sender<Outcome>>, _)| {
             sender.is_some_and(|sender| sender.send(Ok(reply)).is_ok())
         };
         matched.into_iter().map(delivered).filter(|delivered| !delivered).count()
     }
 
-    /// Fails all that wait and all that come; the first reason given stays.
+    /// Fails all pending and future requests. The error of the first call is kept; it replaces an error set by `drain`.
     pub(crate) fn end(&self, error: NetError) {
         let mut waiting = self.lock();
         let reason = match waiting.ended.clone() {
@@ -95,12 +95,12 @@ impl Pending {
         drop(waiting);
 
         for sender in left.into_values() {
-            // Fails when the request was given up meanwhile, which is all the same.
+            // Fails only if the request was cancelled in the meantime, which is harmless.
             drop(sender.send(Err(reason.clone())));
         }
     }
 
-    /// Takes no more requests; those that wait may still be answered.
+    /// Rejects new requests, while pending requests may still get replies.
     pub(crate) fn drain(&self, error: NetError) {
         let mut waiting = self.lock();
         if waiting.ended.is_none() {
@@ -109,12 +109,12 @@ impl Pending {
         }
     }
 
-    /// Why the connection ended, if it did.
+    /// Returns the error for new requests if the connection is draining or has ended.
     pub(crate) fn ended(&self) -> Option<NetError> {
         self.lock().ended.clone()
     }
 
-    /// How many requests wait.
+    /// Returns the number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.lock().replies.len()
     }

@@ -1,33 +1,40 @@
-//! Finding a policer: something on the path that drops what exceeds a rate, and delays nothing.
+//! Detects traffic policers, which drop packets above a fixed rate without queueing them.
 //!
-//! Its losses look like those of a radio link, but they end when less is sent. So a sender that has more to send than
-//! it may, and loses much of it, tries out sending no more than has arrived. If the losses end, it keeps to that for a
-//! while. If they go on, they were not the rate's, and the ceiling is lifted.
+//! A policer's losses look like the random losses of a wireless link, but they stop when the sender slows down. The
+//! detection works as follows:
+//!
+//! 1. While the sender is limited by its window and no queue explains the losses, loss is measured in samples of a few
+//!    round trips.
+//! 2. After several lossy samples in a row, the window is capped at the bytes delivered per round trip. This cap is the
+//!    *ceiling*.
+//! 3. If the losses stop, the ceiling stays for a while and rises slowly.
+//! 4. If they continue, the ceiling is lowered. After a few tries the losses are evidently not caused by the rate, and
+//!    the ceiling is lifted.
 
 use std::time::{Duration, Instant};
 
-/// Round trips over which losses are counted.
+/// Length of a sample, in round trips.
 const SAMPLE_TRIPS: u32 = 3;
-/// Bytes in a thousand whose loss is a reason to try a ceiling.
+/// Loss rate, in bytes per thousand, above which a sample counts as lossy.
 const SUSPICIOUS: u64 = 80;
-/// So many such samples in a row are left to Cubic: a sender that has just begun overshoots once.
+/// Number of consecutive lossy samples that are left to Cubic, because a sender overshoots once when it starts.
 const LOSSY_SAMPLES: u32 = 2;
-/// Bytes in a thousand that may be lost under a ceiling that is right.
+/// Highest loss rate, in bytes per thousand, at which a ceiling is considered effective.
 const TOLERATED: u64 = 20;
-/// A sample with fewer lost bytes says nothing: some packets are lost together by chance.
+/// Minimum lost bytes for a sample to count as lossy, because a few packets can be lost together by chance.
 const LOST_MIN: u64 = 8 * 1_024;
-/// How often a ceiling is lowered before it is lifted. The first sample has the burst in it that a policer lets
-/// through.
+/// Number of ceilings that are tried before giving up. The first sample overestimates the rate, because it includes the
+/// burst that a policer allows.
 const TRIES: u32 = 3;
-/// The share of itself by which a ceiling rises with each sample without losses.
+/// The ceiling rises by `1 / RISE` after each sample without significant loss.
 const RISE: u64 = 16;
-/// How long a ceiling stands, and how long none is tried after one was in vain.
+/// Lifetime of a ceiling, and also the delay before trying again after ceilings did not help.
 const LASTS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub(super) struct Policer {
     sample: Sample,
-    /// Samples in a row with many losses.
+    /// Number of consecutive lossy samples.
     lossy: u32,
     verdict: Option<Verdict>,
 }
@@ -41,7 +48,7 @@ struct Sample {
 
 #[derive(Debug, Clone, Copy)]
 struct Verdict {
-    /// Bytes that may be under way; `None` where that did not help.
+    /// Maximum bytes in flight, or `None` if limiting them did not stop the losses.
     ceiling: Option<u64>,
     tries: u32,
     until: Instant,
@@ -62,24 +69,25 @@ impl Policer {
         Self { sample: Sample::new(now), lossy: 0, verdict: None }
     }
 
-    /// Bytes that may be under way at most.
+    /// Returns the maximum bytes in flight, or `u64::MAX` if there is no ceiling.
     pub(super) fn ceiling(&self) -> u64 {
         self.verdict.and_then(|verdict| verdict.ceiling).unwrap_or(u64::MAX)
     }
 
-    /// Bytes were lost that were sent then.
+    /// Records the loss of bytes that were sent at `sent`.
     pub(super) fn lost(&mut self, sent: Instant, bytes: u64) {
-        // What was sent before a ceiling says nothing about it.
+        // Packets sent before the current ceiling was set say nothing about its effect.
         if self.verdict.is_none_or(|verdict| sent + LASTS >= verdict.until) {
             self.sample.lost += bytes;
         }
     }
 
-    /// Bytes have arrived. `is_telling` says that the sender had more, and that no queue explains its losses.
+    /// Records acknowledged bytes. `is_telling` means that the sender had more data to send, and that no queue explains
+    /// its losses.
     pub(super) fn arrived(&mut self, now: Instant, trip: Duration, bytes: u64, is_telling: bool) {
         self.verdict = self.verdict.filter(|verdict| now < verdict.until);
         let age = now.saturating_duration_since(self.sample.since);
-        // A sample with a pause in it would give too low a rate.
+        // A sample that includes a pause would underestimate the rate, so start a new one.
         if !is_telling || age > (SAMPLE_TRIPS + 1) * trip {
             self.sample = Sample::new(now);
             return;
@@ -100,7 +108,7 @@ impl Policer {
             None if self.lossy > LOSSY_SAMPLES => 1,
             Some(Verdict { ceiling: Some(_), tries, .. }) if sample.loses_over(TOLERATED) => tries + 1,
             Some(verdict) => {
-                // Cubic may have held back as well when it was measured, and then it is too low.
+                // Probe upwards: the ceiling is too low if Cubic was also limiting the rate when it was measured.
                 let ceiling = verdict.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
                 self.verdict = Some(Verdict { ceiling, tries: 0, ..verdict });
                 return;

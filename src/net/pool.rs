@@ -1,4 +1,4 @@
-//! The links of one process, by the name of the node they lead to.
+//! The links of one process, keyed by node name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::net::link::Link;
 use crate::net::link::LinkSettings;
 use crate::types::NodeName;
 
-/// The links of one process. Clones share them.
+/// A set of links to nodes. Clones share the links.
 #[derive(Clone)]
 pub struct Pool(Arc<Inner>);
 
@@ -31,12 +31,12 @@ impl std::fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// An empty pool on an endpoint.
+    /// Creates an empty pool that connects from `endpoint`.
     pub fn new(endpoint: &Endpoint, settings: LinkSettings, env: &Env) -> Self {
         Self(Arc::new(Inner { endpoint: endpoint.clone(), settings, env: env.clone(), links: Mutex::default() }))
     }
 
-    /// The link to a node at these addresses: a new one, or the one that exists, moved there if it led elsewhere.
+    /// Returns the link to a node, creating it if necessary. An existing link is updated to use `addresses`.
     pub fn link(&self, name: &NodeName, addresses: &[String]) -> Link {
         let link = self
             .lock()
@@ -50,23 +50,23 @@ impl Pool {
         link
     }
 
-    /// The link to a node, if there is one.
+    /// Returns the link to a node, if one exists.
     pub fn get(&self, name: &NodeName) -> Option<Link> {
         self.lock().get(name).cloned()
     }
 
-    /// Drops the links to nodes that are not wanted any more.
+    /// Removes the links to nodes for which `wanted` returns `false`.
     pub fn retain(&self, wanted: impl Fn(&NodeName) -> bool) {
         self.lock().retain(|name, _| wanted(name));
     }
 
-    /// All links, by name of their node.
+    /// Returns all links, ordered by node name.
     pub fn links(&self) -> Vec<Link> {
         self.lock().values().cloned().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Link>> {
-        // Nothing in here can be left half done by a panic.
+        // A panic cannot leave this state inconsistent, so poisoning is ignored.
         self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,12 +1,13 @@
-//! How the key with which a node signs what it says follows from the key of its certificate: the same for as long as
-//! that one is.
+//! Derives a node's record signing key from its certificate's private key. The derivation is deterministic, so the
+//! signing key changes only when the certificate's key does.
 
 use ring::hkdf;
 
-/// What the certificate's key signs begins with this, so that it can be taken for nothing else.
+/// Domain separation label. It prefixes the message signed by the certificate's key, so that the signature is not valid
+/// in any other context.
 pub(crate) const LABEL: &[u8] = b"dynamomini record key 1\0";
 
-/// The seed of that key.
+/// Derives the Ed25519 seed of the record signing key.
 pub(crate) fn seed(private_key: &[u8]) -> [u8; 32] {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, LABEL).extract(private_key);
     let mut seed = [0; 32];

@@ -1,4 +1,5 @@
-//! The way back to whoever asked on a lane. It can be kept and used later, so a request needs no task while it waits.
+//! Replies to requests that arrived on a lane. A `Responder` can be stored and used later, so a waiting request does
+//! not need a task.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -27,20 +28,19 @@ use crate::net::frame;
 use crate::net::frame::Status;
 use crate::net::lane::Lane;
 
-/// What all replies of one connection share. It keeps that open until the last request is answered and the answer has
-/// arrived.
+/// State shared by all replies of one connection. It keeps the connection open until the last reply has been delivered.
 pub(crate) struct Replies {
     pub(super) established: Arc<Established>,
     pub(super) counters: Arc<NetCounters>,
-    /// How long the peer may leave replies unread.
+    /// Timeout for a peer that does not read its replies.
     pub(super) patience: Duration,
     pub(super) env: Env,
-    /// Bytes of large replies that the peer does not have yet.
+    /// Limits the bytes of large replies that the peer has not yet acknowledged.
     pub(super) large: Semaphore,
 }
 
 impl Replies {
-    /// Sends a reply too large for a lane on a stream of its own.
+    /// Sends a reply that is too large for a lane on a new unidirectional stream.
     async fn send_apart(&self, id: u64, status: Status, body: Bytes) {
         let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, id, status);
@@ -52,7 +52,7 @@ impl Replies {
         }
     }
 
-    /// Writes a large reply and waits until the peer has it, so that its share of the send window is free again.
+    /// Writes a large reply and waits for the peer to acknowledge it, which frees its share of the send window.
     pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
         self.counters.bulk_streams.one();
         self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
@@ -67,7 +67,7 @@ impl Replies {
         }
     }
 
-    /// Calls into a handler. If that panics, it costs one request.
+    /// Calls into a handler and catches a panic, so that only one request fails.
     pub(super) fn guarded<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
         let outcome = catch_unwind(AssertUnwindSafe(call));
         if outcome.is_err() {
@@ -76,8 +76,8 @@ impl Replies {
         outcome.ok()
     }
 
-    /// Most requests end at their first poll: a task only for the rest. Whatever wakes the request before that task
-    /// first polls it is not lost, since that poll looks again.
+    /// Polls the future inline and spawns a task only if it is pending, since most requests complete on the first poll.
+    /// The no-op waker cannot lose a wakeup, because the spawned task polls the future again.
     fn run(&self, mut task: BoxTask) {
         if self.guarded(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop()))) == Some(Poll::Pending) {
             self.env.spawn_boxed("net/request", task);
@@ -93,18 +93,19 @@ impl Deref for Replies {
     }
 }
 
-/// How a handler's reply goes out.
+/// Returns the status and body to send for a handler's reply, replacing an oversized reply with an error status.
 pub(super) fn framed(body: Bytes) -> (Status, Bytes) {
     if body.len() > limits::FRAME_MAX { (Status::ReplyTooLarge, Bytes::new()) } else { (Status::Done, body) }
 }
 
-/// Answers one request of a lane. If it is dropped instead, by a panic or at shutdown, the asker is told so.
+/// A handle for replying to one request from a lane. If it is dropped without a reply, after a panic or at shutdown,
+/// the caller receives an error.
 pub struct Responder {
     replies: Arc<Replies>,
     lane: Arc<Lane>,
     id: u64,
     is_answered: bool,
-    /// The request's part of what its connection may have under way.
+    /// The request's share of the connection's in-flight budget.
     _room: Option<OwnedSemaphorePermit>,
 }
 
@@ -119,13 +120,14 @@ impl Responder {
         Self { replies, lane, id, is_answered: false, _room: room }
     }
 
-    /// Answers with this body, without waiting.
+    /// Sends `body` as the reply, without waiting.
     pub fn send(self, body: Bytes) {
         let (status, body) = framed(body);
         self.send_as(status, body);
     }
 
-    /// The same with a body of about `size` bytes that `encode` appends: where it can, straight to the lane.
+    /// Sends a reply of about `size` bytes that is written by `encode`, directly into the lane's buffer if possible.
+    /// `encode` may be called twice.
     pub fn send_with(mut self, size: usize, encode: impl Fn(&mut BytesMut)) {
         if size <= limits::LANE_FRAME_MAX {
             self.lane.push_if_room(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
@@ -139,10 +141,10 @@ impl Responder {
         self.send(body.freeze());
     }
 
-    /// Answers with what this comes to. Its first stretch, up to where it first waits, runs here.
+    /// Replies with the output of the future, which runs inline until it first yields.
     pub fn run(self, body: impl Future<Output = Bytes> + Send + 'static) {
         let replies = self.replies.clone();
-        // An async block would have room for the body twice: as it is handed in, and as it is awaited.
+        // An async block would store the future twice: once as a capture, and once while awaiting it.
         replies.run(Box::pin(body.map(|body| self.send(body))));
     }
 
@@ -160,7 +162,7 @@ impl Responder {
         if body.len() > limits::LANE_FRAME_MAX {
             return self.replies.send_apart(self.id, status, body).await;
         }
-        // Fails when the lane is closed, and then there is nobody left to answer.
+        // Fails only if the lane is closed, in which case the reply cannot be delivered.
         let _closed = self.lane.push(|buffer| frame::put_reply(buffer, self.id, status, &body)).await;
     }
 }
@@ -168,7 +170,7 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         if !self.is_answered {
-            // Without room nobody reads, and there is nothing left to do.
+            // Best effort: a full lane means that the peer is not reading.
             self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, Status::Broken, &[]));
         }
     }

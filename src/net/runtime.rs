@@ -1,4 +1,4 @@
-//! quinn's view of the world, through [`Env`]: its tasks belong to the endpoint's scope, its clock is tokio's.
+//! Runs quinn on an [`Env`]: quinn's tasks belong to the endpoint's scope, and its clock is tokio's.
 
 use std::fmt;
 use std::future::Future;
@@ -21,10 +21,10 @@ use quinn::udp::Transmit;
 
 use crate::env::Env;
 
-/// Most bytes the kernel takes in one call, whatever they are cut into: an IP packet's 64 KiB less its headers.
+/// Maximum bytes per send call, regardless of segment size: the 64 KiB limit of an IP packet, minus headers.
 const TRANSMIT_MAX: usize = 65_000;
 
-/// A [`Runtime`] whose tasks die with an [`Env`].
+/// A [`Runtime`] that spawns its tasks in an [`Env`].
 pub(crate) struct EnvRuntime(pub(crate) Env);
 
 impl fmt::Debug for EnvRuntime {
@@ -51,8 +51,8 @@ impl Runtime for EnvRuntime {
     }
 }
 
-/// A socket that hands over no more packets at once than the kernel takes. Without it a batch of large packets exceeds
-/// 64 KiB, and the kernel refuses the whole batch, which quinn takes for a packet too large for the path.
+/// A socket wrapper that splits batches of packets to fit the kernel's limit. Otherwise a batch of large packets
+/// exceeds 64 KiB and the kernel rejects all of it, which quinn misinterprets as packets that exceed the path MTU.
 #[derive(Debug)]
 struct InParts(Arc<dyn AsyncUdpSocket>);
 
@@ -63,7 +63,7 @@ impl AsyncUdpSocket for InParts {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(packet) = transmit.segment_size else { return self.0.try_send(transmit) };
-        // Where a later part finds no room, quinn sends all again, and the peer drops the packets that it has.
+        // If a later part would block, quinn resends the whole batch, and the peer discards the duplicates.
         let mut parts = transmit.contents.chunks((TRANSMIT_MAX / packet).max(1) * packet);
         parts.try_for_each(|contents| self.0.try_send(&Transmit { contents, ..*transmit }))
     }

@@ -1,7 +1,8 @@
-//! The answering side of one connection: requests come in on lanes and bulk streams and go to a handler.
+//! The serving side of a connection: reads requests from lanes and bulk streams and passes them to a handler.
 //!
-//! It bounds what one peer may have under way, in requests and bytes, by not reading on; it knows no command. A
-//! handler that panics costs the requests that it held, nothing else.
+//! Each request holds part of the connection's budget until it is answered. When the budget is exhausted, the server
+//! stops reading, which limits both the number and the total size of a peer's requests in flight. Request bodies are
+//! not interpreted here. A panic in the handler fails only the requests that the handler was holding.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -39,51 +40,54 @@ use crate::net::reply::Responder;
 use crate::net::reply::framed;
 use crate::net::transit::Transit;
 
-/// What answers requests.
+/// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {
-    /// Answers one request with the body of its reply. It should give up at the request's deadline, since nobody
-    /// waits longer. The first stretch, up to where it first waits, runs before the next request is read.
+    /// Handles one request and returns the reply body. The handler should give up at the request's deadline, when the
+    /// caller stops waiting. The future runs inline until it first yields, before the next request is read.
     fn handle(&self, request: Incoming) -> impl Future<Output = Bytes> + Send;
 
-    /// Takes a request of a lane, to answer it now or later. A handler that keeps the responder needs no task for it.
+    /// Accepts a request from a lane, to be answered now or later through `responder`. A handler that stores the
+    /// responder avoids spawning a task for the request.
     fn dispatch(&self, request: Incoming, responder: Responder) {
         let handler = self.clone();
         responder.run(async move { handler.handle(request).await });
     }
 }
 
-/// A request as it came in.
+/// A received request.
 #[derive(Debug)]
 pub struct Incoming {
-    /// Who asks.
+    /// The sender.
     pub peer: Arc<Peer>,
-    /// When it arrived.
+    /// Time of arrival.
     pub arrived: Instant,
-    /// How much longer it was on its way than others on its connection, as far as is known.
+    /// Estimated delay in transit, relative to the fastest recent request on the connection. Zero if unknown.
     pub late: Duration,
-    /// When the asker stops waiting.
+    /// Time at which the caller stops waiting.
     pub deadline: Instant,
-    /// What is asked.
+    /// The request body.
     pub body: Bytes,
-    /// The request's number on its connection, for traces; 0 on a bulk stream.
+    /// The request's ID within its connection, for tracing. 0 for requests sent directly on a bulk stream.
     pub id: u64,
 }
 
-/// What every request costs of its connection's budget beside its bytes, so that one budget bounds both.
+/// Fixed cost that each request is charged in addition to its size, so that one budget limits both the number of
+/// requests and their bytes.
 const REQUEST_COST: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX;
-/// The whole budget of one connection.
+/// Total budget of one connection, in bytes.
 const BUDGET: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX;
 
-/// What all requests of one connection share.
+/// State shared by all requests that are served on one connection.
 pub(crate) struct Serving<H> {
     replies: Arc<Replies>,
     handler: H,
-    /// Counts it among the connections with its peer.
+    /// Census entry that counts this connection under its peer.
     party: Arc<Party>,
     room: Arc<BulkRoom>,
     limits: Bounds,
     transit: Transit,
-    /// Once this is stopped, no more requests are taken. Tasks belong to the site's scope, which waits for them.
+    /// No more requests are accepted once this scope stops. The tasks themselves run in the site's scope, which waits
+    /// for them at shutdown.
     scope: Env,
 }
 
@@ -101,7 +105,8 @@ struct Bounds {
 }
 
 impl<H: Handler> Serving<H> {
-    /// To be served until `scope`, which lies inside the site's, is stopped.
+    /// Creates the serving side of a connection, which accepts requests until `scope` stops. `scope` must be a child of
+    /// the site's scope.
     pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, site: Site) -> Arc<Self> {
         let limits = Bounds { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
@@ -112,7 +117,7 @@ impl<H: Handler> Serving<H> {
         Arc::new(Self { replies: Arc::new(replies), handler, party, room, limits, transit, scope })
     }
 
-    /// Serves the peer until it goes or this side stops.
+    /// Accepts streams until the connection ends or the scope stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let counters = self.counters.clone();
         let _served = counters.served.hold();
@@ -123,7 +128,7 @@ impl<H: Handler> Serving<H> {
                 () = self.scope.stopped() => return,
                 stream = self.quic.accept_bi() => stream,
             };
-            // An error is the connection's end, which its streams learn by themselves.
+            // An error means that the connection has ended. The stream tasks detect that themselves.
             let Ok((send, receive)) = stream else { return };
 
             let serving = self.clone();
@@ -169,7 +174,7 @@ impl<H: Handler> Serving<H> {
         }
     }
 
-    /// Reads a lane until it ends or this side stops, and then waits for the requests under way.
+    /// Reads requests from a lane until it ends or the scope stops, then waits for the requests in flight.
     async fn lane(self: Arc<Self>, lane: &Arc<Lane>, receive: RecvStream) -> Result<(), FrameError> {
         let mut reader = FrameReader::lane(receive);
         let stopped = self.scope.stopped();
@@ -192,12 +197,13 @@ impl<H: Handler> Serving<H> {
         }
 
         let all = u32::try_from(BUDGET).unwrap_or(u32::MAX);
-        // Fails only when the semaphore is closed, which nobody does.
+        // The whole budget becomes available once every request is answered. The semaphore is never closed, so this
+        // cannot fail.
         drop(self.limits.budget.acquire_many(all).await);
         Ok(())
     }
 
-    /// Starts one request of a lane, once the budget allows.
+    /// Waits for budget, then dispatches one request from a lane.
     async fn start(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
         self.counters.frames_received.one();
         self.counters.bytes_received.count(frame.len());
@@ -224,7 +230,7 @@ impl<H: Handler> Serving<H> {
         let cost = u32::try_from((bytes + REQUEST_COST).min(BUDGET)).unwrap_or(u32::MAX);
         match self.limits.budget.clone().try_acquire_many_owned(cost) {
             Ok(permit) => Some(permit),
-            // Fails only when the semaphore is closed, which nobody does.
+            // The semaphore is never closed, so this cannot fail.
             Err(_) => self.limits.budget.clone().acquire_many_owned(cost).await.ok(),
         }
     }
@@ -237,7 +243,7 @@ impl<H: Handler> Serving<H> {
         is_expired
     }
 
-    /// Answers the single request of a bulk stream, on that stream.
+    /// Reads the single request of a bulk stream and replies on the same stream.
     async fn bulk(self: Arc<Self>, send: SendStream, receive: RecvStream, is_packed: bool) -> Result<(), FrameError> {
         let mut reader = FrameReader::bulk(receive);
         while reader.announced().is_none() {
@@ -246,13 +252,14 @@ impl<H: Handler> Serving<H> {
             }
         }
 
-        // The rest is read only when the budgets of the connection and of the endpoint have room for all of it.
+        // Read the rest only once both the connection's and the endpoint's budgets cover the whole request, including
+        // its largest possible decompressed size.
         let unpacked = if is_packed { limits::PACKED_MAX } else { 0 };
         let size = reader.announced().unwrap_or(0).saturating_add(unpacked).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
         let _room = self.room.of(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
 
-        // Nobody waits longer for an answer.
+        // No caller waits longer than `DEADLINE_MAX`.
         let whole = tokio::time::timeout(limits::DEADLINE_MAX, reader.whole()).await;
         let mut frame = whole.map_err(|_| FrameError::Truncated)??;
         let arrived = Instant::now();
@@ -275,7 +282,7 @@ impl<H: Handler> Serving<H> {
             frame::put_reply_head(buffer, head.id, status);
             pack::put_length(buffer, length);
         });
-        // This stream has said what it is in the other direction.
+        // Omit the kind byte, which only the side that opened the stream sends.
         let prefix = prefix.split_off(1);
 
         let _share = bulk::acquire(&self.large, body.len()).await;
@@ -283,7 +290,7 @@ impl<H: Handler> Serving<H> {
         Ok(())
     }
 
-    /// Disconnects the peer because of what it did, unless it is gone already.
+    /// Disconnects a misbehaving peer, unless the connection is already closed.
     fn fail(&self, code: CloseCode, reason: &str) {
         if self.quic.close_reason().is_none() {
             self.counters.peers_disconnected.one();
@@ -293,7 +300,7 @@ impl<H: Handler> Serving<H> {
     }
 }
 
-/// `None` when the asker gave its request up while it was still sending it, which is its right.
+/// Maps a stream reset to `None`. A caller may cancel a request while sending it, so a reset is not a protocol error.
 fn given_up<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
     match result {
         Err(FrameError::Read(ReadError::Reset(_))) => Ok(None),
@@ -301,7 +308,7 @@ fn given_up<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
     }
 }
 
-/// Where a connection is served.
+/// Endpoint-wide resources for serving connections.
 #[derive(Clone)]
 pub(crate) struct Site {
     pub(crate) counters: Arc<NetCounters>,
@@ -310,8 +317,8 @@ pub(crate) struct Site {
     pub(crate) room: Arc<BulkRoom>,
 }
 
-/// Bytes of requests on bulk streams, of all connections of an endpoint. Nodes have their own, since what clients ask
-/// waits for what nodes ask.
+/// Endpoint-wide byte budgets for requests on bulk streams. Nodes have a separate budget because client requests wait
+/// for requests between nodes, so a shared budget could deadlock.
 #[derive(Debug)]
 pub(crate) struct BulkRoom {
     nodes: Semaphore,

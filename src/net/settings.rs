@@ -1,7 +1,7 @@
-//! How connections behave, and the one function that builds all of quinn's and rustls's configuration.
+//! Transport settings, and the construction of all quinn and rustls configuration.
 //!
-//! Everything random comes from one seed, so that a simulation can repeat a run byte for byte; in the real world the
-//! seed is entropy. The two keys that outlive a restart are the caller's to keep.
+//! All randomness derives from one seed, so that a simulation can reproduce a run byte for byte. In production the seed
+//! comes from system entropy. The caller is responsible for persisting the two keys that must survive a restart.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,21 +36,23 @@ use crate::net::tls::TlsError;
 use crate::net::tls::TlsMaterial;
 use crate::net::tls::WallClock;
 
-/// Settings of all connections of one endpoint.
+/// Settings for all connections of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportSettings {
-    /// How often a sign of life is asked for while an answer is awaited. Connections on which nothing is awaited send
-    /// one every [`limits::QUIET_KEEP_ALIVE`].
+    /// Interval between keepalive probes while a request is awaiting a reply. Idle connections send a keepalive every
+    /// [`limits::QUIET_KEEP_ALIVE`].
     pub keep_alive: Duration,
-    /// Silence after which a connection on which an answer is awaited is lost; also how long a peer may leave replies
-    /// unread. Others are lost after [`limits::QUIET_IDLE`].
+    /// Time without incoming packets after which a connection with pending requests is closed. It also limits how long
+    /// a peer may leave replies unread. Idle connections time out after [`limits::QUIET_IDLE`].
     pub idle_timeout: Duration,
-    /// The round trip assumed before the first is measured; three of them pass before a lost first packet is repeated.
+    /// Round-trip time assumed before the first measurement. A lost first packet is retransmitted after three times
+    /// this value.
     pub initial_rtt: Duration,
-    /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65 527). Large values save much CPU on
-    /// loopback and on jumbo-frame networks, and cost 2 KiB of receive buffer for each byte.
+    /// Largest UDP payload that path MTU discovery tries, in bytes (1200 to 65,527). Large values greatly reduce CPU
+    /// usage on loopback and jumbo-frame networks, but each byte costs 2 KiB of receive buffer.
     pub mtu_upper_bound: u16,
-    /// Ask the peer to acknowledge only every so many packets; 0 leaves QUIC's every second one.
+    /// Number of packets that the peer may receive without acknowledging them immediately. 0 keeps QUIC's default of
+    /// acknowledging every second packet.
     pub ack_every: u32,
 }
 
@@ -66,12 +68,12 @@ impl Default for TransportSettings {
     }
 }
 
-/// Keys a node keeps on disk, so that after a restart its peers learn at once that their connections are gone.
+/// Keys that a node persists, so that after a restart its peers learn immediately that their connections are gone.
 #[derive(Clone)]
 pub struct EndpointKeys {
-    /// Signs stateless resets.
+    /// Key for stateless reset tokens.
     pub reset: [u8; 64],
-    /// Marks the connection ids this node issues.
+    /// Key that authenticates the connection IDs issued by this node.
     pub connection_id: [u8; 16],
 }
 
@@ -82,7 +84,7 @@ impl fmt::Debug for EndpointKeys {
 }
 
 impl EndpointKeys {
-    /// New keys, for a node's first start or for a client, which need not keep them.
+    /// Generates new keys, for a node's first start or for a client. Clients do not need to persist them.
     pub fn generate(env: &Env) -> Self {
         let mut rng = env.rng("net/endpoint-keys");
         let mut keys = Self { reset: [0; 64], connection_id: [0; 16] };
@@ -92,30 +94,30 @@ impl EndpointKeys {
     }
 }
 
-/// Everything an endpoint is configured with.
+/// The complete quinn configuration of an endpoint.
 #[derive(Clone)]
 pub(crate) struct QuicConfig {
     pub(crate) endpoint: quinn::EndpointConfig,
     pub(crate) server: quinn::ServerConfig,
     pub(crate) client: quinn::ClientConfig,
-    /// Of a client that proposes that both sides ask.
+    /// Client configuration that proposes a duplex connection.
     pub(crate) duplex: quinn::ClientConfig,
 }
 
-/// What [`QuicConfig`] is built from.
+/// The inputs for building a [`QuicConfig`].
 pub(crate) struct QuicSource<'a> {
     pub(crate) material: &'a TlsMaterial,
     pub(crate) provider: &'a Arc<CryptoProvider>,
     pub(crate) keys: &'a EndpointKeys,
     pub(crate) settings: &'a TransportSettings,
-    /// Protocol names, newest first. [`ALPN`] except in tests of negotiation.
+    /// ALPN protocol names, newest first. Always [`ALPN`], except in negotiation tests.
     pub(crate) alpn: &'a [&'a [u8]],
-    /// Wall clock and randomness.
+    /// Source of wall-clock time and randomness.
     pub(crate) env: &'a Env,
 }
 
 impl<'a> QuicSource<'a> {
-    /// The source with this build's protocol versions.
+    /// Creates a source that offers this build's protocol versions.
     pub(crate) fn new(
         material: &'a TlsMaterial,
         provider: &'a Arc<CryptoProvider>,
@@ -126,7 +128,7 @@ impl<'a> QuicSource<'a> {
         Self { material, provider, keys, settings, alpn: ALPN, env }
     }
 
-    /// The one place where quinn and rustls are configured.
+    /// Builds the quinn and rustls configuration.
     pub(crate) fn build(&self) -> Result<QuicConfig, TlsError> {
         let mut seeds = self.env.rng("net/quic");
         let clock = Arc::new(WallClock(self.env.clone()));
@@ -188,11 +190,11 @@ impl<'a> QuicSource<'a> {
             .receive_window(VarInt::from_u32(limits::RECEIVE_WINDOW))
             .send_window(u64::try_from(limits::SEND_WINDOW).unwrap_or(u64::MAX))
             .congestion_controller_factory(Arc::new(TolerantConfig::default()))
-            // They are signs of life, see `keepalive`: nobody reads them, and older ones make room.
+            // Datagrams are only keepalive probes (see `keepalive`). They are never read; new ones evict old ones.
             .datagram_receive_buffer_size(Some(limits::SIGNS_OF_LIFE_BYTES));
 
-        // The connecting side opens lanes and bulk requests; the serving side opens streams for large replies only.
-        // Where both ask, `duplex` raises this.
+        // The client opens bidirectional streams for lanes and bulk requests. The server opens only unidirectional
+        // streams, for large replies. `duplex` raises these limits when both sides send requests.
         let (bidirectional, unidirectional) = match side {
             Side::Server => (limits::LANES_MAX + limits::BULK_STREAMS_MAX, 0),
             Side::Client => (0, limits::BULK_STREAMS_MAX),
@@ -221,12 +223,13 @@ fn seed(seeds: &mut StdRng) -> [u8; 32] {
     seed
 }
 
-/// Bytes of a connection id that are random; the rest marks it as this node's.
+/// Number of random bytes in a connection ID. The remaining bytes are a keyed hash of them.
 const ID_NONCE: usize = 6;
-/// Bytes of a whole connection id.
+/// Length of a connection ID in bytes.
 const ID_LEN: usize = 10;
 
-/// Connection ids that this node recognises as its own, also after a restart: stray packets to other ids cost nothing.
+/// Generates connection IDs that this node can recognize as its own, even after a restart. Stray packets with other IDs
+/// are dropped cheaply.
 struct MarkedIds {
     key: [u8; 16],
     rng: StdRng,
@@ -262,7 +265,8 @@ impl ConnectionIdGenerator for MarkedIds {
     }
 }
 
-/// The ids a client proposes for its first packets: unpredictable, as RFC 9000 section 7.2 demands.
+/// Returns a generator of a client's initial destination connection IDs, which must be unpredictable (RFC 9000 section
+/// 7.2).
 fn initial_ids(seed: [u8; 32]) -> Arc<dyn Fn() -> ConnectionId + Send + Sync> {
     let rng = Mutex::new(StdRng::from_seed(seed));
     Arc::new(move || {

@@ -1,8 +1,8 @@
-//! Certificates, keys and roots as given by the user, and who is trusted with them.
+//! Loads certificates, keys and CA roots, and configures peer verification.
 //!
-//! Both sides of every connection present a certificate that chains to the cluster's roots. Names of hosts play no
-//! part: what counts is the role and name in the certificate (see [`crate::net::identity`]). Session resumption and
-//! 0-RTT are off, so that an expired or replaced certificate stops working with the next connection.
+//! Both sides of every connection present a certificate that chains to the cluster's CA. Host names are not checked;
+//! only the role and name in the certificate matter (see [`crate::net::identity`]). Session resumption and 0-RTT are
+//! disabled, so an expired or replaced certificate stops working with the next connection.
 
 use std::fmt;
 use std::path::Path;
@@ -44,25 +44,25 @@ use crate::net::pem::separated;
 use crate::net::record_key;
 use crate::types::NodeName;
 
-/// The protocol versions this build speaks, newest first; both sides settle on the newest they share.
+/// The protocol versions that this build supports, newest first. The newest common version is negotiated.
 pub const ALPN: &[&[u8]] = &[b"dynamomini/3", b"dynamomini/2", b"dynamomini/1"];
-/// The versions in which both sides send requests on one connection, newest first. Only a node's link to another node
-/// proposes them, and servers prefer them.
+/// The duplex protocol versions, newest first, in which both sides send requests on one connection. Only links between
+/// nodes propose them, and servers prefer them.
 pub(crate) const DUPLEX: &[&[u8]] = &[b"dynamomini-duplex/3", b"dynamomini-duplex/2"];
-/// The first version, which every build speaks.
+/// The first protocol version, which every build supports.
 pub const FIRST_PROTOCOL: u8 = 1;
 
-/// Expected nodes are handed to TLS as `NAME.node`: a bare name of digits only would not pass for a host name.
+/// The expected node is passed to TLS as `NAME.node`, because a name of only digits is not a valid host name.
 const NODE_SUFFIX: &str = ".node";
-/// The server name that stands for "whichever node answers".
+/// The TLS server name that accepts any node.
 const ANY_NODE: &str = "node";
 
-/// A file of the user: where it came from, for error texts, and what is in it.
+/// The contents of a PEM file, with a name for error messages.
 #[derive(Debug, Clone, Copy)]
 pub struct PemFile<'a> {
-    /// How to name it in an error, usually its path.
+    /// The name to use in error messages, usually the path.
     pub name: &'a str,
-    /// Its content.
+    /// The file's contents.
     pub bytes: &'a [u8],
 }
 
@@ -72,73 +72,73 @@ impl PemFile<'_> {
     }
 }
 
-/// Why certificates, key or roots cannot be used. Each text names the file and what to do.
+/// An error in loading certificates, a key or CA roots. The messages name the file and the problem.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TlsError {
-    /// A file is not PEM, or not what it should be.
+    /// A file is unreadable, is not valid PEM, or lacks the expected contents.
     #[error("{file}: {problem}")]
     File {
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: String,
     },
-    /// The key is not the certificate's.
+    /// The private key does not match the certificate.
     #[error("the key in {key} does not belong to the certificate in {chain}: one of the two is of another issue")]
     KeyMismatch {
-        /// The key's file.
+        /// The name of the key file.
         key: String,
-        /// The certificate's file.
+        /// The name of the certificate file.
         chain: String,
     },
-    /// The certificate names no usable role.
+    /// The certificate has no valid role.
     #[error("{file}: {problem}")]
     Identity {
-        /// Which file.
+        /// The name of the certificate file.
         file: String,
-        /// What is wrong with it.
+        /// The problem with the certificate.
         problem: IdentityError,
     },
-    /// The TLS library refused the whole.
+    /// The TLS or QUIC library rejected the configuration.
     #[error("TLS cannot be set up: {0}")]
     Setup(String),
 }
 
-/// The PEM files of one process.
+/// Paths of the PEM files that a process uses for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The trusted authority.
+    /// The trusted CA certificates.
     pub ca: PathBuf,
-    /// The own certificate, with intermediate ones after it if there are any.
+    /// The process's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
-/// What one process needs to prove who it is and to check others.
+/// The certificate, private key and CA roots with which a process authenticates itself and verifies its peers.
 #[derive(Clone)]
 pub struct TlsMaterial {
     key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     certificate: Certificate,
-    /// The ends of the certificates up to the authority's.
+    /// Validity periods of the chain up to the CA.
     links: Arc<[ChainLink]>,
-    /// What the key that signs this node's records is made from.
+    /// Seed of the key that signs this node's records.
     record_seed: [u8; 32],
 }
 
 impl fmt::Debug for TlsMaterial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key must never reach a log.
+        // The private key must never be logged.
         f.debug_struct("TlsMaterial").field("identity", &self.certificate.identity).finish_non_exhaustive()
     }
 }
 
 impl TlsMaterial {
-    /// Reads the files of this process.
+    /// Loads the material from PEM files.
     ///
     /// # Errors
-    /// [`TlsError`] names the file and what is wrong with it.
+    /// Returns a [`TlsError`] that names the file and the problem.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let read = |path: &Path| {
             let file = path.display().to_string();
@@ -155,10 +155,10 @@ impl TlsMaterial {
         Self::from_pem(chain, key, roots, &ring_provider())
     }
 
-    /// Reads a certificate chain (own certificate first), its key, and the roots that peers must chain to.
+    /// Parses a certificate chain (leaf first), its private key, and the CA roots that peers must chain to.
     ///
     /// # Errors
-    /// [`TlsError`] names the file and what is wrong with it.
+    /// Returns a [`TlsError`] that names the file and the problem.
     pub fn from_pem(
         chain: PemFile<'_>,
         key: PemFile<'_>,
@@ -168,7 +168,7 @@ impl TlsMaterial {
         let certificates = read_certificates(chain)?;
         let mut certificate = Certificate::parse(&certificates[0])
             .map_err(|problem| TlsError::Identity { file: chain.name.to_owned(), problem })?;
-        // It is of no use without the certificates between it and the authority.
+        // The leaf is unusable once any intermediate certificate expires, so report the earliest expiry.
         let ends = certificates.iter().filter_map(|der| identity::not_after_ms(der));
         certificate.not_after_ms = ends.min().unwrap_or(certificate.not_after_ms);
 
@@ -192,37 +192,37 @@ impl TlsMaterial {
         Ok(Self { key: Arc::new(certified), roots: Arc::new(store), certificate, links, record_seed })
     }
 
-    /// Who this process is.
+    /// Returns this process's identity.
     pub fn identity(&self) -> &Identity {
         &self.certificate.identity
     }
 
-    /// The process's own certificate.
+    /// Returns this process's certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// The own certificate and those between it and the authority's.
+    /// Returns the leaf certificate followed by any intermediate certificates.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.key.cert
     }
 
-    /// The certificates that stand for this process, its own first, with their ends.
+    /// Returns the chain up to the CA, leaf first, with validity periods.
     pub(crate) fn links(&self) -> &Arc<[ChainLink]> {
         &self.links
     }
 
-    /// The certificate's private key.
+    /// Returns the certificate's private key.
     pub(crate) fn signing_key(&self) -> &dyn SigningKey {
         &*self.key.key
     }
 
-    /// What the key that signs this node's records is made from.
+    /// Returns the seed of the key that signs this node's records.
     pub(crate) fn record_seed(&self) -> &[u8; 32] {
         &self.record_seed
     }
 
-    /// Whether the first of these certificates chains to the roots at this time, for a server's use.
+    /// Verifies that the first certificate in `chain` is a valid server certificate under the CA roots at `wall_ms`.
     pub(crate) fn trusts(
         &self,
         chain: &[CertificateDer<'_>],
@@ -236,7 +236,7 @@ impl TlsMaterial {
         verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, algorithms)
     }
 
-    /// The configuration for accepting connections: TLS 1.3, client certificates demanded, no resumption.
+    /// Builds the server configuration: TLS 1.3, mandatory client certificates, and no session resumption.
     pub(crate) fn server(
         &self,
         provider: &Arc<CryptoProvider>,
@@ -260,7 +260,8 @@ impl TlsMaterial {
         Ok(config)
     }
 
-    /// The configuration for connecting: TLS 1.3, the peer must be a node of this cluster, no resumption.
+    /// Builds the client configuration: TLS 1.3, a server that must be a node of this cluster, and no session
+    /// resumption.
     pub(crate) fn client(
         &self,
         provider: &Arc<CryptoProvider>,
@@ -277,13 +278,13 @@ impl TlsMaterial {
 
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         config.resumption = rustls::client::Resumption::disabled();
-        // The name handed to TLS is the expected node's, not a host's: it is nobody else's business on the wire.
+        // The server name identifies the expected node rather than a host, and should not be exposed on the wire.
         config.enable_sni = false;
         Ok(config)
     }
 }
 
-/// The protocol version that both sides of a connection settled on, and whether it is [`DUPLEX`].
+/// Returns the negotiated protocol version, and whether it is one of the [`DUPLEX`] variants.
 pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
     let handshake = quic.handshake_data();
     let handshake = handshake.as_ref().and_then(|any| any.downcast_ref::<quinn::crypto::rustls::HandshakeData>());
@@ -291,7 +292,7 @@ pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
     (number_of(name), DUPLEX.contains(&name))
 }
 
-/// The newest protocol version that this build speaks.
+/// Returns the newest protocol version that this build supports.
 pub fn newest_protocol() -> u8 {
     number_of(ALPN[0])
 }
@@ -301,19 +302,19 @@ fn number_of(name: &[u8]) -> u8 {
     number.and_then(|number| number.parse().ok()).unwrap_or(FIRST_PROTOCOL)
 }
 
-/// The name to hand to TLS for the peer that is expected.
+/// Returns the TLS server name that encodes the expected peer.
 pub(crate) fn server_name(expected: Option<&NodeName>) -> String {
     expected.map_or_else(|| ANY_NODE.to_owned(), |name| format!("{name}{NODE_SUFFIX}"))
 }
 
-/// Accepts a server that is a node of the cluster, and the expected one if one is named.
+/// Accepts a server only if it is a node of the cluster and, when a specific node is expected, has that name.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 }
 
-/// Why a server with a certificate of the right authority is still not the right one.
+/// The reason why a server is rejected although its certificate chains to the cluster's CA.
 #[derive(thiserror::Error)]
 enum WrongServer {
     #[error(transparent)]
@@ -324,7 +325,7 @@ enum WrongServer {
     AnotherNode { found: NodeName, expected: String },
 }
 
-/// rustls prints foreign errors in their debug form, and this text is for users.
+/// Delegates to `Display`, because rustls formats custom errors with `Debug` and users see that text.
 impl fmt::Debug for WrongServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -355,7 +356,8 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // The role comes first: a client's certificate often also lacks the usage "server", which would say less.
+        // Report a wrong role before a wrong key usage. A client certificate often lacks the server usage too, and that
+        // error would be less helpful. The chain is verified again below, this time including the usage.
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let identity = Self::check_identity(end_entity, server_name);
 
@@ -394,7 +396,7 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// The wall clock of an [`crate::env::Env`], for certificate validity.
+/// The wall clock of an [`crate::env::Env`], used to check certificate validity.
 #[derive(Debug, Clone)]
 pub(crate) struct WallClock(pub(crate) crate::env::Env);
 
@@ -410,7 +412,7 @@ impl quinn::TimeSource for WallClock {
     }
 }
 
-/// TLS by ring, for everything outside a simulation.
+/// Returns the `ring` crypto provider, which is used everywhere except in simulations.
 pub fn ring_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -419,7 +421,7 @@ fn file_error(file: PemFile<'_>, problem: impl Into<String>) -> TlsError {
     TlsError::File { file: file.name.to_owned(), problem: problem.into() }
 }
 
-/// All certificates of a file; at least one.
+/// Parses all certificates in a file, and fails if there are none.
 fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.text().as_bytes()).collect();
     let certificates = read.map_err(|error| file_error(file, format!("this is not valid PEM: {error}")))?;

@@ -1,14 +1,18 @@
-//! How long requests were on their way. The two ends have no clock in common, so each is measured by the quickest of
-//! its connection.
+//! Estimates how long a request was delayed in transit.
 //!
-//! A packet that is lost is sent again later, and a process that stands still reads what has waited for it: whoever
-//! asked may have gone on elsewhere meanwhile. The first requests of a connection are measured by the first packet of
-//! its handshake: one end counts from before it sent that, the other from when it came.
+//! A request can arrive long after it was sent, because a packet was retransmitted or the receiving process was
+//! stalled. By then the caller may have retried on another node. The two ends share no clock, so the delay is measured
+//! relative to the fastest recent request on the same connection:
 //!
-//! Where that packet was late, too, they would seem less late than they are. Only the asker can tell, by how long an
-//! answer took. So before a request whose time matters, it sees to it that one has come through promptly
-//! (`Connection::calibrate`). A request may still seem less late than it is, by what the quickest took; and later, by
-//! what the clocks drift apart in two minutes.
+//! 1. The sender stores the milliseconds since it started the handshake in the request ID.
+//! 2. The receiver subtracts that value from the milliseconds since the handshake's first packet arrived.
+//! 3. The smallest recent difference is the baseline, and a request's delay is its excess over the baseline. The first
+//!    packet of the handshake provides the initial baseline of zero.
+//!
+//! If that packet was itself delayed, the first requests would appear less delayed than they are. Only the sender can
+//! detect this, from the duration of the exchange. Before a time-sensitive request, it therefore ensures that one
+//! exchange has completed promptly (`Connection::calibrate`). A delay can still be underestimated by the transit time
+//! of the fastest request, and overestimated by the clock drift of two minutes.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -17,42 +21,44 @@ use tokio::time::Instant;
 
 use crate::env::millis;
 
-/// How long the quickest counts. Clocks drift apart, and a path may become longer.
+/// Length of a baseline window. Baselines must expire because clocks drift and paths can become slower.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Clocks are taken to drift apart by one part in so many at most: twice as fast as NTP slews one.
+/// Clocks are assumed to drift apart by at most one part in `DRIFT`, which is twice NTP's maximum slew rate.
 const DRIFT: u32 = 1000;
 
-/// What the two ends may spend on a prompt exchange.
+/// Processing time allowed for both ends together in a prompt exchange.
 const WORK: Duration = Duration::from_millis(2);
 
-/// Where the time of sending stands in a request's id.
+/// Bit offset of the send time within a request ID.
 const TIME_BITS: u32 = 32;
 
-/// The id of a request that is sent now on a connection that was begun at `born`. That it was sent at 0 says nothing.
+/// Returns the ID for a request that is sent now on a connection started at `born`. The timestamp is at least 1,
+/// because 0 means that the send time is unknown.
 pub(crate) fn stamped(count: u32, born: Instant) -> u64 {
     (u64::from(short(born.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
 }
 
-/// Whether nothing of an exchange that took so long was sent twice: that would have cost a round trip more.
+/// Returns whether an exchange was fast enough to rule out a retransmission, which would have added a round trip.
 pub(crate) fn is_prompt(took: Duration, round_trip: Duration) -> bool {
     took <= round_trip + round_trip / 2 + WORK
 }
 
-/// Milliseconds, which begin anew after 49 days. Only differences matter.
+/// Converts to milliseconds that wrap around after 49 days. Only differences are meaningful.
 #[expect(clippy::cast_possible_truncation, reason = "it is to begin anew")]
 fn short(span: Duration) -> u32 {
     millis(span) as u32
 }
 
-/// The requests of one connection.
+/// The delay estimator for the requests received on one connection.
 #[derive(Debug)]
 pub(crate) struct Transit {
     born: Instant,
     quickest: Mutex<Quickest>,
 }
 
-/// The least difference between the two clocks, in milliseconds.
+/// The smallest difference between arrival and send timestamps, in milliseconds, in the current window (`now`) and the
+/// previous window (`before`).
 #[derive(Debug)]
 struct Quickest {
     since: Instant,
@@ -61,12 +67,12 @@ struct Quickest {
 }
 
 impl Transit {
-    /// Of a connection whose first packet came at `born`.
+    /// Creates the estimator for a connection whose first packet arrived at `born`.
     pub(crate) fn new(born: Instant) -> Self {
         Self { born, quickest: Mutex::new(Quickest { since: born, now: 0, before: 0 }) }
     }
 
-    /// How much longer the request with this id took than the quickest of late, as far as is known.
+    /// Returns how much longer the request took than the fastest recent request, or zero if its ID has no timestamp.
     pub(crate) fn late(&self, id: u64, arrived: Instant) -> Duration {
         let sent = (id >> TIME_BITS) as u32;
         let arrived_ms = short(arrived.saturating_duration_since(self.born));
@@ -75,11 +81,12 @@ impl Transit {
         }
 
         let difference = arrived_ms.wrapping_sub(sent).cast_signed();
-        // Nothing in here can be left half done by a panic.
+        // A panic cannot leave this state inconsistent, so poisoning is ignored.
         let mut quickest = self.quickest.lock().unwrap_or_else(PoisonError::into_inner);
         let age = arrived.saturating_duration_since(quickest.since);
         if age >= WINDOW {
-            // After a long silence, the old measure still shows a stall that is longer than the drift may be.
+            // Carry over the old baseline, relaxed by the maximum drift. Even after a long silence, it then reveals a
+            // stall that drift cannot explain.
             let drift = short((age - WINDOW) / DRIFT).cast_signed();
             let before = quickest.now.saturating_add(drift);
             *quickest = Quickest { since: arrived, now: difference, before };
@@ -108,7 +115,7 @@ mod tests {
             transit.late(id, Instant::now()).as_millis()
         };
         assert_eq!([takes(50).await, takes(20).await, takes(20).await, takes(320).await], [0, 0, 0, 300]);
-        // From now on the path is longer.
+        // From here on, the path is slower.
         assert_eq!(takes(100).await, 80);
         tokio::time::advance(WINDOW).await;
         assert_eq!(takes(100).await, 80);

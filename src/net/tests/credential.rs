@@ -1,4 +1,4 @@
-//! Credentials: believed with any kind of certificate key, and only as what they are.
+//! Tests that credentials work with every supported key type, and that invalid credentials are rejected.
 
 use std::process::Command;
 
@@ -78,7 +78,7 @@ fn damage_anywhere_in_a_credential_is_noticed() {
     }
 }
 
-/// The material of a node whose certificate has a key of another kind.
+/// Returns the TLS material of a node whose certificate uses the given key.
 fn with_key(key: &KeyPair) -> TlsMaterial {
     let root_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();

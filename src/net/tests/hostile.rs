@@ -1,4 +1,4 @@
-//! Peers that must not be let in: each is refused with a reason both sides can read, and logged once.
+//! Tests that unauthorized peers are rejected with a reason that both sides can read, and are logged once.
 
 use quinn::crypto::rustls::QuicClientConfig;
 use rcgen::ExtendedKeyUsagePurpose;
@@ -9,7 +9,7 @@ use super::*;
 use crate::net::counters::HandshakeFailure;
 use crate::net::tls::ALPN;
 
-/// Tries twice with this certificate, which the server must refuse both times and log once.
+/// Connects twice with this certificate, and asserts that the server rejects both attempts but logs only one.
 async fn server_refuses(issued: &Issued, kind: HandshakeFailure, reason: &str) {
     let (server, address) = echo_server();
     for _ in 0..2 {
@@ -22,7 +22,7 @@ async fn server_refuses(issued: &Issued, kind: HandshakeFailure, reason: &str) {
     unharmed(address).await;
 }
 
-/// A certificate that expired long ago.
+/// Issues a certificate that expired long ago.
 fn expired(uri: &str) -> Issued {
     authority().issue_with(&[uri], |params| {
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
@@ -30,7 +30,7 @@ fn expired(uri: &str) -> Issued {
     })
 }
 
-/// A certificate as one from a host whose clock is far ahead.
+/// Issues a certificate that is not yet valid, as a host would whose clock is far ahead.
 fn not_yet_valid(uri: &str) -> Issued {
     authority().issue_with(&[uri], |params| {
         params.not_before = rcgen::date_time_ymd(2101, 1, 1);
@@ -38,7 +38,7 @@ fn not_yet_valid(uri: &str) -> Issued {
     })
 }
 
-/// That a client refuses a server with this certificate.
+/// Asserts that a client rejects a server with this certificate.
 async fn client_refuses(server: TlsMaterial, expect: Expect, kind: HandshakeFailure, reason: &str) {
     let server = endpoint(server);
     server.serve(Echo);
@@ -63,7 +63,7 @@ async fn an_expired_client_is_refused() {
 
 #[tokio::test]
 async fn a_certificate_without_a_role_is_refused() {
-    // Such a certificate cannot be loaded here, so a stranger's tool presents it.
+    // `TlsMaterial` refuses to load such a certificate, so a plain rustls client presents it.
     let (server, address) = echo_server();
     for _ in 0..2 {
         let error = stranger(&authority().issue(&["https://example.org/"]), address).await;
@@ -193,7 +193,7 @@ fn roots() -> rustls::RootCertStore {
     roots
 }
 
-/// Connects with a certificate that this project's own code would not load.
+/// Connects with a certificate that `TlsMaterial` would refuse to load, and returns the server's rejection.
 async fn stranger(issued: &Issued, address: SocketAddr) -> String {
     use rustls::pki_types::pem::PemObject;
     let chain = vec![rustls::pki_types::CertificateDer::from_pem_slice(issued.chain.as_bytes()).unwrap()];
@@ -208,7 +208,7 @@ async fn stranger(issued: &Issued, address: SocketAddr) -> String {
     dial(tls, address).await
 }
 
-/// Connects, accepting any server, and waits to be thrown out; returns the reason.
+/// Connects without verifying the server, waits to be disconnected, and returns the reason.
 async fn dial(mut tls: rustls::ClientConfig, address: SocketAddr) -> String {
     tls.dangerous().set_certificate_verifier(Arc::new(AnyServer));
     let client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
@@ -219,7 +219,7 @@ async fn dial(mut tls: rustls::ClientConfig, address: SocketAddr) -> String {
     }
 }
 
-/// Accepts any server, as a careless tool might.
+/// A verifier that accepts any server certificate.
 #[derive(Debug)]
 struct AnyServer;
 

@@ -1,4 +1,4 @@
-//! Restarts, moves, ends: what a link makes of them.
+//! Tests of the connection lifecycle: restarts, address changes and shutdown.
 
 use std::sync::Mutex;
 
@@ -24,7 +24,7 @@ async fn ask_link(link: &Link, body: &'static [u8]) -> Result<Bytes, NetError> {
     link.request(PATIENCE, |buffer| buffer.put_slice(body)).await
 }
 
-/// Asks until the link answers again.
+/// Sends requests until one succeeds.
 async fn until_answered(link: &Link) {
     let answered = async {
         while ask_link(link, b"there?").await.is_err() {
@@ -34,12 +34,12 @@ async fn until_answered(link: &Link) {
     tokio::time::timeout(PATIENCE, answered).await.expect("the link did not come back");
 }
 
-/// A port where nobody answers.
+/// Returns the address of a closed port.
 fn dead_address() -> String {
     std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
-/// A node in a scope of its own, with keys that another may be started with.
+/// Starts an echo node in the given scope. Reusing `keys` for another node simulates a restart.
 fn node(socket: Socket, keys: &EndpointKeys, env: &Env) -> Endpoint {
     let material = material(NODE);
     let settings = TransportSettings::default();
@@ -67,7 +67,7 @@ async fn a_link_connects_on_demand_and_requests_share_the_attempt() {
     assert_eq!(server.counters().handshakes_ok.get(), 1, "requests did not share one connection");
 }
 
-/// An address that fails at once.
+/// Returns an address that fails to resolve immediately.
 fn dead_address_refused() -> String {
     "not a host name:1".to_owned()
 }
@@ -101,8 +101,8 @@ async fn a_restarted_node_is_noticed_at_once_by_its_stateless_reset() {
     let client = endpoint(material(CLIENT));
     let link = link(&client, vec![address.to_string()]);
     ask_link(&link, b"hello").await.unwrap();
-    // Killed: its tasks are dropped where they stand and nobody is told, since what they still send comes from
-    // elsewhere.
+    // Simulate a crash by aborting the node's tasks. Rebinding first makes any final packets come from another address,
+    // so the client is not notified.
     server.rebind(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     world.kill();
     drop((server, env));
@@ -116,7 +116,7 @@ async fn a_restarted_node_is_noticed_at_once_by_its_stateless_reset() {
     assert_eq!(client.counters().reconnects.get(), 1);
 }
 
-/// The real world, with tasks that can be killed all at once.
+/// The real world, except that all tasks can be aborted at once.
 #[derive(Default)]
 struct MortalWorld(Mutex<Vec<AbortHandle>>);
 
@@ -133,7 +133,7 @@ impl World for MortalWorld {
     }
 }
 
-/// Starts a node on the port of one that was just killed, as soon as the system has freed it.
+/// Starts a node on the port of a killed node, as soon as the port is free.
 async fn rebind(address: SocketAddr, keys: &EndpointKeys, env: &Env) -> Endpoint {
     let start = Instant::now();
     loop {
@@ -204,7 +204,7 @@ async fn many_peers_that_come_at_once_are_all_let_in() {
         let client = client.clone();
         async move { connect(&client, address).await.unwrap() }
     };
-    // More than may be in their handshake without having proved their address.
+    // Exceed the number of concurrent handshakes allowed without address validation.
     let count = limits::HANDSHAKES_UNPROVEN_MAX * 2;
     let connections = (0..count).map(connect).collect::<JoinSet<_>>().join_all().await;
     let let_in = u64::try_from(count).unwrap();

@@ -1,4 +1,4 @@
-//! Files that cannot be used are named, with what is wrong in them.
+//! Tests that errors about unusable TLS files name the file and the problem.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Two endpoints on loopback, friendly and hostile.
+//! Tests with real endpoints on loopback, covering both well-behaved and misbehaving peers.
 
 mod credential;
 mod hostile;
@@ -37,7 +37,7 @@ use crate::net::tls::ring_provider;
 use certs::Authority;
 use certs::Issued;
 
-/// Long enough for anything that works.
+/// A timeout that no passing test reaches.
 const PATIENCE: Duration = Duration::from_secs(20);
 const NODE: &str = "dynamomini://node/n1";
 const CLIENT: &str = "dynamomini://client/c";
@@ -58,7 +58,7 @@ fn material(uri: &str) -> TlsMaterial {
     load(&authority().issue(&[uri]), &authority().root).unwrap()
 }
 
-/// An endpoint on a free port, in a scope of its own.
+/// Creates an endpoint on a free port, in its own scope.
 fn endpoint(material: TlsMaterial) -> Endpoint {
     endpoint_with(material, TransportSettings::default())
 }
@@ -70,7 +70,7 @@ fn endpoint_with(material: TlsMaterial, settings: TransportSettings) -> Endpoint
     Endpoint::bind(BindConfig { socket, material, provider: ring_provider(), keys, settings }, &env).unwrap()
 }
 
-/// A node that echoes.
+/// Starts a node that echoes requests.
 fn echo_server() -> (Endpoint, SocketAddr) {
     let server = endpoint(material(NODE));
     server.serve(Echo);
@@ -78,7 +78,7 @@ fn echo_server() -> (Endpoint, SocketAddr) {
     (server, address)
 }
 
-/// Answers with the request, or does what the request says: `panic`, `wait`, `large`.
+/// Echoes the request body, except for special bodies such as `panic`, `wait` and `large`.
 #[derive(Clone)]
 struct Echo;
 
@@ -124,7 +124,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never came true: {what}"));
 }
 
-/// A peer that connects and is refused some time after: the error its first request meets.
+/// Returns the `Refused` error from connecting, or from the first request if the rejection arrives after the handshake.
 async fn refused(client: &Endpoint, address: SocketAddr) -> String {
     let error = match connect(client, address).await {
         Ok(connection) => ask(&connection, b"hello").await.unwrap_err(),
@@ -134,14 +134,14 @@ async fn refused(client: &Endpoint, address: SocketAddr) -> String {
     error.to_string()
 }
 
-/// That the node still serves others.
+/// Asserts that the node still serves other clients.
 async fn unharmed(address: SocketAddr) {
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
     assert_eq!(ask(&connection, b"still there?").await.unwrap(), "still there?");
 }
 
-/// Runs something beside the test.
+/// Spawns a task that runs concurrently with the test.
 #[expect(clippy::disallowed_methods, reason = "a test awaits what it starts")]
 fn background<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {
     tokio::spawn(future)

@@ -1,4 +1,4 @@
-//! A peer that speaks QUIC but not this protocol: streams and bytes as the test likes.
+//! Tests with a raw QUIC peer that can write arbitrary bytes to its streams.
 
 use quinn::ConnectionError;
 use quinn::RecvStream;
@@ -14,7 +14,7 @@ pub(super) struct RawPeer {
     pub(super) quic: quinn::Connection,
 }
 
-/// The configuration of a peer that offers these protocols.
+/// Returns the configuration of a peer that offers the given ALPN protocols.
 pub(super) fn config(uri: &str, alpn: &[&[u8]]) -> QuicConfig {
     let material = material(uri);
     let provider = ring_provider();
@@ -25,7 +25,7 @@ pub(super) fn config(uri: &str, alpn: &[&[u8]]) -> QuicConfig {
     QuicSource { alpn, ..source }.build().unwrap()
 }
 
-/// An endpoint with a configuration of the test's own.
+/// Creates a plain quinn endpoint with the given configuration.
 pub(super) fn bind(config: &QuicConfig, serve: bool) -> quinn::Endpoint {
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let server = serve.then(|| config.server.clone());
@@ -47,7 +47,7 @@ impl RawPeer {
         (send, receive)
     }
 
-    /// Waits until the other side closes, and returns the code and reason it gives.
+    /// Waits until the server closes the connection, and returns the close code and reason.
     pub(super) async fn closed(&self) -> (u64, String) {
         let error = tokio::time::timeout(PATIENCE, self.quic.closed()).await.expect("the peer was not disconnected");
         let ConnectionError::ApplicationClosed(close) = error else { panic!("closed without a word: {error}") };
@@ -55,7 +55,7 @@ impl RawPeer {
     }
 }
 
-/// A request frame on a lane.
+/// Encodes a request frame.
 pub(super) fn request(id: u64, deadline_ms: u32, body: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     frame.put_u32_le(u32::try_from(12 + body.len()).unwrap());
@@ -79,7 +79,7 @@ async fn a_request_that_arrives_expired_is_not_executed() {
 #[tokio::test]
 async fn garbage_on_a_stream_disconnects_its_sender() {
     let (server, address) = echo_server();
-    // A request whose body says that it is packed, and is not.
+    // A request on a compressed stream whose body is not valid LZ4.
     let unpackable = [&b"\x03"[..], &request(1, 1000, b"\x09\0\0\0abc")].concat();
     let kinds = [&b"\x09unknown kind of stream"[..], b"\x01\x03\0\0\0abc", b"\x02\x03\0\0\0abc", &unpackable];
     for garbage in kinds {
@@ -151,7 +151,7 @@ async fn a_peer_that_does_not_read_its_replies_is_disconnected_and_others_are_se
     let address = server.local_addr().unwrap();
     let peer = RawPeer::connect(address).await;
     let (mut send, _unread) = peer.write(&[1]).await;
-    // Far more than the windows and buffers between the two hold.
+    // Request far more reply data than the flow control windows and buffers can hold.
     let flood = async {
         for id in 0.. {
             if send.write_all(&request(id, 60_000, b"chunk")).await.is_err() {

@@ -1,4 +1,4 @@
-//! Requests and replies between peers that accept each other.
+//! Tests of requests and replies between well-behaved peers.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ async fn small_and_large_bodies_come_back_as_they_went() {
     assert_eq!(server.counters().peers_disconnected.get(), 0);
 }
 
-/// Holds every request until the gate opens.
+/// A handler that blocks every request until the gate opens.
 #[derive(Clone)]
 struct Gate {
     held: Arc<AtomicUsize>,
@@ -66,7 +66,7 @@ async fn ten_thousand_requests_in_flight_are_bounded_at_the_server_and_all_answe
     };
     let asking: JoinSet<_> = (0..10_000).map(ask).collect();
     until("all are in flight", || connection.pending() == 10_000).await;
-    // Each costs its share of the requests and its four bytes.
+    // Each request is charged the fixed per-request cost plus its four-byte body.
     let cost = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX + 4;
     let most = limits::REQUEST_BYTES_PER_CONNECTION_MAX / cost;
     until("the server holds what it may", || gate.held.load(Ordering::SeqCst) == most).await;
@@ -76,7 +76,7 @@ async fn ten_thousand_requests_in_flight_are_bounded_at_the_server_and_all_answe
     assert_eq!(connection.pending(), 0);
 }
 
-/// Lanes that a connection with this setting has open after a hundred requests.
+/// Returns the number of open lanes after a hundred requests with the given `lanes` setting.
 async fn lanes_used(lanes: usize) -> usize {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
@@ -90,7 +90,7 @@ async fn lanes_used(lanes: usize) -> usize {
 #[tokio::test]
 async fn a_connection_that_may_choose_uses_one_lane_on_a_near_path() {
     assert_eq!(lanes_used(4).await, 4);
-    // On a busy machine even a loopback can be far.
+    // Retry, because on a busy machine even loopback can look like a high-latency path.
     for _ in 0..20 {
         if lanes_used(0).await == 1 {
             return;
@@ -122,7 +122,7 @@ async fn cancelled_requests_leave_nothing_pending() {
     ask(&connection, b"open the lane").await.unwrap();
     for _ in 0..100 {
         let request = Box::pin(ask(&connection, b"slow"));
-        // Polled once, so that the request is on its way, and then dropped.
+        // Poll the request once so that it is sent, then drop it.
         tokio::select! { biased; _ = request => panic!("answered too early"), () = std::future::ready(()) => {} }
     }
     assert_eq!(connection.pending(), 0);
