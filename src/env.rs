@@ -1,8 +1,11 @@
-//! What the store may ask of the world: tasks, random numbers, wall-clock time, blocking work.
+//! Access to the environment: task spawning, randomness, wall-clock time and blocking work.
 //!
-//! Every component is handed an [`Env`] and asks nobody else, so that the same code runs for real and inside a
-//! deterministic simulation (clippy's `disallowed-methods` guard this). Monotonic time is `tokio::time`, whose clock
-//! a simulation pauses. An `Env` is also a scope: its tasks are counted, told to stop, awaited, and in the end dropped.
+//! Every component receives an [`Env`] and gets these services only from it, so that the same code runs in production
+//! and in a deterministic simulation. Clippy's `disallowed-methods` enforces this. Monotonic time comes from
+//! `tokio::time`, whose clock a simulation pauses.
+//!
+//! An `Env` is also a task scope. It tracks its tasks, and at shutdown signals them to stop, waits for them, and aborts
+//! any that remain.
 
 mod backoff;
 mod idle;
@@ -34,10 +37,10 @@ use tokio_util::task::TaskTracker;
 use crate::env::idle::Idle;
 use crate::env::jobs::Jobs;
 
-/// How finely tokio keeps timers that end within some seconds, and not within this time.
+/// Slot width of the tokio timer wheel level that holds timers due in between 64 ms and a few seconds.
 const TIMER_SLOT: Duration = Duration::from_millis(64);
 
-/// Whole milliseconds.
+/// Converts a duration to whole milliseconds, saturating on overflow.
 pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
@@ -45,29 +48,29 @@ pub(crate) fn millis(span: Duration) -> u64 {
 /// A boxed task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 
-/// The world outside, real unless somebody says otherwise: tokio's scheduler and blocking threads, the system's clock
-/// and entropy.
+/// The services behind an `Env`. The default methods use tokio's scheduler and blocking pool, and the system's clock
+/// and entropy. Simulations override them.
 pub trait World: Send + Sync + 'static {
-    /// Runs a task until it ends.
+    /// Spawns a task.
     #[expect(clippy::disallowed_methods, reason = "the one place where tasks are started")]
     fn spawn(&self, task: BoxTask) {
         tokio::spawn(task);
     }
 
-    /// Milliseconds since the Unix epoch by the wall clock, which may jump.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
     #[expect(clippy::disallowed_methods, reason = "the one place where the wall clock is read")]
     fn wall_ms(&self) -> u64 {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         since.map_or(0, millis)
     }
 
-    /// A seed for the random stream with this label; each call gives a fresh one.
+    /// Returns a seed for the random stream with this label. Each call returns a new seed.
     #[expect(clippy::disallowed_methods, reason = "the one place where entropy is drawn")]
     fn seed(&self, _label: &str) -> [u8; 32] {
         rand::random()
     }
 
-    /// Runs work that blocks its thread, away from the threads that serve the network.
+    /// Runs blocking work outside the threads that serve the network.
     #[expect(clippy::disallowed_methods, reason = "the one place where blocking work is started")]
     fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
         tokio::task::spawn_blocking(job);
@@ -79,11 +82,11 @@ pub struct RealWorld;
 
 impl World for RealWorld {}
 
-/// A handle on the world, and a scope of tasks in it. Clones share the scope.
+/// A handle to the environment, and a scope for tasks. Clones share the scope.
 #[derive(Clone)]
 pub struct Env {
     world: Arc<dyn World>,
-    /// When its time begins, which is once somebody asks.
+    /// The origin of tick times, initialized on first use.
     born: Arc<OnceLock<Instant>>,
     idle: Arc<Idle>,
     jobs: Arc<Jobs>,
@@ -99,12 +102,12 @@ impl std::fmt::Debug for Env {
 }
 
 impl Env {
-    /// A scope in the real world.
+    /// Creates a root scope in the real environment.
     pub fn real() -> Self {
         Self::new(Arc::new(RealWorld))
     }
 
-    /// A scope in the given world.
+    /// Creates a root scope in the given environment.
     pub fn new(world: Arc<dyn World>) -> Self {
         Self {
             world,
@@ -117,7 +120,8 @@ impl Env {
         }
     }
 
-    /// A scope inside this one: stopped with it, but awaited apart, so that a service can end in its turn.
+    /// Creates a child scope. It stops when its parent stops, but its tasks are awaited separately, so that services
+    /// can shut down in order.
     pub fn child(&self) -> Self {
         Self {
             world: self.world.clone(),
@@ -130,14 +134,14 @@ impl Env {
         }
     }
 
-    /// Starts a task of this scope. It should end soon after [`Env::stopped`]; it is dropped where it stands when
-    /// the scope's shutdown loses patience. The name is for traces.
+    /// Spawns a task in this scope. The task should finish soon after [`Env::stopped`] completes, and is aborted if the
+    /// scope's shutdown times out. `name` is used for tracing.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed at once: what wraps it has room for it three times, and is compiled anew for each type.
+        // Box first: the wrappers would store the future three times, and be compiled again for each future type.
         self.spawn_boxed(name, Box::pin(task));
     }
 
-    /// The same for a task that is boxed already.
+    /// Like `spawn`, for a task that is already boxed.
     pub fn spawn_boxed(&self, name: &'static str, task: BoxTask) {
         let killed = self.kill.clone().run_until_cancelled_owned(task).map(move |ended| {
             if ended.is_none() {
@@ -147,67 +151,74 @@ impl Env {
         self.world.spawn(Box::pin(self.tasks.track_future(killed)));
     }
 
-    /// Starts a job of this scope, which ends where it stands when the scope is told to stop. What is one, and when it
-    /// rests, says the header of `env/jobs.rs`.
+    /// Spawns a background job, which is cancelled as soon as the scope stops. The module documentation of
+    /// `env/jobs.rs` explains which tasks should be jobs and when a job counts as idle.
     pub fn job(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let work: BoxTask = Box::pin(work);
         let work = self.jobs.run(name, work);
         self.spawn(name, self.stop.clone().run_until_cancelled_owned(work).map(drop));
     }
 
-    /// All jobs that were started in this scope, those around it and those inside.
+    /// Returns the status of every job started under this scope's root.
     pub fn jobs(&self) -> Vec<JobStatus> {
         self.jobs.status()
     }
 
-    /// Runs blocking work and waits for its result. `None` when the work panicked or the runtime is going down.
+    /// Runs blocking work and waits for its result. Returns `None` if the work panicked or the runtime is shutting
+    /// down.
     pub async fn blocking<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (done, result) = oneshot::channel();
         self.world.blocking(Box::new(move || drop(done.send(job()))));
         result.await.ok()
     }
 
-    /// Waits for its turn: each is for the one that waits longest. For looks at what nobody tells
-    /// of, about once in each `pause`: in an idle process they ride on what has woken it anyway, and one at a time
-    /// needs no second thread. Where nobody is awake for far longer, it ends by itself.
+    /// Waits for the caller's turn to poll a condition that raises no event, about once per `pause`.
+    ///
+    /// Turns are granted one at a time in FIFO order, when the process is awake anyway. Polling therefore causes no
+    /// extra wakeups in an idle process and needs no second thread. If no turn is granted for much longer than `pause`,
+    /// the wait times out.
     pub async fn idle_tick(&self, pause: Duration) {
         resting(self.idle.wait(self.next_tick(pause), pause)).await;
     }
 
-    /// Gives those turns at a pace: each look is made about once in `pause`, and none sooner than `turn` after another.
+    /// Creates the scheduler that grants turns to `idle_tick` callers. Each caller polls about once per `pause`, and
+    /// turns are granted at a rate of at most one per `turn`.
     pub fn turns(&self, pause: Duration, turn: Duration) -> Turns {
         Turns::new(self.idle.clone(), pause, turn)
     }
 
-    /// Says that something has happened, so that there may be something to see for those looks.
+    /// Records activity, which may have changed the polled conditions. A calm process resumes polling at the normal
+    /// rate.
     pub fn stir(&self) {
         self.idle.stir();
     }
 
-    /// Whether nothing has happened for a while, and not since this moment either.
+    /// Returns whether the process is calm (has had no activity for a while), with no activity since `moment`.
     pub fn is_calm_since(&self, moment: Instant) -> bool {
         self.idle.is_calm_since(moment)
     }
 
-    /// Waits for the next whole multiple of `pause` since this world began, which is at most `pause` away. Whatever
-    /// happens now and then does so at the same moments: an idle process is woken once for all of it.
+    /// Waits for the next multiple of `pause` since the time origin, which is at most `pause` away. This aligns
+    /// periodic tasks, so that an idle process wakes once for all of them.
     pub async fn tick(&self, pause: Duration) {
         resting(sleep_until(self.next_tick(pause))).await;
     }
 
-    /// The moment for which [`Env::tick`] waits.
+    /// Returns the instant that [`Env::tick`] would wait for.
     pub fn next_tick(&self, pause: Duration) -> Instant {
         self.tick_after(Instant::now(), pause)
     }
 
-    /// The moment at which to wait for something that is due then, or a little later: the runtime keeps distant timers
-    /// by slots of 64 ms, and is woken at the beginning of the slot and again at the moment itself unless that is one.
+    /// Rounds a distant deadline up to a slot boundary of tokio's timer wheel.
+    ///
+    /// The runtime keeps distant timers in slots of 64 ms. It wakes at the start of the slot and again at the deadline,
+    /// so a deadline on the boundary saves one wakeup.
     pub fn align_timer(&self, due: Instant) -> Instant {
         let is_distant = due > Instant::now() + 2 * TIMER_SLOT;
         if is_distant { self.tick_after(due, TIMER_SLOT) } else { due }
     }
 
-    /// The first whole multiple of `pause` after a moment.
+    /// Returns the first multiple of `pause` since the time origin that is later than `moment`.
     fn tick_after(&self, moment: Instant, pause: Duration) -> Instant {
         let born = self.born();
         let pause_ms = pause.as_millis().max(1);
@@ -215,27 +226,28 @@ impl Env {
         born + Duration::from_millis(u64::try_from(beats * pause_ms).unwrap_or(u64::MAX))
     }
 
-    /// When this world's time began. Asked right before a runtime is made, its timers count from then.
+    /// Returns the time origin, which the first call sets. Call this just before creating the runtime, so that the
+    /// runtime's timers have the same origin.
     pub fn born(&self) -> Instant {
         *self.born.get_or_init(Instant::now)
     }
 
-    /// Milliseconds since the Unix epoch by the wall clock, which may jump.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
     pub fn wall_ms(&self) -> u64 {
         self.world.wall_ms()
     }
 
-    /// A new stream of random numbers; the label tells streams apart in a simulation.
+    /// Returns a new random number generator. The label distinguishes random streams in a simulation.
     pub fn rng(&self, label: &str) -> StdRng {
         StdRng::from_seed(self.world.seed(label))
     }
 
-    /// Completes when this scope is told to stop.
+    /// Waits until this scope is signalled to stop.
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 
-    /// Does this until it ends, or this scope is told to stop.
+    /// Runs `work` until it completes or this scope is signalled to stop.
     pub async fn until_stopped(&self, work: impl Future<Output = ()>) {
         tokio::select! {
             biased;
@@ -244,19 +256,19 @@ impl Env {
         }
     }
 
-    /// Whether this scope was told to stop.
+    /// Returns whether this scope has been signalled to stop.
     pub fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Tells the tasks of this scope to stop, without waiting for them.
+    /// Signals the tasks of this scope to stop, without waiting for them.
     pub fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
     }
 
-    /// Stops the scope and waits for its tasks; those that are still running after `patience` are dropped.
-    /// Returns how many had to be.
+    /// Stops the scope and waits for its tasks. Aborts the tasks that are still running after `patience`, and returns
+    /// their number.
     pub async fn shutdown(&self, patience: Duration) -> usize {
         self.stop();
         if tokio::time::timeout(patience, self.tasks.wait()).await.is_ok() {
@@ -269,7 +281,7 @@ impl Env {
     }
 }
 
-/// A scope that is told to stop when this is dropped.
+/// Guard that stops a scope when it is dropped.
 #[derive(Debug)]
 pub struct StopOnDrop(pub Env);
 

@@ -1,12 +1,12 @@
-//! How long to wait before the next attempt: exponentially longer, with full jitter, so that many who lost the same
-//! peer, or want the same key, do not come back at the same moment.
+//! Exponential backoff with jitter, so that callers that lost the same peer or contend for the same key do not all
+//! retry at the same time.
 
 use std::time::Duration;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// Waits between attempts.
+/// Computes the delays between retries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Backoff {
     min: Duration,
@@ -19,7 +19,8 @@ impl Backoff {
         Self { min, max: max.max(min), failures: 0 }
     }
 
-    /// The wait after one more failure: anything up to twice as long as after the one before, at most the maximum.
+    /// Records a failure and returns a random delay. The delay is at least a quarter of `min`, and its upper bound
+    /// doubles with each failure from `min` to `max`.
     pub(crate) fn next(&mut self, rng: &mut StdRng) -> Duration {
         let ceiling = self.longest();
         self.failures = self.failures.saturating_add(1);
@@ -27,17 +28,17 @@ impl Backoff {
         rng.random_range(floor..=ceiling)
     }
 
-    /// The longest that the next wait can be.
+    /// Returns the upper bound of the next delay.
     pub(crate) fn longest(&self) -> Duration {
         self.min.saturating_mul(1 << self.failures.min(20)).min(self.max)
     }
 
-    /// Whether the last attempt failed.
+    /// Returns whether a failure has been recorded since the last reset.
     pub(crate) fn has_failed(&self) -> bool {
         self.failures > 0
     }
 
-    /// The next failure counts as the first again.
+    /// Resets the backoff, so that the next failure counts as the first.
     pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }

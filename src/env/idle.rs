@@ -1,7 +1,9 @@
-//! Looks at what nobody tells of, such as a connection that is back or a comparison that is due.
+//! Periodic polling for conditions that raise no event, such as a restored connection or a replica comparison that is
+//! due.
 //!
-//! What they cost an idle process is mostly to wake it up, and to fetch their code. So they take turns, and ride on
-//! what has woken it anyway; and where nothing has happened for a while, the process is *calm*, and they are rare.
+//! In an idle process, the main cost of polling is waking up and loading the code into the CPU's caches. Pollers
+//! therefore take turns, at times when the process is awake anyway. After a period without activity the process is
+//! *calm*, and polling becomes less frequent.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,24 +12,24 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// Once nothing has happened for so long, looks are rarer by this factor.
+/// After this long without activity, the process is calm and polling slows down by `CALM_FACTOR`.
 const CALM_AFTER: Duration = Duration::from_secs(20);
 const CALM_FACTOR: u32 = 8;
 
-/// What all looks of a process share.
+/// State shared by all pollers of a process.
 #[derive(Debug, Default)]
 pub(super) struct Idle {
     turn: Notify,
     is_stirred: AtomicBool,
     is_calm: AtomicBool,
-    /// When it was last found stirred, and `None` before anybody has looked.
+    /// Time at which activity was last observed. `None` until a `Turns` is created.
     stirred_at: Mutex<Option<Instant>>,
 }
 
 impl Idle {
-    /// Waits for a turn. Where nobody gives one, it ends by itself some pauses after `due`.
+    /// Waits for a turn. If none is granted, times out two polling intervals after `due`.
     pub(super) async fn wait(&self, due: Instant, pause: Duration) {
-        // Before it asks, so that it misses no end of the calm.
+        // Register before reading the calm flag, so that the end of a calm period cannot be missed.
         let turn = self.turn.notified();
         let overdue = due + 2 * pause * self.slowed();
         tokio::select! {
@@ -37,13 +39,13 @@ impl Idle {
         }
     }
 
-    /// Ends the longest of all waits.
+    /// Grants a turn to the poller that has waited longest.
     pub(super) fn give_turn(&self) {
         self.turn.notify_one();
     }
 
     pub(super) fn stir(&self) {
-        // Each request comes by here, and mostly need not write.
+        // Every request calls this, so avoid the write when the flag is already set.
         if !self.is_stirred.load(Ordering::Relaxed) {
             self.is_stirred.store(true, Ordering::SeqCst);
             if self.is_calm.swap(false, Ordering::SeqCst) {
@@ -52,7 +54,7 @@ impl Idle {
         }
     }
 
-    /// Whether it is calm, and nothing has happened since then.
+    /// Returns whether the process is calm, with no activity since `moment`.
     pub(super) fn is_calm_since(&self, moment: Instant) -> bool {
         self.is_calm.load(Ordering::SeqCst) && self.stirred_at().is_some_and(|at| at < moment)
     }
@@ -66,7 +68,7 @@ impl Idle {
     }
 }
 
-/// Gives looks their turns: for the one task that is woken often anyway.
+/// Grants turns to pollers. It should be driven by the one task that wakes up frequently anyway.
 #[derive(Debug)]
 pub struct Turns {
     idle: Arc<Idle>,
@@ -82,14 +84,15 @@ impl Turns {
         Self { idle, pause, turn, last: now }
     }
 
-    /// The time between two looks of one kind now.
+    /// Returns the current polling interval of each poller, which is longer while the process is calm.
     pub fn pause(&self) -> Duration {
         self.pause * self.idle.slowed()
     }
 
-    /// The process is awake: one look may be made, if it is time.
+    /// Reports that the process is awake, and grants one turn if one is due.
     pub fn awake(&mut self, now: Instant) {
-        // In this order, whoever stirs meanwhile is seen here, or ends the calm itself.
+        // Set the calm flag before checking for activity. A concurrent `stir` is then either seen below or clears the
+        // calm flag itself.
         let is_calm = self.idle.stirred_at().is_some_and(|at| now >= at + CALM_AFTER);
         self.idle.is_calm.store(is_calm, Ordering::SeqCst);
         if self.idle.is_stirred.swap(false, Ordering::SeqCst) {
@@ -99,7 +102,7 @@ impl Turns {
 
         let due = self.last + self.turn * self.idle.slowed();
         if now >= due {
-            // What was missed meanwhile is made up for, one at each time it wakes up.
+            // Catch up on missed turns, one per wakeup, with a backlog of at most one `pause`.
             self.last = due.max(now.checked_sub(self.pause).unwrap_or(now));
             self.idle.give_turn();
         }

@@ -1,12 +1,12 @@
-//! The jobs of a process: what it does in the background for as long as it runs, though nobody asks for it.
+//! Background jobs, which run for the lifetime of a process independently of requests.
 //!
-//! A job looks whether there is something to do, does it, and rests. [`Env::job`](crate::env::Env::job) starts it, ends
-//! it where it stands once its scope is told to stop, and lets operators see whether it works, and for how long it has
-//! worked. So what is a job bears to be broken off wherever it waits. What must first finish what it has taken in, as
-//! the loops of the replica, or serves a queue, or is soon over, is a plain task.
+//! A job repeatedly checks for work, does it, and sleeps. [`Env::job`](crate::env::Env::job) spawns the job, cancels it
+//! as soon as its scope stops, and lets operators see whether it is busy and its total busy time. A job must therefore
+//! be safe to cancel at every await point. Use a plain task instead for work that must finish what it has accepted
+//! (such as the replica's loops), that serves a queue, or that is short-lived.
 //!
-//! A job rests while it waits for a tick of its scope, for the pace of work in the background, or in [`resting`]. To
-//! wait for a disk or for another node is work.
+//! A job counts as idle while it waits for a tick of its scope, for the background rate limiter, or in [`resting`].
+//! Waiting for a disk or for another node counts as busy.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,22 +18,22 @@ use futures_util::{Stream, StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 tokio::task_local! {
-    /// The job that the running task is.
+    /// The job that the current task belongs to.
     static CURRENT: Arc<Job>;
 }
 
-/// What there is to see of a job.
+/// A snapshot of a job's activity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JobStatus {
-    /// Its name. Several tasks may share it, and are seen as one job.
+    /// The job's name. Tasks with the same name are reported as one job.
     pub name: &'static str,
-    /// Whether it works now.
+    /// Whether the job is currently busy.
     pub works: bool,
-    /// For how long it has worked.
+    /// The job's total busy time.
     pub worked: Duration,
 }
 
-/// All jobs that were ever started, by name. Those of one name are seen as one.
+/// All jobs that were ever started, by name. Tasks with the same name share an entry.
 #[derive(Debug, Default)]
 pub(super) struct Jobs(Mutex<BTreeMap<&'static str, Arc<Job>>>);
 
@@ -42,9 +42,9 @@ struct Job(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Parts that work, less those that rest: it works while any does.
+    /// Number of running parts minus the number of idle parts. The job is busy while this is positive.
     parts: i32,
-    /// Since when there are so many.
+    /// Time at which `parts` last changed.
     since: Option<Instant>,
     worked: Duration,
 }
@@ -61,7 +61,7 @@ impl State {
 }
 
 impl Jobs {
-    /// Does this as the job of that name.
+    /// Wraps `work` so that it is accounted to the named job.
     pub(super) fn run<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
         let job = lock(&self.0).entry(name).or_default().clone();
         CURRENT.scope(job, counted(1, work))
@@ -76,14 +76,14 @@ impl Jobs {
     }
 }
 
-/// More or fewer parts that work, until this is dropped.
+/// Guard that adds `more`, which may be negative, to a job's count of busy parts until it is dropped.
 struct Parts {
     job: Arc<Job>,
     more: i32,
 }
 
 impl Parts {
-    /// Of the job that the running task is, if it is one.
+    /// Adjusts the count of the current task's job. Returns `None` if the task is not a job.
     fn count(more: i32) -> Option<Self> {
         let job = CURRENT.try_with(Arc::clone).ok()?;
         job.add(more);
@@ -111,26 +111,26 @@ async fn counted<T>(more: i32, work: impl Future<Output = T>) -> T {
     work.await
 }
 
-/// Waits for something that is no work of the job that this is part of, if it is of any.
+/// Awaits `wait`, counting the time as idle for the current job, if there is one.
 pub async fn resting<T>(wait: impl Future<Output = T>) -> T {
     counted(-1, wait).await
 }
 
-/// Rests for so long.
+/// Sleeps for `length`, counting the time as idle.
 pub async fn pause(length: Duration) {
     resting(sleep(length)).await;
 }
 
-/// Does parts of a job's work at the same time, up to so many: it rests when all of them do.
+/// Runs up to `most` parts of a job concurrently. The job counts as idle when all running parts are idle.
 pub fn at_once<F: Future>(parts: impl IntoIterator<Item = F>, most: usize) -> impl Stream<Item = F::Output> {
-    // Whoever waits for them does nothing meanwhile.
+    // The caller only waits for the parts, so it counts as idle until the stream is dropped.
     let waits = Parts::count(-1);
     stream::iter(Begin(parts.into_iter())).buffer_unordered(most).inspect(move |_| {
         let _ = &waits;
     })
 }
 
-/// A part of a job's work, from its beginning on.
+/// A future that counts as a busy part of its job from its creation until it is dropped.
 struct Part<F> {
     work: Pin<Box<F>>,
     _works: Option<Parts>,
@@ -144,7 +144,8 @@ impl<F: Future> Future for Part<F> {
     }
 }
 
-/// Begins parts. With a closure instead, the compiler cannot tell of parts that borrow that they may change threads.
+/// Wraps each future in a `Part`. With a closure instead of this type, the compiler cannot prove that futures which
+/// borrow are `Send`.
 struct Begin<I>(I);
 
 impl<F: Future, I: Iterator<Item = F>> Iterator for Begin<I> {
@@ -199,7 +200,7 @@ mod tests {
             at_once([1, 2, 1].map(part), 2).collect::<Vec<()>>().await;
             pause(SECOND).await;
         });
-        // The third part begins when the first has ended, after three seconds.
+        // The third part starts after three seconds, when the first has finished.
         let works = [true, true, false, true, false, false, false];
         for (second, works) in works.into_iter().enumerate() {
             sleep(SECOND / 2).await;

@@ -1,11 +1,12 @@
-//! Waiting for several things at once.
+//! Awaits several futures concurrently.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-/// Runs all parts at the same time, and gives what they came to, in their order.
+/// Runs all futures concurrently and returns their outputs in input order.
 ///
-/// This is that of `futures_util`, compiled once. Called directly, it brings a queue and a heap for each type of future.
+/// This wraps the function of the same name in `futures_util` so that it is compiled only once. Calling that function
+/// directly instantiates a queue and a heap for each future type.
 pub(crate) fn join_all<F>(parts: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>> + Send
 where
     F: Future<Output: Send> + Send,

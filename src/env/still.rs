@@ -1,11 +1,11 @@
-//! A clock that stands still, for tests which count days: none of them may depend on the second it runs in.
+//! A frozen wall clock, so that tests which count days do not depend on the time at which they run.
 
 use std::sync::Arc;
 
 use crate::env::Env;
 use crate::env::World;
 
-/// A world whose clock stands still.
+/// A world whose wall clock is fixed at the given milliseconds since the Unix epoch.
 struct At(u64);
 
 impl World for At {
@@ -14,7 +14,7 @@ impl World for At {
     }
 }
 
-/// The real world, but for a clock that stands still.
+/// Returns a real environment whose wall clock is fixed at `ms`.
 pub(crate) fn at(ms: u64) -> Env {
     Env::new(Arc::new(At(ms)))
 }
