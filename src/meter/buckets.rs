@@ -1,12 +1,12 @@
-//! The buckets in which durations are counted: two for each doubling from 32 µs to 8.4 s, and one for all that is
-//! longer. So an estimate is off by less than half.
+//! Histogram buckets for durations: two per doubling from 32 µs to 8.4 s, plus an overflow bucket. Within that range,
+//! an estimate is off by less than 50%.
 
-/// Buckets with an upper bound.
+/// Number of buckets that have an upper bound.
 pub(crate) const BOUNDED: usize = 37;
 /// Upper bound of the first bucket, in microseconds.
 const FIRST_US: u64 = 32;
 
-/// The bucket of a duration in nanoseconds: the first whose bound is not below it.
+/// Returns the index of the first bucket whose upper bound is at least `nanos` nanoseconds.
 pub(super) fn bucket(nanos: u64) -> usize {
     let below = nanos.div_ceil(1_000).saturating_sub(1);
     let Some(octave) = (below / FIRST_US).checked_ilog2() else { return 0 };
@@ -15,7 +15,7 @@ pub(super) fn bucket(nanos: u64) -> usize {
     usize::try_from(octave).map_or(BOUNDED, |octave| (1 + 2 * octave + upper).min(BOUNDED))
 }
 
-/// The upper bound of a bucket in microseconds; `None` for the last, which has none.
+/// Returns a bucket's upper bound in microseconds, or `None` for the overflow bucket.
 pub(crate) fn bound_us(bucket: usize) -> Option<u64> {
     let octave = bucket.checked_sub(1).map(|at| at / 2);
     match octave {

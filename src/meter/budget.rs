@@ -1,30 +1,31 @@
-//! How much more than asked for a client or a coordinator may send: tokens that operations and time earn and extra
-//! requests spend.
+//! A token bucket that limits the extra requests, such as retries and hedges, that a client or coordinator may send.
+//! Operations and elapsed time earn tokens, and extra requests spend them.
 //!
-//! Pure: time comes in as an argument. What a token buys, and what happens when there is none, is for the caller.
+//! The current time is passed in as an argument. The caller decides what a token pays for and what happens when none is
+//! left.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A token, in the unit of what is earned.
+/// One token, in the thousandths in which earnings are counted.
 const TOKEN: u64 = 1_000;
 
-/// What a budget earns, in thousandths of a token, and how many tokens it holds.
+/// The refill rates and capacity of a budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rule {
-    /// Earned by each operation.
+    /// Thousandths of a token earned per operation.
     pub(crate) per_operation: u64,
-    /// Earned in each second.
+    /// Thousandths of a token earned per second.
     pub(crate) per_second: u64,
-    /// Tokens at the beginning, and the most there can be.
+    /// The initial and maximum number of tokens.
     pub(crate) burst: u64,
 }
 
-/// A number of tokens. Concurrent use may lose an earning, never create a token.
+/// A lock-free token bucket. Concurrent use may lose earnings, but never creates extra tokens.
 #[derive(Debug)]
 pub(crate) struct Budget {
     rule: Rule,
     thousandths: AtomicU64,
-    /// Milliseconds up to which time has earned.
+    /// Time in milliseconds up to which the time-based refill has been credited.
     paid_until_ms: AtomicU64,
 }
 
@@ -33,17 +34,18 @@ impl Budget {
         Self { rule, thousandths: AtomicU64::new(rule.burst * TOKEN), paid_until_ms: AtomicU64::new(0) }
     }
 
-    /// An operation began.
+    /// Credits the start of one operation.
     pub(crate) fn earn(&self) {
         self.add(self.rule.per_operation);
     }
 
-    /// Gives back a token: what it bought was of use.
+    /// Refunds a token because the extra request that it paid for was useful.
     pub(crate) fn refund(&self) {
         self.add(TOKEN);
     }
 
-    /// Takes tokens at this time, in milliseconds since any fixed moment; false when there are too few.
+    /// Takes `tokens` tokens, or returns `false` if there are too few. `now_ms` is in milliseconds since any fixed
+    /// origin.
     pub(crate) fn take(&self, tokens: u64, now_ms: u64) -> bool {
         let paid_until = self.paid_until_ms.fetch_max(now_ms, Ordering::Relaxed);
         self.add(now_ms.saturating_sub(paid_until).saturating_mul(self.rule.per_second) / 1_000);
@@ -53,12 +55,12 @@ impl Budget {
 
     fn add(&self, thousandths: u64) {
         let most = self.rule.burst * TOKEN;
-        // Full in the common case, which costs one load.
+        // The bucket is usually full, so the common case costs a single load.
         if thousandths == 0 || self.thousandths.load(Ordering::Relaxed) >= most {
             return;
         }
         let add = |held: u64| Some(held.saturating_add(thousandths).min(most));
-        // Never fails: the new value is always given.
+        // Cannot fail, because the closure always returns `Some`.
         let _before = self.thousandths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 }

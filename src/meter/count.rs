@@ -1,15 +1,15 @@
-//! Single numbers: one that only grows, and one that goes up and down.
+//! Atomic counters and gauges.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 
-/// A number that only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// The count so far.
+    /// Returns the current count.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -29,42 +29,42 @@ impl Counter {
     }
 }
 
-/// How much there is now, of what is under way.
+/// A gauge of resources that are currently in use, such as requests or bytes in flight.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicUsize);
 
 impl Gauge {
-    /// How much there is.
+    /// Returns the current value.
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// One more, for as long as the result lives.
+    /// Adds one until the returned guard is dropped.
     pub fn hold(&self) -> GaugeGuard<'_> {
         self.0.fetch_add(1, Ordering::Relaxed);
         GaugeGuard(self, 1)
     }
 
-    /// So much more, for as long as the result lives, unless there would be more than `most`.
+    /// Adds `much` until the returned guard is dropped. Returns `None` if the total would exceed `most`.
     pub fn hold_within(&self, most: usize, much: usize) -> Option<GaugeGuard<'_>> {
         let before = self.0.fetch_add(much, Ordering::Relaxed);
         let held = GaugeGuard(self, much);
-        // When this is over the bound, dropping `held` takes it back.
+        // If the limit is exceeded, dropping `held` undoes the addition.
         (before.saturating_add(much) <= most).then_some(held)
     }
 
-    /// So much less, of what was [kept](GaugeGuard::keep).
+    /// Subtracts an amount that was previously [kept](GaugeGuard::keep).
     pub fn release(&self, much: usize) {
         self.0.fetch_sub(much, Ordering::Relaxed);
     }
 }
 
-/// What a [`Gauge`] counts until this is dropped.
+/// Guard that subtracts its amount from a [`Gauge`] when it is dropped.
 #[derive(Debug)]
 pub struct GaugeGuard<'a>(&'a Gauge, usize);
 
 impl GaugeGuard<'_> {
-    /// Leaves it counted until [`Gauge::release`], for a holder that cannot borrow the gauge.
+    /// Leaves the amount counted until [`Gauge::release`] is called, for holders that cannot borrow the gauge.
     pub fn keep(self) {
         std::mem::forget(self);
     }

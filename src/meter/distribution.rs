@@ -1,4 +1,4 @@
-//! What a histogram held at one moment.
+//! Histogram snapshots.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::meter::buckets::BOUNDED;
 use crate::meter::buckets::bound_us;
 
-/// Durations by bucket (see [`crate::meter::Histogram`]), as a plain value. Empty buckets at the end are left out.
+/// A snapshot of the bucket counts of a [`crate::meter::Histogram`]. Trailing empty buckets are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Distribution {
     buckets: Vec<u64>,
@@ -22,17 +22,18 @@ impl Distribution {
         Self { buckets, sum_ns }
     }
 
-    /// How many durations there are.
+    /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.buckets.iter().fold(0, |total, count| total.saturating_add(*count))
     }
 
-    /// Their sum.
+    /// Returns the sum of all samples.
     pub fn sum(&self) -> Duration {
         Duration::from_nanos(self.sum_ns)
     }
 
-    /// What was added since an earlier reading of the same histogram. All of it, when that was of another life.
+    /// Returns the samples added since an earlier snapshot of the same histogram. If any count has decreased, the
+    /// process has restarted, and all samples are returned.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let before = |at: usize| earlier.buckets.get(at).copied().unwrap_or(0);
@@ -45,7 +46,7 @@ impl Distribution {
         Self::new(buckets, self.sum_ns.saturating_sub(earlier.sum_ns))
     }
 
-    /// Adds what another one holds.
+    /// Adds the samples of another distribution.
     pub fn merge(&mut self, other: &Self) {
         if self.buckets.len() < other.buckets.len() {
             self.buckets.resize(other.buckets.len(), 0);
@@ -56,8 +57,8 @@ impl Distribution {
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// The duration that so many of a thousand do not exceed, estimated within its bucket; `None` when there are none.
-    /// Of what is beyond the last bound, the bound is all that is known.
+    /// Returns the quantile `share / 1000`, interpolated within its bucket, or `None` if there are no samples. A
+    /// quantile in the overflow bucket is reported as the highest bucket bound.
     pub fn per_mille(&self, share: u64) -> Option<Duration> {
         let count = self.count();
         let rank = u128::from(count) * u128::from(share.min(1_000));
@@ -75,8 +76,8 @@ impl Distribution {
         None
     }
 
-    /// How many are longer, estimated within the bucket that the duration falls into; of what is beyond the last bound
-    /// all are.
+    /// Estimates the number of samples longer than `duration`, interpolating within its bucket. Samples in the overflow
+    /// bucket always count as longer.
     pub fn longer_than(&self, duration: Duration) -> u64 {
         let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let longer = |(at, held): (usize, &u64)| {
@@ -88,7 +89,7 @@ impl Distribution {
         self.buckets.iter().enumerate().map(longer).fold(0, u64::saturating_add)
     }
 
-    /// For each bound in rising order, how many durations do not exceed it.
+    /// Returns each bucket bound in ascending order, with the number of samples that do not exceed it.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut total = 0_u64;
         (0..BOUNDED).filter_map(move |at| {

@@ -1,47 +1,47 @@
-//! Numbers with a name and a meaning, read at one moment, for whoever shows them.
+//! Snapshots of named metrics, for exporters and displays.
 
 use std::borrow::Cow;
 
 use crate::meter::Distribution;
 
-/// One number, or one distribution.
+/// The value of a metric.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// It only grows, from the start of the process.
+    /// A value that only increases during the lifetime of the process.
     Counter(f64),
-    /// It goes up and down.
+    /// A value that can increase and decrease.
     Gauge(f64),
-    /// How often something took how long, from the start of the process.
+    /// A histogram of the durations recorded since the process started.
     Durations(Distribution),
 }
 
-/// One of the numbers of a family, with the labels that tell it from the others.
+/// One sample of a family, with the labels that distinguish it from the other samples.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// Names and values of its labels.
+    /// Label names and values.
     pub labels: Vec<(&'static str, String)>,
-    /// What was read.
+    /// The sampled value.
     pub value: Value,
 }
 
-/// Numbers of one meaning, all of one kind.
+/// A metric family: samples of one type that share a name and a meaning.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Family {
-    /// Its name in the conventions of Prometheus: with the unit, and `_total` at the end of a counter's.
+    /// The name, following Prometheus conventions: it includes the unit, and a counter's name ends in `_total`.
     pub name: Cow<'static, str>,
-    /// What it means, for people.
+    /// A human-readable description.
     pub help: &'static str,
-    /// The numbers, at least one.
+    /// The samples. A complete family has at least one.
     pub samples: Vec<Sample>,
 }
 
 impl Family {
-    /// A family without samples yet.
+    /// Creates a family without samples.
     pub fn new(name: impl Into<Cow<'static, str>>, help: &'static str) -> Self {
         Self { name: name.into(), help, samples: Vec::new() }
     }
 
-    /// With one more number.
+    /// Adds a sample.
     #[must_use]
     pub fn with<const N: usize>(mut self, labels: [(&'static str, &str); N], value: Value) -> Self {
         let labels = labels.map(|(name, label)| (name, label.to_owned())).to_vec();
@@ -49,12 +49,12 @@ impl Family {
         self
     }
 
-    /// A family of one number that only grows.
+    /// Creates a family with a single unlabelled counter.
     pub fn counter(name: impl Into<Cow<'static, str>>, help: &'static str, count: u64) -> Self {
         Self::new(name, help).with([], Value::Counter(count as f64))
     }
 
-    /// A family of one number that goes up and down.
+    /// Creates a family with a single unlabelled gauge.
     pub fn gauge(name: impl Into<Cow<'static, str>>, help: &'static str, number: u64) -> Self {
         Self::new(name, help).with([], Value::Gauge(number as f64))
     }

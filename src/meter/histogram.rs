@@ -1,6 +1,6 @@
-//! How often something took how long, counted in buckets of fixed bounds.
+//! A histogram of durations with fixed bucket bounds.
 //!
-//! A histogram takes 312 bytes, and recording is two additions.
+//! A histogram occupies 312 bytes, and recording a sample takes two atomic additions.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::meter::Distribution;
 use crate::meter::buckets::{BOUNDED, bucket};
 
-/// Durations by bucket, and their sum.
+/// Counts of durations by bucket, and their sum.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: [AtomicU64; BOUNDED + 1],
@@ -23,14 +23,14 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts one duration.
+    /// Records one duration.
     pub fn record(&self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(nanos)].fetch_add(1, Ordering::Relaxed);
         self.sum_ns.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
+    /// Returns a snapshot of the samples recorded so far.
     pub fn read(&self) -> Distribution {
         let buckets = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
         Distribution::new(buckets, self.sum_ns.load(Ordering::Relaxed))

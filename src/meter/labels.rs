@@ -1,6 +1,6 @@
-//! Enums whose variants have a name each in metrics and logs.
+//! Enums whose variants serve as labels in metrics and logs.
 
-/// Defines an enum of labels: its variants, all of them in order, and the name of each in metrics.
+/// Defines a label enum, with an `ALL` array of its variants and a `label` method.
 macro_rules! labels {
     ($(#[$doc:meta])* $visible:vis $name:ident { $($variant:ident => $label:literal,)* }) => {
         $(#[$doc])*
@@ -13,10 +13,10 @@ macro_rules! labels {
         }
 
         impl $name {
-            /// All there are, in the order of their numbers.
+            /// All variants, in declaration order.
             $visible const ALL: [Self; [$($label),*].len()] = [$(Self::$variant),*];
 
-            /// Its name in metrics.
+            /// Returns the metric label.
             $visible fn label(self) -> &'static str {
                 match self {
                     $(Self::$variant => $label,)*

@@ -1,7 +1,8 @@
-//! What is counted and timed: numbers that many tasks add to, and plain values of what was read from them.
+//! Measurement primitives: counters, gauges and histograms that many tasks update, and snapshots of their values.
 //!
-//! Beside what is shown there is what decides: percentiles of late, and budgets of extra work. Nothing here reads a
-//! clock, since durations are arguments, and of output only [`quantity`] is known: rendering is for the edges.
+//! The module also has measurements that drive decisions: recent latency percentiles, and budgets for extra requests.
+//! Nothing here reads a clock; durations are passed in as arguments. Apart from the formatting helpers in [`quantity`],
+//! rendering is left to the callers.
 
 mod buckets;
 mod budget;

@@ -1,8 +1,8 @@
-//! Quantities as people read them.
+//! Human-readable formatting of quantities.
 
 use std::time::Duration;
 
-/// A number of bytes in the unit that suits it.
+/// Formats a byte count in the largest binary unit that fits.
 pub fn bytes(count: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = usize::try_from(count.max(1).ilog2() / 10).unwrap_or(0);
@@ -15,12 +15,12 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
-/// What something took, given in microseconds.
+/// Formats a latency, given in microseconds, as milliseconds.
 pub fn latency(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1_000, micros % 1_000 / 10)
 }
 
-/// A span of time in its two largest units.
+/// Formats a duration using its two largest units.
 pub fn span(span: Duration) -> String {
     let seconds = span.as_secs();
     let units = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)];

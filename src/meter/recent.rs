@@ -1,24 +1,25 @@
-//! How long an answer takes as a rule: a percentile of latencies of late. What is shown is counted by
-//! histograms, for ever and coarser.
+//! Tracks a percentile of recent latencies, to estimate how long a response normally takes. Reported metrics use
+//! histograms instead, which are cumulative and coarser.
 //!
-//! Pure: nothing here reads a clock. A bucket is a quarter of an octave, so a percentile is at most a quarter too high.
+//! Nothing here reads a clock. There are four buckets per doubling (octave), so a percentile is at most 25% too high.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Buckets of one octave, as a power of two.
+/// Base-2 logarithm of the number of buckets per octave.
 const STEP: u32 = 2;
-/// Octaves above the first: up to 134 s, more than any operation without a deadline of its own takes.
+/// Number of octaves above the first. They cover at least 134 s, which is longer than any operation without its own
+/// deadline takes.
 const OCTAVES: usize = 26;
 const BUCKETS: usize = (OCTAVES + 1) << STEP;
-/// Samples after which a percentile of late is computed anew.
+/// Number of samples between recomputations of the percentile.
 const REFRESH: u32 = 64;
-/// Refreshes after which old samples count half.
+/// Number of recomputations after which all counts are halved, so that old samples decay.
 const HALVE: u32 = 32;
-/// How many times the percentile an answer may take.
+/// Multiple of the percentile after which a response counts as late.
 const FACTOR: f64 = 1.5;
 
-/// Whole microseconds of a duration.
+/// Converts a duration to whole microseconds, saturating on overflow.
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -34,7 +35,7 @@ fn bucket(us: u64) -> usize {
     at.min(BUCKETS - 1)
 }
 
-/// The first value, in microseconds, that is beyond a bucket.
+/// Returns a bucket's exclusive upper bound in microseconds.
 fn beyond(bucket: usize) -> u64 {
     let small = 1_usize << STEP;
     if bucket < small {
@@ -57,7 +58,7 @@ fn percentile(counts: &[u64], share: f64) -> Option<u64> {
     Some(beyond(at))
 }
 
-/// A percentile of late: old samples fade as new ones come.
+/// A percentile of recent latencies. Old samples decay as new ones are recorded.
 #[derive(Debug)]
 pub(crate) struct Recent {
     share: f64,
@@ -67,7 +68,7 @@ pub(crate) struct Recent {
 }
 
 impl Recent {
-    /// Nothing yet.
+    /// Creates an empty tracker for the quantile `share`, between 0 and 1.
     pub(crate) fn new(share: f64) -> Self {
         let counts = std::array::from_fn(|_| AtomicU32::new(0));
         Self { share, counts, samples: AtomicU32::new(0), percentile_us: AtomicU64::new(0) }
@@ -81,7 +82,8 @@ impl Recent {
         }
     }
 
-    /// Two that refresh at once lose a few samples, which does no harm.
+    /// Recomputes the percentile, and halves all counts if `halve` is set. Concurrent updates may lose a few samples,
+    /// which is harmless.
     fn refresh(&self, halve: bool) {
         let counts: [u64; BUCKETS] = std::array::from_fn(|at| self.counts[at].load(Ordering::Relaxed).into());
         self.percentile_us.store(percentile(&counts, self.share).unwrap_or(0), Ordering::Relaxed);
@@ -92,13 +94,13 @@ impl Recent {
         }
     }
 
-    /// How long to wait for an answer before it counts as late. While too little is known, that is half of the longest
-    /// wait.
+    /// Returns how long to wait before a response counts as late. Until there are enough samples, this is half of
+    /// `longest`.
     pub(crate) fn patience(&self, longest: Duration) -> Duration {
         self.percentile().map_or(longest / 2, |usual| usual.mul_f64(FACTOR))
     }
 
-    /// The percentile; `None` before there are samples enough.
+    /// Returns the percentile, or `None` until there are enough samples.
     pub(crate) fn percentile(&self) -> Option<Duration> {
         let us = self.percentile_us.load(Ordering::Relaxed);
         (us > 0).then(|| Duration::from_micros(us))
