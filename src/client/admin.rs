@@ -1,4 +1,4 @@
-//! Administration: how nodes are, and orders to them.
+//! Administrative requests: node status and cluster management.
 
 use futures_util::future::BoxFuture;
 
@@ -18,10 +18,10 @@ use crate::wire::tasks::{TaskOrder, TasksReport, TasksRequest};
 
 /// Administration.
 impl Client {
-    /// How a node is.
+    /// Returns the status of a node.
     ///
     /// # Errors
-    /// When it does not answer, or there is no such node.
+    /// Fails if the node is unknown or does not respond.
     pub async fn status(&self, node: &NodeName) -> Result<NodeStatus, ClientError> {
         match self.ask_node(node, Request::Status).await? {
             Reply::Status(status) => Ok(*status),
@@ -29,10 +29,10 @@ impl Client {
         }
     }
 
-    /// What a node says to whoever looks for what is wrong: for the command line.
+    /// Requests diagnostics from a node. Used by the command line.
     ///
     /// # Errors
-    /// When it does not answer, is too old to know, or there is no such node.
+    /// Fails if the node is unknown, does not respond, or is too old to support the request.
     #[doc(hidden)]
     pub async fn examine(&self, node: &NodeName, request: ExamineRequest) -> Result<Examined, ClientError> {
         match self.ask_node(node, Request::Examine(request)).await? {
@@ -41,10 +41,10 @@ impl Client {
         }
     }
 
-    /// The members, as the pinned node, or else any, sees them.
+    /// Returns the membership as seen by the pinned node, or by any available node if none is pinned.
     ///
     /// # Errors
-    /// When no node answers.
+    /// Fails if no node responds.
     pub async fn members(&self) -> Result<MembersReport, ClientError> {
         match self.call(self.deadline(None)).send(self.anyone(), Request::Members).await? {
             Reply::Members(report) => Ok(*report),
@@ -52,12 +52,13 @@ impl Client {
         }
     }
 
-    /// Gives an order to the keys of gossip through the pinned node, or else one that answers. For administrators only.
+    /// Lists or changes the gossip keys through the pinned node or any available node. Requires an administrator
+    /// certificate.
     ///
     /// # Errors
-    /// When it is refused or no node answers. An addition that was not answered may have happened.
+    /// Fails if the request is rejected or no node responds. If the response is lost, a key may still have been added.
     pub async fn gossip_keys(&self, order: KeyOrder) -> Result<KeysReport, ClientError> {
-        // One node only: a key that was added twice would do no harm, but would have to be removed again.
+        // Send to one node only. Adding two keys would be harmless, but the extra key would have to be removed.
         let node = self.one_that_answers().await?;
         match self.ask_node(&node, Request::Keys(order)).await? {
             Reply::Keys(report) => Ok(report),
@@ -65,11 +66,11 @@ impl Client {
         }
     }
 
-    /// Makes a node compare what it owns with the other owners now, or tells how far that has come. Only for
-    /// administrators.
+    /// Starts an anti-entropy repair on a node, or returns the progress of a running repair. Requires an administrator
+    /// certificate.
     ///
     /// # Errors
-    /// When it does not answer, there is no such node, or the certificate does not allow it.
+    /// Fails if the node is unknown or does not respond, or if the certificate does not permit the request.
     pub async fn repair(&self, node: &NodeName, request: RepairRequest) -> Result<RepairProgress, ClientError> {
         match self.ask_node(node, Request::Repair(request)).await? {
             Reply::Repair(progress) => Ok(*progress),
@@ -77,11 +78,11 @@ impl Client {
         }
     }
 
-    /// Who owns data as a node knows it, how far that node has come with it, and what the change under way waits for if
-    /// that node leads it.
+    /// Returns a node's copy of the layout and the node's progress in applying it. If the node leads an ownership
+    /// change, the result also lists what the change is waiting for.
     ///
     /// # Errors
-    /// When it does not answer, or there is no such node.
+    /// Fails if the node is unknown or does not respond.
     pub async fn layout(&self, node: &NodeName) -> Result<Shown, ClientError> {
         match self.ask_node(node, Request::Layout(LayoutRequest::Show)).await? {
             Reply::Layout(LayoutReply::Show(shown)) => Ok(*shown),
@@ -89,13 +90,13 @@ impl Client {
         }
     }
 
-    /// Has a majority of those who own data agree on a change of owners, through the pinned node, or else one that
-    /// answers. Returns the layout with which it begins; [`Client::layout`] says how it gets on. What is not safe is
-    /// refused, `despite` which it can be done. For administrators only.
+    /// Proposes an ownership change through the pinned node or any available node. A majority of the nodes that own
+    /// data must agree. Returns the layout that starts the change; use [`Client::layout`] to follow its progress. An
+    /// unsafe change is rejected unless `despite` overrides the check. Requires an administrator certificate.
     ///
     /// # Errors
-    /// When it cannot be, is not safe, the certificate does not allow it, or there was no agreement; without an answer
-    /// it may begin nonetheless.
+    /// Fails if the change is impossible or unsafe, the certificate does not permit it, or no majority agreed. If the
+    /// response is lost, the change may still start.
     pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
         let order = Request::Layout(LayoutRequest::Change(ChangeOrder { change, despite }));
         match self.ask_node(&self.one_that_answers().await?, order).await? {
@@ -107,11 +108,11 @@ impl Client {
         }
     }
 
-    /// The tasks of all nodes, as the pinned node, or else one that answers, gathers them; after it has passed on an
-    /// order, for which an administrator's certificate is needed.
+    /// Lists, pauses or resumes tasks on all nodes, through the pinned node or any available node, and returns the
+    /// collected tasks. Pausing and resuming require an administrator certificate.
     ///
     /// # Errors
-    /// When it does not answer, or the certificate does not allow it.
+    /// Fails if the node does not respond or the certificate does not permit the request.
     pub async fn tasks(&self, order: TaskOrder) -> Result<TasksReport, ClientError> {
         let request = Request::Tasks(TasksRequest { order, everywhere: true });
         match self.ask_node(&self.one_that_answers().await?, request).await? {
@@ -120,7 +121,7 @@ impl Client {
         }
     }
 
-    /// The pinned node, or else one that answers.
+    /// Returns the pinned node, or otherwise any node that responds.
     async fn one_that_answers(&self) -> Result<NodeName, ClientError> {
         match &self.inner.pinned {
             Some(pinned) => Ok(pinned.clone()),
@@ -128,11 +129,12 @@ impl Client {
         }
     }
 
-    /// What a node logs: its filters now, after setting them where `filters` are given. Until its process ends they go
-    /// before its configuration. For administrators.
+    /// Returns a node's log filters, after setting them if `filters` is given. Filters set this way override the node's
+    /// configuration until its process exits. Requires an administrator certificate.
     ///
     /// # Errors
-    /// When it does not answer, there is no such node, the filters are malformed, or the certificate does not allow it.
+    /// Fails if the node is unknown or does not respond, the filters are malformed, or the certificate does not permit
+    /// the request.
     pub async fn log_filters(&self, node: &NodeName, filters: Option<String>) -> Result<String, ClientError> {
         match self.ask_node(node, Request::Log(filters)).await? {
             Reply::Log(filters) => Ok(filters),
@@ -140,7 +142,7 @@ impl Client {
         }
     }
 
-    /// Asks one node, once. Boxed, so that it is compiled once for all of these.
+    /// Sends a request to one node without retries. The future is boxed so that all callers share one instantiation.
     fn ask_node<'a>(&'a self, node: &'a NodeName, request: Request) -> BoxFuture<'a, Result<Reply, ClientError>> {
         Box::pin(self.ask_node_now(node, request))
     }

@@ -1,5 +1,5 @@
-//! What backups ask of a cluster: one node after the other, since each rests after what it was asked for as long as
-//! others need.
+//! Backup requests. They rotate through the nodes, because each node throttles itself after a backup request to leave
+//! capacity for other traffic.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use crate::types::NodeName;
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::rpc::{Reply, Request};
 
-/// How long one node may take.
+/// Timeout of a request to one node.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long nodes are tried: one that died takes a while to be given up, and a quorum may be missing for a moment.
+/// Total time to keep retrying. Detecting a dead node takes a while, and a quorum may be briefly unavailable.
 const PATIENCE_WITH_ALL: Duration = Duration::from_secs(120);
-/// Pause after all nodes were tried in vain.
+/// Delay after every node has failed.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Asks one node.
+    /// Sends a backup request to one node.
     #[doc(hidden)]
     pub async fn backup_at(&self, node: &NodeName, request: BackupRequest) -> Result<BackupReply, ClientError> {
         let call = Call { once: true, ..self.call(Instant::now() + PATIENCE) };
@@ -32,7 +32,8 @@ impl Client {
         }
     }
 
-    /// Asks any node, beginning with another one for each `turn`. All that is asked so may be asked twice.
+    /// Sends a backup request to any available node; `turn` rotates which node is tried first. The request may be
+    /// executed more than once.
     #[doc(hidden)]
     pub async fn backup(&self, turn: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
         let until = Instant::now() + PATIENCE_WITH_ALL;
@@ -55,7 +56,7 @@ impl Client {
         }
     }
 
-    /// The nodes in the order in which to ask: the pinned one alone, or all, those that are down last.
+    /// Returns the nodes to try, in order: only the pinned node, or all members with down and suspect nodes last.
     fn in_turn(&self, turn: usize) -> Vec<NodeName> {
         if let Some(pinned) = &self.inner.pinned {
             return vec![pinned.clone()];

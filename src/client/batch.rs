@@ -1,4 +1,4 @@
-//! Requests whose keys stand and fail alone: each is settled by itself, and only the others are asked for again.
+//! Batches of keys that succeed or fail independently. A retry contains only the items without a final result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,49 +20,49 @@ use crate::types::{Condition, Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
-/// Requests of one batch that are under way at once.
+/// Maximum number of concurrent requests for one batch.
 pub(super) const AT_ONCE: usize = 16;
-/// What a key takes in a request beside its bytes, context not counted.
+/// Estimated encoding overhead of one item in bytes, excluding its context.
 const ITEM_OVERHEAD: usize = 64;
-/// By how much groups shrink whose values did not fit one reply.
+/// Factor by which the group size is reduced when the values do not fit in one reply.
 const SHRINK: usize = 8;
 
 /// One write of a batch.
 #[derive(Debug, Clone)]
 pub struct BatchPut {
-    /// 1 to [`limits::KEY_MAX`] bytes; another length fails this write, not the others.
+    /// The key, of 1 to [`limits::KEY_MAX`] bytes. An invalid length fails only this item.
     pub key: Bytes,
     /// The value; `None` deletes.
     pub value: Option<Bytes>,
-    /// What was read of this key before.
+    /// The context of an earlier read of this key.
     pub context: CausalContext,
-    /// Life of the value from now on; `None` for that of the namespace.
+    /// The TTL of the value, counted from the call. `None` uses the namespace's TTL.
     pub ttl: Option<Duration>,
-    /// What must hold for it to be written.
+    /// A precondition for the write.
     pub condition: Option<Condition>,
 }
 
-/// Something that is asked for of several keys at once.
+/// An operation that applies to several keys in one request.
 pub(crate) trait Batch {
-    /// What is asked of one key.
+    /// The request data for one key.
     type Item: Clone;
-    /// What comes of one key.
+    /// The successful result for one key.
     type Done: Clone;
-    /// Whether executing it changes anything.
+    /// Whether the operation modifies data.
     const WRITES: bool;
-    /// Where the keys live.
+    /// Returns the namespace of the keys.
     fn namespace(&self) -> &Namespace;
-    /// The request for these. `retry` when some may have been executed before.
+    /// Builds the request for `items`. `retry` is set if some of them may already have been executed.
     fn request(&self, items: Vec<Self::Item>, retry: bool) -> Request;
-    /// Bytes of an item.
+    /// Returns the size of an item in bytes.
     fn bytes(item: &Self::Item) -> usize;
-    /// Whether two requests with this item must not be under way at once.
+    /// Returns whether a request with this item must not be hedged.
     fn alone(_item: &Self::Item) -> bool {
         false
     }
-    /// The outcomes in a reply. `None` when it is of another kind.
+    /// Extracts the per-item outcomes, or returns `None` if the reply has the wrong type.
     fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Done, ServeError>>>;
-    /// Notes in an outcome that the item was sent more than once.
+    /// Records in the result that the item was sent more than once.
     fn sent_twice(_item: &Self::Item, _done: &mut Self::Done) {}
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct Puts {
     pub(crate) namespace: Namespace,
     pub(crate) w: Option<Consistency>,
     pub(crate) sloppy: Option<bool>,
-    /// Whether each replaces all that a quorum of its key's owners holds.
+    /// Whether each write overwrites all versions that a quorum of the key's owners holds.
     pub(crate) replaces: bool,
 }
 
@@ -94,8 +94,8 @@ impl Batch for Puts {
         item.key.len() + item.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// Two attempts at a conditional write compete for the key, and the one that loses says that the condition does not
-    /// hold.
+    /// Concurrent attempts at a conditional write would compete for the key, and the loser could report a failed
+    /// condition.
     fn alone(item: &PutItem) -> bool {
         item.condition.is_some()
     }
@@ -105,7 +105,7 @@ impl Batch for Puts {
         Some(outcomes.into_iter().map(|outcome| outcome.map(Written::from)).collect())
     }
 
-    /// The node that answered may not know: it was asked first, and another one has the second copy.
+    /// The responding node may not know about the retry, if it got the first attempt and another node got the second.
     fn sent_twice(item: &PutItem, done: &mut Written) {
         done.context.0.note(item.request.sent_twice());
     }
@@ -141,7 +141,7 @@ impl Batch for Gets {
     }
 }
 
-/// A batch on its way.
+/// A batch in progress, with the state of each item.
 pub(crate) struct BatchOperation<B: Batch> {
     batch: B,
     items: Vec<Item<B>>,
@@ -151,9 +151,9 @@ pub(crate) struct BatchOperation<B: Batch> {
 struct Item<B: Batch> {
     ask: B::Item,
     settled: Option<Result<B::Done, ClientError>>,
-    /// What was said of it last, when that was no final answer.
+    /// The most recent retryable error for this item.
     said: Option<ServeError>,
-    /// Whether it may have been executed.
+    /// Whether the item is a write that may have been applied.
     maybe: bool,
 }
 
@@ -163,7 +163,7 @@ impl<B: Batch> BatchOperation<B> {
         Self { batch, items: items.into_iter().map(item).collect(), retry: false }
     }
 
-    /// One outcome for each item, in order; `error` for those that were never settled.
+    /// Returns one outcome per item, in order. Items without a final result get an error derived from `error`.
     pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Done, ClientError>> {
         let error = error.err().unwrap_or_else(unexpected);
         let outcome = |item: Item<B>| item.settled.unwrap_or_else(|| Err(left(&error, item.said, item.maybe)));
@@ -175,7 +175,8 @@ impl<B: Batch> BatchOperation<B> {
     }
 }
 
-/// The error of an item that was not settled: what was said of it last, when trying on is what failed.
+/// Chooses the error for an item without a final result. If the operation ran out of retries, the item's own last error
+/// is preferred to the general one, as long as that does not hide that the write may have been applied.
 fn left(general: &ClientError, said: Option<ServeError>, maybe: bool) -> ClientError {
     match (said, general) {
         (Some(ServeError::Quorum(mut quorum)), general) if general.is_retryable() => {
@@ -231,7 +232,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
         let sent_twice = self.retry;
         for (at, outcome) in outcomes.into_iter().enumerate() {
             let place = sent.as_ref().map_or(at, |sent| sent[at]);
-            // Another attempt may have settled it meanwhile.
+            // Another attempt may already have settled the item.
             let Some(item) = self.items.get_mut(place).filter(|item| item.settled.is_none()) else { continue };
 
             match outcome {
@@ -251,7 +252,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
             }
         }
 
-        // What this attempt was not asked for, another one had settled when it was sent.
+        // Items that this attempt did not include were already settled when it was sent, so `again` covers them all.
         Ok(again)
     }
 
@@ -267,8 +268,8 @@ impl<B: Batch> Operation for BatchOperation<B> {
 }
 
 impl Client {
-    /// Reads several keys, with one request to each owner concerned; one outcome each, in order. More keys than one
-    /// request may name, and values that do not fit one reply, are asked for in several.
+    /// Reads several keys, grouped into one request per owner, and returns one result per key, in order. A request is
+    /// split if it has too many keys or if its values do not fit in one reply.
     pub async fn multi_get(&self, keys: &[Bytes], options: GetOptions) -> Vec<Result<Found, ClientError>> {
         let deadline = self.deadline(options.timeout);
         let mut outcomes: BTreeMap<usize, Result<Found, ClientError>> = BTreeMap::new();
@@ -311,7 +312,7 @@ impl Client {
         outcomes.into_values().collect()
     }
 
-    /// Whom to ask for a key.
+    /// Returns the order in which to try nodes for a key.
     pub(super) fn order<'a>(&'a self, key: &[u8], pick: Pick) -> Order<'a> {
         if let Some(name) = &self.inner.pinned {
             return Order::new(self.routes(), Targets::One(name), pick);
@@ -319,7 +320,7 @@ impl Client {
         Order::of_key(self.routes(), &self.namespace, key, pick)
     }
 
-    /// Sends a batch to whoever is best for `key`; one outcome each, in order.
+    /// Runs a batch, routed by `key`, and returns one outcome per item, in order.
     pub(crate) async fn run_batch<B: Batch>(
         &self,
         mut operation: BatchOperation<B>,
@@ -333,7 +334,8 @@ impl Client {
         operation.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.of(call.trace))).collect()
     }
 
-    /// Groups keys (place in the list, key, bytes) by the node to ask, within the bounds of one request.
+    /// Groups `(index, key, size)` items by preferred node, and returns the indices of each group. A group has at most
+    /// `most` items and respects the size limit of a request.
     pub(super) fn by_owner<'a>(
         &self,
         keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,

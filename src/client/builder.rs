@@ -1,4 +1,4 @@
-//! Settings of a client, and its first connection.
+//! Client settings and the initial connection.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings, tls};
 use crate::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
 
-/// Time for one operation unless something else is said.
+/// The default operation timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Settings of a client.
+/// A builder that configures and connects a client.
 #[derive(Debug)]
 pub struct ClientBuilder {
     tls: TlsMaterial,
@@ -57,101 +57,101 @@ impl ClientBuilder {
         }
     }
 
-    /// Adds a node to begin with: host and port. One that answers is enough; it names the others.
+    /// Adds a seed node as `host:port`. One reachable seed is enough to discover the rest of the cluster.
     #[must_use]
     pub fn node(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
     }
 
-    /// The namespace of all operations.
+    /// Sets the namespace of all operations.
     #[must_use]
     pub fn namespace(mut self, namespace: Namespace) -> Self {
         self.namespace = namespace;
         self
     }
 
-    /// Time for one operation with all its retries, unless its options say otherwise. 5 s by default.
+    /// Sets the default timeout of an operation, including retries. Defaults to 5 seconds.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Replicas that must answer a read, unless its options say otherwise. By default as the namespace says.
+    /// Sets the default number of replicas that must respond to a read. Defaults to the namespace's R.
     #[must_use]
     pub fn r(mut self, r: Consistency) -> Self {
         self.r = Some(r);
         self
     }
 
-    /// Replicas that must have a write before it is acknowledged, unless its options say otherwise. By default as the
-    /// namespace says.
+    /// Sets the default number of replicas that must store a write before it is acknowledged. Defaults to the
+    /// namespace's W.
     #[must_use]
     pub fn w(mut self, w: Consistency) -> Self {
         self.w = Some(w);
         self
     }
 
-    /// Sends everything to this one node, whether it owns the key or not.
+    /// Sends all operations to this node, even for keys that the node does not own.
     #[must_use]
     pub fn pin(mut self, node: NodeName) -> Self {
         self.pinned = Some(node);
         self
     }
 
-    /// Talks to no other cluster than this one, whatever the nodes' certificates allow.
+    /// Requires the cluster to have this name, even if the certificates would allow connecting to another cluster.
     #[must_use]
     pub fn cluster(mut self, cluster: ClusterName) -> Self {
         self.cluster = Some(cluster);
         self
     }
 
-    /// The zone of this client: nodes of it are asked before others.
+    /// Sets the client's zone. Nodes in the same zone are preferred.
     #[must_use]
     pub fn zone(mut self, zone: Zone) -> Self {
         self.zone = Some(zone);
         self
     }
 
-    /// When a second node is asked for what the first has not answered yet, or `None` for never: then a node that falls
-    /// silent holds up what it was asked until its connection counts as lost.
+    /// Sets when a slow request is also sent to a second node. `None` disables hedging, so requests to an unresponsive
+    /// node wait until its connection is declared lost.
     #[must_use]
     pub fn hedging(mut self, hedging: Option<Hedging>) -> Self {
         self.hedging = hedging;
         self
     }
 
-    /// How nodes are connected to, and by how many lanes.
+    /// Sets the options for links to nodes, such as the number of lanes.
     #[must_use]
     pub fn links(mut self, links: LinkSettings) -> Self {
         self.links = links;
         self
     }
 
-    /// Settings of the connections.
+    /// Sets the QUIC transport options.
     #[must_use]
     pub fn transport(mut self, transport: TransportSettings) -> Self {
         self.transport = transport;
         self
     }
 
-    /// Uses an endpoint and a scope of tasks that exist already, as a simulation does.
+    /// Uses an existing endpoint and task environment, for example in a simulation.
     #[must_use]
     pub fn on(mut self, endpoint: Endpoint, env: Env) -> Self {
         self.edges = Some((endpoint, env));
         self
     }
 
-    /// Connects to the first node that answers and learns the cluster from it.
+    /// Connects to the first seed that responds and fetches the cluster view from it.
     ///
     /// # Errors
-    /// When no node answers in time, or one refuses this client.
+    /// Fails if the settings are invalid, no node responds in time, or the nodes reject this client.
     pub async fn connect(self) -> Result<Client, ClientError> {
         self.begin().await
     }
 
-    /// Boxed, so that it is compiled with this crate, and not with each that connects.
+    /// Boxes the future so that it is compiled once in this crate instead of in every dependent crate.
     fn begin(self) -> BoxFuture<'static, Result<Client, ClientError>> {
         Box::pin(self.connect_now())
     }
@@ -206,7 +206,7 @@ impl ClientBuilder {
     }
 }
 
-/// A socket of either address family, and TLS as this client.
+/// Binds the client's QUIC endpoint to an ephemeral port, dual-stack if possible.
 fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result<Endpoint, ClientError> {
     let bind = |address| {
         let config = BindConfig {
@@ -219,7 +219,7 @@ fn bind(material: TlsMaterial, settings: TransportSettings, env: &Env) -> Result
         Endpoint::bind(config, env)
     };
 
-    // A host without IPv6 still has IPv4.
+    // Fall back to IPv4 on hosts without IPv6.
     let endpoint = bind(SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))).or_else(|_| bind(([0, 0, 0, 0], 0).into()));
     endpoint.map_err(|error| ClientError::Config(error.to_string()))
 }

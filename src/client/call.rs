@@ -1,8 +1,14 @@
 //! One request on its way: a node is asked, another beside it when it is slow, others in its place when it fails, until
 //! one answers or the deadline passes.
+//! 1. The operation acquires a concurrency permit and is sent to the best node.
+//! 2. Halfway through the hedging delay, the driver samples how many packets the node has sent.
+//! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing
+//!    since the sample, or as a *hedge* if it is alive but slower than usual. Both draw on a budget.
+//! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
+//!    starts after a backoff.
 //!
-//! What is sent, and when an answer suffices, is the [`Operation`]'s to say. Nothing here knows a ring: the nodes come
-//! in order. Everything under way is dropped with the future, and its replies are then discarded.
+//! The [`Operation`] decides what to send and when the replies are sufficient, and `Order` supplies the nodes. Dropping
+//! the future cancels all attempts and discards their replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,46 +35,47 @@ use crate::net::link::LinkState;
 use crate::types::{Namespace, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
-/// Least patience with a node that is not connected yet. A dead node must not hold up a client that has just begun.
+/// Minimum wait for a node that is not connected yet. It is short so that a dead node does not stall a new client.
 const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
-/// Most patience with one, however long its answer may take.
+/// Maximum wait for a node that is not connected yet, however long the request itself may take.
 const CONNECT_PATIENCE_MAX: Duration = Duration::from_millis(300);
-/// How long a request is not sent again for want of a connection to another owner.
+/// Maximum time to postpone another attempt while the connections to the other owners are being established.
 const HANDSHAKE_WAITED: Duration = Duration::from_secs(1);
-/// What a node that turns a request away counts as having taken for it, in microseconds.
+/// Latency penalty recorded for a node that rejects a request as overloaded, in microseconds.
 const OVERLOAD_US: u64 = 200_000;
-/// Mean of the first pause after all nodes were tried in vain; doubled each round, with full jitter.
+/// Mean backoff after the first failed round. It doubles each round, with full jitter.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Longest pause.
+/// Maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// What is to be asked until it is answered.
+/// An operation that is sent repeatedly until it has a final result.
 pub(crate) trait Operation {
-    /// How much it is.
+    /// Returns the kind and size of the operation.
     fn size(&self) -> Size;
-    /// What it is and where its keys live, for traces.
+    /// Returns the request type and the namespace, for tracing.
     fn about(&self) -> (&'static str, Option<&Namespace>);
-    /// What to send now: what is not settled yet.
+    /// Builds the request for the items that have no final result yet.
     fn request(&self) -> (Request, Sent);
-    /// Takes a reply. `None` when everything is settled, otherwise the reason to ask again.
+    /// Handles a reply. Returns `None` if the operation is complete, or the error that calls for a retry.
     ///
     /// # Errors
-    /// When asking again is of no use.
+    /// Fails if retrying cannot help.
     fn on_reply(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError>;
-    /// Learns that it is asked for again while an earlier request is on its way.
+    /// Notifies the operation that the next request duplicates an earlier one, which may still be in flight.
     fn repeated(&mut self) {}
-    /// Learns that the request may have been executed though no reply came. False when that changes nothing.
+    /// Notifies the operation that a request without a reply may have been executed. Returns whether that matters,
+    /// which it does only for writes.
     fn unanswered(&mut self) -> bool {
         false
     }
 }
 
-/// What all operations of one client share.
+/// State shared by all operations of one client.
 #[derive(Debug)]
 pub(crate) struct Calls {
     pub(crate) routes: Arc<Routes>,
     pub(crate) patience: Patience,
-    /// Room for operations under way: see [`limits::CLIENT_OPERATIONS_MAX`].
+    /// Limits the operations in flight: see [`limits::CLIENT_OPERATIONS_MAX`].
     pub(crate) room: Semaphore,
     pub(crate) scope: Env,
 }
@@ -78,12 +85,12 @@ impl Calls {
         Self { routes, patience, room: Semaphore::new(limits::CLIENT_OPERATIONS_MAX), scope }
     }
 
-    /// Operations under way, large ones counted as several.
+    /// Returns the number of operations in flight. A large operation counts as several.
     pub(crate) fn under_way(&self) -> usize {
         limits::CLIENT_OPERATIONS_MAX.saturating_sub(self.room.available_permits())
     }
 
-    /// Waits for room.
+    /// Acquires concurrency permits in proportion to the request's size, waiting until the deadline if necessary.
     async fn enter(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
         let units = 1 + (bytes / limits::CLIENT_OPERATION_BYTES).min(limits::CLIENT_OPERATIONS_MAX - 1);
         let units = u32::try_from(units).unwrap_or(u32::MAX);
@@ -102,29 +109,29 @@ impl Calls {
     }
 }
 
-/// A way to ask: until when, and how often.
+/// The deadline, trace ID and retry mode of one operation.
 #[derive(Clone, Copy)]
 pub(crate) struct Call<'a> {
     pub(crate) calls: &'a Calls,
     pub(crate) deadline: Instant,
-    /// The number under which all nodes log it.
+    /// The trace ID under which all nodes log the request.
     pub(crate) trace: TraceId,
-    /// Whether each node is tried once only.
+    /// Whether each node is tried at most once.
     pub(crate) once: bool,
 }
 
 impl<'a> Call<'a> {
-    /// Sends a request that is answered as a whole.
+    /// Sends a request that succeeds or fails as a whole.
     pub(crate) async fn send(&self, order: Order<'a>, request: Request) -> Result<Reply, ClientError> {
         let mut whole = Whole { request, reply: None };
         self.run(order, &mut whole).await.map_err(|error| error.of(self.trace))?;
         whole.reply.ok_or_else(unexpected)
     }
 
-    /// Asks until the operation is settled.
+    /// Sends attempts until the operation is complete.
     ///
     /// # Errors
-    /// Why what is not settled yet cannot be.
+    /// Returns the error that applies to all items without a final result.
     pub(crate) async fn run(&self, order: Order<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
         let asked = Instant::now();
         let size = operation.size();
@@ -140,33 +147,33 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Why the next attempt is due.
+/// The meaning of the driver's next timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Due {
-    /// Half of the patience with those that were asked is over; so much is left.
+    /// Half of the hedging delay has passed, so sample the packet counts. Holds the remaining delay.
     Look(Duration),
-    /// All of it is.
+    /// The hedging delay has passed.
     Slow,
-    /// The pause after a failure is over.
+    /// The backoff after a failure has passed.
     Again,
 }
 
-/// One operation under way.
+/// The state machine of one operation.
 struct OperationDriver<'a> {
     call: Call<'a>,
     order: Order<'a>,
     size: Size,
     race: Race,
     record: Record,
-    /// When the caller asked for it.
+    /// The time of the call, from which TTLs and the age of a retry are counted.
     asked: Instant,
-    /// When to do something though nothing was answered, and what.
+    /// The time of the next timer. `due` says what the timer means.
     wake: Instant,
     due: Due,
     round: u32,
-    /// Whether anything went out in this round.
+    /// Whether a request may have reached a node since the last timer-driven attempt. If not, a retry needs no budget.
     sent: bool,
-    /// Attempts of this round that ended, and how many of them because one side refuses the other.
+    /// The number of attempts that ended in this round, and how many of those were handshake rejections.
     ended: (u32, u32),
 }
 
@@ -187,17 +194,20 @@ impl<'a> OperationDriver<'a> {
         }
     }
 
-    /// Whether this reply acknowledges a write whose owners were not told of another copy.
+    /// Returns whether the reply acknowledges a write attempt that lacked the retry flag, although another attempt is
+    /// in flight or may have been applied.
     fn needs_notice(&self, attempt: &Attempt, reply: &Reply) -> bool {
         let Reply::Put(outcomes) = reply else { return false };
         let has_other_copy = !self.race.is_empty() || self.record.maybe;
-        // Nodes of the first protocol keep no names.
+        // Protocol 1 nodes do not keep request IDs, so a flagged attempt would gain nothing.
         has_other_copy && !attempt.is_repeated && outcomes.iter().any(Result::is_ok) && !self.routes().meets_old_nodes()
     }
 
-    /// The first copy of a write was answered, and a second may lie at a node that nobody else hears. Owners keep the
-    /// name of a write for as long as that can be, but only if a copy tells them that there are several. So only the
-    /// answer to such a copy counts: to the second, or to one more, which goes to the node that has just answered.
+    /// Resends an acknowledged write to the same node with the retry flag set.
+    ///
+    /// A duplicate of the write may be delayed at a node that is cut off from the others. Owners keep the request ID
+    /// long enough to discard that duplicate, but only if they have received a flagged attempt. The write therefore
+    /// succeeds only once a flagged attempt is acknowledged, either the existing duplicate or this new attempt.
     fn give_notice(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let took = self.heard(&attempt);
         self.call.calls.patience.answered(self.size, took);
@@ -208,7 +218,7 @@ impl<'a> OperationDriver<'a> {
         self.start(operation, attempt.target, Reason::Notice, Instant::now());
     }
 
-    /// Notes that a node has answered. Returns how long it took.
+    /// Records that a node responded, and returns the attempt's latency.
     fn heard(&self, attempt: &Attempt) -> Duration {
         let now_us = self.routes().now_us();
         let took = now_us.saturating_sub(attempt.started_us);
@@ -251,7 +261,7 @@ impl<'a> OperationDriver<'a> {
         &self.call.calls.routes
     }
 
-    /// Asks the next node; after the last, begins another round.
+    /// Starts an attempt at the next node. After the last node, backs off before the next round or gives up.
     fn ask_next(&mut self, operation: &mut impl Operation, reason: Reason) -> Result<(), ClientError> {
         let now = Instant::now();
         while let Some(target) = self.order.next() {
@@ -283,7 +293,7 @@ impl<'a> OperationDriver<'a> {
     fn start(&mut self, operation: &impl Operation, target: Arc<Target>, reason: Reason, now: Instant) {
         let patience = self.call.calls.patience.with(self.size);
         let patience = patience.map(|patience| match target.link.state() {
-            // Nothing can have come of it sooner.
+            // No response can be expected in less than two round trips.
             LinkState::Up => patience.max(target.link.rtt().unwrap_or_default() * 2),
             _ => patience.clamp(CONNECT_PATIENCE, CONNECT_PATIENCE_MAX),
         });
@@ -310,7 +320,7 @@ impl<'a> OperationDriver<'a> {
         );
     }
 
-    /// Waits a while before the next attempt, which is then due as a repetition.
+    /// Schedules the next retry after a jittered exponential backoff.
     fn pause(&mut self, now: Instant) {
         let longest = PAUSE.saturating_mul(1 << self.round.min(10)).min(PAUSE_MAX);
         let pause = longest.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
@@ -318,7 +328,7 @@ impl<'a> OperationDriver<'a> {
         self.due = Due::Again;
     }
 
-    /// Takes a reply; true when everything is settled.
+    /// Handles a reply and returns whether the operation is complete.
     fn answered(
         &mut self,
         operation: &mut impl Operation,
@@ -327,12 +337,12 @@ impl<'a> OperationDriver<'a> {
     ) -> Result<bool, ClientError> {
         let took = self.heard(attempt);
         if !self.race.is_empty() {
-            // Whatever is refused here may have been done there.
+            // Even if this node rejects the write, a concurrent attempt may apply it.
             self.record.maybe |= operation.unanswered();
         }
         let taken = operation.on_reply(&attempt.sent, reply);
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
-            // A refusal comes fast, and must not make the node look as if its answers did.
+            // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
             attempt.target.load.took(OVERLOAD_US.max(micros(took)), self.routes().now_us() / 1_000);
             self.routes().meter.overloads.one();
         }
@@ -367,7 +377,7 @@ impl<'a> OperationDriver<'a> {
         Ok(false)
     }
 
-    /// An attempt brought no reply.
+    /// Handles an attempt that failed without a reply.
     fn lost(&mut self, operation: &mut impl Operation, attempt: &Attempt, lost: Lost) -> Result<(), ClientError> {
         let error = match lost {
             Lost::Never(error) => return Err(error.after(self.record.maybe)),
@@ -389,11 +399,11 @@ impl<'a> OperationDriver<'a> {
         if Instant::now() >= self.call.deadline {
             return Err(self.give_up(true));
         }
-        // The node does nothing for this request any more: asking another one is no extra load.
+        // The failed node is no longer working on the request, so this retry adds no load and needs no budget.
         if self.race.is_empty() { self.ask_next(operation, Reason::Retry) } else { Ok(()) }
     }
 
-    /// The time has come to do something though nothing was answered.
+    /// Handles the timer: gives up at the deadline, or decides whether to hedge, fail over or retry.
     fn wake(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
         let now = Instant::now();
         if now >= self.call.deadline {
@@ -440,7 +450,7 @@ impl<'a> OperationDriver<'a> {
         tracing::debug!(request = %self.call.trace, ?reason, allowed, round = self.round, "an operation needs another attempt");
 
         if !allowed && self.due == Due::Slow {
-            // Twice as long each time: many who wait for the budget must not keep each other busy.
+            // Double the wait each time, so that many operations waiting for the budget do not spin.
             let waited = self.race.waited(now_us);
             self.wake = (now + waited.max(PAUSE)).min(self.call.deadline);
             self.race.note_packets(now_us);
@@ -456,13 +466,12 @@ impl<'a> OperationDriver<'a> {
         self.ask_next(operation, reason)
     }
 
-    /// Whether a node that is not silent has taken longer than answers take. If not, the next look is put off until it
-    /// has.
+    /// Returns whether a live node has taken longer than the usual latency. If not, postpones the timer until then.
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = self.race.waited(now_us);
         let left = match self.call.calls.patience.with_slow(self.size) {
             Some(slow) => slow.saturating_sub(waited),
-            // Only silence counts; that is looked for again and again, at growing intervals.
+            // This request is never hedged. Keep checking for an unresponsive node at growing intervals.
             None => waited.max(PAUSE),
         };
 
@@ -471,12 +480,12 @@ impl<'a> OperationDriver<'a> {
         left.is_zero()
     }
 
-    /// Whether no answer can be expected yet, since the node has far to go to the other owners. It says nothing
-    /// meanwhile, and is not silent for that. If so, the next look is put off.
+    /// Returns whether it is too early to expect a reply, given the round trip to the other owners, and postpones the
+    /// timer if so. A coordinator sends nothing while it waits for distant replicas, which must not trigger a failover.
     fn is_early(&mut self, now: Instant, now_us: u64) -> bool {
         let trips = match self.size.kind {
             Kind::Read => 1.5,
-            // As long as a second copy takes, which would hold up the first.
+            // Wait as long as a second attempt would take, because that attempt would delay the first.
             Kind::Write => 3.0,
             Kind::Other => return false,
         };
@@ -488,14 +497,14 @@ impl<'a> OperationDriver<'a> {
         let expected = self.order.nearest_trip().map_or(HANDSHAKE_WAITED, |trip| trip.mul_f64(trips));
         let left = expected.saturating_sub(waited);
         if !left.is_zero() {
-            // Again and again: a handshake may end, or another request find the node dead.
+            // Recheck periodically: a handshake may complete, or another request may find the node dead.
             self.wake = (now + left.min(waited.max(PAUSE))).min(self.call.deadline);
             self.race.note_packets(now_us);
         }
         !left.is_zero()
     }
 
-    /// The error after all tries.
+    /// Builds the final error, counting the attempts still in flight as timed out.
     fn give_up(&mut self, timed_out: bool) -> ClientError {
         for attempt in self.race.attempts() {
             self.record.note_failure(&attempt.target, "did not answer before the deadline".to_owned());
@@ -504,14 +513,14 @@ impl<'a> OperationDriver<'a> {
     }
 }
 
-/// What became of the attempts so far.
+/// The failures of the attempts so far.
 #[derive(Default)]
 struct Record {
-    /// Whether some attempt may have been executed without our knowing.
+    /// Whether some attempt may have been applied without being acknowledged.
     maybe: bool,
-    /// Nodes with the last reason of each.
+    /// The nodes that were tried, each with its most recent error.
     tried: Vec<(String, String)>,
-    /// What a node said last.
+    /// The most recent error reply from any node.
     said: Option<ServeError>,
 }
 
@@ -527,7 +536,8 @@ impl Record {
         self.said = Some(error);
     }
 
-    /// A quorum that was not met says most, else who was tried and why that was in vain.
+    /// Returns the most informative error: a quorum failure, the rejection by the only node that was tried, or
+    /// otherwise the list of nodes and their errors.
     fn give_up(self, timed_out: bool) -> ClientError {
         match self.said {
             Some(ServeError::Quorum(mut error)) => {
@@ -543,7 +553,7 @@ impl Record {
     }
 }
 
-/// The reason alone: whom it is about is said beside it.
+/// Returns the error's reason without the node name, which the caller reports separately.
 fn reason(error: NetError) -> String {
     match error {
         NetError::NotSent { reason, .. } | NetError::Refused { reason, .. } | NetError::Unanswered { reason, .. } => {
@@ -553,7 +563,7 @@ fn reason(error: NetError) -> String {
     }
 }
 
-/// A request that is answered as a whole, and changes nothing.
+/// A request that succeeds or fails as a whole, and is not tracked as a write.
 struct Whole {
     request: Request,
     reply: Option<Reply>,
@@ -584,7 +594,7 @@ impl Operation for Whole {
     }
 }
 
-/// The error of a reply that does not fit its request.
+/// Returns the error for a reply whose type does not match the request.
 pub(crate) fn unexpected() -> ClientError {
     ClientError::Protocol("a node sent a reply of the wrong kind: upgrade it or this client".to_owned())
 }

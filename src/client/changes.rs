@@ -1,8 +1,9 @@
-//! Watching keys: what has changed under a prefix, as it changes.
+//! Watches: streams of changes to the keys with a prefix.
 //!
-//! Each node is asked for what changed there, all the time and all at once, so that a change is told by whichever of
-//! its owners answers first, and none depends on one node. What was told is known by a few numbers for each node, a
-//! [`Resume`], with which a watch goes on wherever it was broken off.
+//! 1. A new watch fetches the current cursor of every node. A resumed watch takes the cursors from its token.
+//! 2. The watch long-polls all nodes concurrently. Every owner of a key reports its changes, so no change depends on a
+//!    single node. `Last` drops the duplicates.
+//! 3. Each response advances its node's cursor. The cursors of all nodes form the [`Resume`] token.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -37,36 +38,37 @@ use crate::wire::blob::{self, Blob};
 use crate::wire::changes::{ChangesDone, ChangesRequest, Moment, NodeCursor, Onward, Reading};
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// How much later than it was told to a node may answer.
+/// Time allowed for a response beyond the long-poll duration.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long a node may take to say where it is, when a watch begins.
+/// Timeout for fetching a node's cursor when a watch starts.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(2);
-/// First pause before a node that failed is asked again; doubled each time.
+/// Initial backoff before polling a failed node again. It doubles with each failure.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Longest such pause.
+/// Maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// How to watch.
+/// Options for a watch.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// Whether values are left out.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// Where an earlier watch was broken off; without it only changes from now on are told.
+    /// The resume token of an earlier watch. Without a token, only future changes are reported.
     pub resume: Option<Resume>,
 }
 
 /// A key that was written or deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
-    /// The whole key, with the prefix that is watched.
+    /// The full key, including the watched prefix.
     pub key: Bytes,
-    /// What is there now; [`Found::exists`] says whether anything is.
+    /// The key's state after the change. [`Found::exists`] returns false if the key was deleted.
     pub found: Found,
-    /// Where to go on after this one. Kept once the change is dealt with, none is missed.
+    /// The token for resuming after this change. Store it after processing the change, so that no change is missed.
     pub resume: Resume,
 }
 
-/// A place in the changes of a cluster, which never gets too old. It has a text form for storing.
+/// A resume token: a position in a cluster's stream of changes. Tokens do not expire. Use `Display` and `FromStr` to
+/// store them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resume(Arc<Known>);
 
@@ -101,14 +103,14 @@ impl FromStr for Resume {
     }
 }
 
-/// A watch under way: a [`Stream`] of changes, or one by one with [`Watch::next`]. It ends when the client is closed.
+/// A watch in progress. Consume its changes as a [`Stream`] or with [`Watch::next`]. The stream ends when the client is
+/// closed.
 ///
-/// Each key that changes is told at least once with what it holds last. A value that is replaced at once may be left
-/// out, and the same may be told again, most of all after a node or the watch was interrupted. What ends because its
-/// time is over is not told.
+/// The latest state of every changed key is delivered at least once. A value that is quickly overwritten may be
+/// skipped, and duplicates are possible, especially after a node or the watch was interrupted. Expiry is not reported.
 ///
-/// It goes on whatever becomes of nodes and owners. After an error it may be asked again, and goes on where it was.
-/// With [`Change::resume`] another one goes on after this one, also much later.
+/// A watch survives node failures and rebalancing. After an error, poll it again to continue from the same position. To
+/// continue in a new watch, even much later, pass it [`Change::resume`].
 ///
 /// ```no_run
 /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -124,22 +126,22 @@ impl FromStr for Resume {
 #[derive(Debug)]
 pub struct Watch {
     asker: Asker,
-    /// What is known once all that was returned is dealt with; `None` before the watch has begun.
+    /// The position after the changes already returned to the caller. `None` until the watch has started.
     returned: Option<Arc<Known>>,
     beginning: Option<ReusableBoxFuture<'static, Result<Known, ClientError>>>,
-    /// What is known once all in `ready` is, too. Nodes are asked with this.
+    /// The position after everything in `ready`. Requests to nodes carry this position.
     heard: Moment,
     ready: VecDeque<Step>,
     last: Last,
     view: Option<Arc<ClusterView>>,
     nodes: BTreeMap<NodeId, Followed>,
     asked: FuturesUnordered<Question>,
-    /// When any node last answered, or that none does was last told.
+    /// The time of the last response from any node, or of the last `Unreachable` error.
     answered: Instant,
     lacks_deletes: bool,
 }
 
-/// What is asked, and through which client.
+/// The client and the parameters shared by all requests of a watch.
 #[derive(Debug, Clone)]
 struct Asker {
     client: Client,
@@ -147,34 +149,34 @@ struct Asker {
     keys_only: bool,
 }
 
-/// Something that is returned, or known once all before it was.
+/// A queued change, or a cursor update that takes effect once the preceding changes have been returned.
 #[derive(Debug)]
 enum Step {
     Change(Bytes, Box<Found>),
     NodeCursor(NodeCursor),
 }
 
-/// A node that is asked.
+/// The polling state of one node.
 #[derive(Debug)]
 struct Followed {
     target: Arc<Target>,
-    /// Where it is in its records.
+    /// The progress of the node's record scan, if the node is scanning instead of using its journal.
     reading: Option<Reading>,
-    /// How long it is left alone after a question that it did not answer, and why that was.
+    /// The backoff after a failed poll. `why` holds the last error.
     backoff: Backoff,
     why: String,
 }
 
-/// A node was asked, and this is what came of it.
+/// A node and the result of polling it.
 type Answer = (NodeId, Result<ChangesDone, Failed>);
-/// Unlike most boxed futures it may be shared between threads, and the watch with it.
+/// A poll in flight. Unlike `BoxFuture`, this type is `Sync`, which keeps `Watch` `Sync`.
 type Question = ReusableBoxFuture<'static, Answer>;
 
-/// Why a node did not tell.
+/// The reason that a poll failed.
 enum Failed {
-    /// It may do so later.
+    /// A transient failure, which is retried with backoff.
     Silent(String),
-    /// It will not, as things are.
+    /// A failure that persists until something changes, and is reported to the caller.
     Refused(ClientError),
 }
 
@@ -184,7 +186,7 @@ impl Asker {
         self.client.routes().table()?.named(&member.name).cloned()
     }
 
-    /// Asks a node what is new to somebody who knows this, or just where it is.
+    /// Requests a node's changes after the position `known`, or only the node's current cursor if `known` is `None`.
     fn ask(
         &self,
         node: NodeId,
@@ -212,7 +214,7 @@ impl Asker {
         }
     }
 
-    /// Asks all nodes where they are: what is written from then on is told.
+    /// Fetches the current cursor of every node to form the starting position. At least one node must respond.
     async fn begin(self) -> Result<Known, ClientError> {
         let view = self.client.view();
         let targets = view.members().keys().filter_map(|node| Some((*node, self.target(&view, *node)?)));
@@ -227,7 +229,7 @@ impl Asker {
                     node_cursors.push(NodeCursor { node, ..node_cursor })
                 }
                 Ok(_) => return Err(unexpected()),
-                // All that have to be upgraded are named together.
+                // Collect these rejections, so that one error names all nodes that need an upgrade.
                 Err(Failed::Refused(ClientError::Refused(nodes))) => refusing.extend(nodes),
                 Err(Failed::Refused(error)) => return Err(error),
                 Err(Failed::Silent(why)) => tried.push((view.name_of(node).to_string(), why)),
@@ -246,7 +248,7 @@ impl Asker {
         Ok(Known { cluster: view.info().cluster.clone(), moment })
     }
 
-    /// Refuses what cannot be done: to go on from a place in another cluster, or through one node only.
+    /// Rejects a resume token from another cluster, and a client that is pinned to one node.
     fn check(&self, resume: Option<&Known>) -> Result<(), ClientError> {
         let view = self.client.view();
         let cluster = &view.info().cluster;
@@ -284,8 +286,9 @@ impl Watch {
         }
     }
 
-    /// Waits until the watch has begun: what is written from then on is told. Returns where it is, for whoever is
-    /// interrupted before there is any change. [`Watch::next`] does this by itself.
+    /// Waits until the watch has started, after which every write is reported. Returns the current resume token, which
+    /// is useful if the caller may be interrupted before the first change. [`Watch::next`] starts the watch
+    /// automatically.
     ///
     /// # Errors
     /// As [`Watch::next`].
@@ -293,28 +296,28 @@ impl Watch {
         poll_fn(|cx| self.poll_begin(cx)).await
     }
 
-    /// The next change; `None` once the client is closed. Cancel-safe: nothing is lost when it is dropped.
+    /// Returns the next change, or `None` once the client is closed. This method is cancel-safe.
     ///
     /// # Errors
-    /// [`ClientError::Unreachable`] when no node has answered for as long as an operation may take; others when a node
-    /// refuses to tell, or is too old to. Asked again, the watch goes on.
+    /// Returns [`ClientError::Unreachable`] if no node has responded within the client's operation timeout, and other
+    /// errors if a node rejects the watch or is too old to support it. Call the method again to continue the watch.
     pub async fn next(&mut self) -> Result<Option<Change>, ClientError> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await.transpose()
     }
 
-    /// Whether [`Watch::next`] returns a change without waiting.
+    /// Returns whether [`Watch::next`] can return a change without waiting.
     pub fn is_ready(&self) -> bool {
         self.ready.iter().any(|step| matches!(step, Step::Change(..)))
     }
 
-    /// Where to go on after all that was returned; `None` before the watch has begun. It moves on while nothing
-    /// changes, too.
+    /// Returns the token for resuming after all changes returned so far, or `None` if the watch has not started. The
+    /// token also advances while there are no changes.
     pub fn resume(&self) -> Option<Resume> {
         self.returned.clone().map(Resume)
     }
 
-    /// Whether the watch was resumed from so long ago that nodes may have forgotten which keys were deleted since:
-    /// those may not be told.
+    /// Returns whether deletes may be missing, because the watch was resumed from a token so old that nodes may have
+    /// dropped the tombstones written since.
     pub fn lacks_deletes(&self) -> bool {
         self.lacks_deletes
     }
@@ -338,7 +341,7 @@ impl Watch {
         Poll::Ready(Ok(Resume(known)))
     }
 
-    /// The next change among what has come.
+    /// Pops the next queued change and applies the cursor updates that surround it.
     fn take_ready(&mut self) -> Option<Change> {
         let mut change = None;
         loop {
@@ -350,7 +353,7 @@ impl Watch {
 
             match self.ready.pop_front()? {
                 Step::Change(key, found) => change = Some((key, found)),
-                // What is known after this change belongs to it.
+                // Cursor updates up to the following change are included in this change's resume token.
                 Step::NodeCursor(node_cursor) => {
                     if let Some(known) = &mut self.returned {
                         Arc::make_mut(known).moment.note(node_cursor);
@@ -363,7 +366,7 @@ impl Watch {
         Some(Change { key, found: *found, resume: self.resume()? })
     }
 
-    /// Asks new members, too, and those that have gone no more.
+    /// Starts polling new members and stops polling removed members.
     fn follow_members(&mut self) {
         let view = self.asker.client.view();
         if self.view.as_ref().is_some_and(|known| Arc::ptr_eq(known, &view)) {
@@ -386,7 +389,7 @@ impl Watch {
         self.view = Some(view);
     }
 
-    /// Asks a node after a pause.
+    /// Polls a node after `pause`.
     fn ask(&mut self, node: NodeId, pause: Duration) {
         let Some(followed) = self.nodes.get(&node) else { return };
         let known = Some((self.heard.clone(), followed.reading.clone()));
@@ -399,7 +402,7 @@ impl Watch {
         }));
     }
 
-    /// Takes what came of a question, and asks the next one.
+    /// Handles the result of a poll and schedules the node's next poll.
     fn on_answer(&mut self, node: NodeId, answer: Result<ChangesDone, Failed>) -> Result<(), ClientError> {
         let Some(followed) = self.nodes.get_mut(&node) else { return Ok(()) };
         match answer {
@@ -447,7 +450,7 @@ impl Watch {
         }
     }
 
-    /// The error when no node has told anything for as long as an operation may take.
+    /// Returns an error if all nodes are failing and none has responded within the operation timeout.
     fn all_silent(&mut self) -> Option<ClientError> {
         let all = self.nodes.values().all(|followed| followed.backoff.has_failed());
         if !all || self.answered.elapsed() < self.asker.client.inner.timeout {
@@ -492,7 +495,7 @@ impl Stream for Watch {
     }
 }
 
-/// What a node has answered.
+/// Decodes a node's response and classifies failures.
 fn read(target: &Target, answer: Result<Bytes, NetError>) -> Result<ChangesDone, Failed> {
     let bytes = match answer {
         Ok(bytes) => bytes,
@@ -510,22 +513,24 @@ fn read(target: &Target, answer: Result<Bytes, NetError>) -> Result<ChangesDone,
     }
 }
 
-/// What was told last of the keys that changed of late. Each owner of a key tells of its change, and one is enough.
+/// A bounded cache of the last reported state of recently changed keys. It deduplicates changes, which every owner of a
+/// key reports.
 #[derive(Debug, Default)]
 struct Last {
     keys: BTreeMap<Bytes, (CausalContext, Vec<Dot>, u64)>,
-    /// Keys by when they were told.
+    /// Keys ordered by when they were last reported, for eviction.
     told: BTreeMap<u64, Bytes>,
     clock: u64,
 }
 
 impl Last {
-    /// Whether this state of a key is not included in the one that was told last. It then is the last one.
+    /// Returns whether `found` adds anything to the key's last reported state, and records it if so.
     fn is_news(&mut self, key: &Bytes, found: &Found) -> bool {
         let context = &found.context;
         let dots = found.siblings.iter().map(|sibling| sibling.dot).collect();
         match self.keys.get(key) {
-            // A late copy of a write goes without a trace in the context.
+            // Removing a delayed duplicate of a write changes the siblings but not the context, so compare the dots too
+            // when the contexts are equal.
             Some((last, shown, _)) if last.covers(context) && (*shown == dots || !context.covers(last)) => {
                 return false;
             }

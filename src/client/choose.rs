@@ -1,55 +1,54 @@
-//! Which of several nodes to ask: a pure choice from how each stands.
+//! Node selection, as a pure function of each candidate's state.
 //!
-//! Nodes that stand better come first whatever they cost, then those of the own zone, then those that are not much
-//! farther than the nearest, then the cheaper of two drawn at random: that spreads load without herds, and never takes
-//! the most expensive one.
+//! Candidates are narrowed to those with the best connection state, then to the client's zone, then to those not much
+//! farther away than the nearest. The cheaper of two random candidates wins ("power of two choices"), which spreads
+//! load without herding and never picks the most expensive candidate.
 
-/// How a node stands, best first.
+/// The connection state of a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
-    /// Connected, and answers.
+    /// Connected and responding.
     Ready,
     /// Not connected yet.
     Connecting,
-    /// It let a request down, and has not answered since.
+    /// Suspect: the node failed to respond to a request and has not responded since.
     Doubted,
-    /// It cannot be connected to.
+    /// Connecting to the node failed.
     Down,
 }
 
-/// What is known of a node.
+/// The properties of a node that selection depends on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidate {
     pub(crate) standing: Standing,
-    /// Whether it is in the client's own zone, or there is no such zone.
+    /// Whether the node is in the client's zone. Always true if the client has no zone.
     pub(crate) near: bool,
-    /// The round trip to it, in microseconds; 0 where it is not known.
+    /// The round-trip time in microseconds, or 0 if unknown.
     pub(crate) trip_us: u64,
-    /// Expected wait: latency times queue.
+    /// The expected wait: latency times queue length.
     pub(crate) cost: u64,
 }
 
-/// What the choice is for.
+/// The selection strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pick {
-    /// Any will do.
+    /// Balances load among the nearby nodes.
     Cheapest,
-    /// Of the near ones, the first in order, so that writes of one key meet at one coordinator, unless others are far
-    /// cheaper.
+    /// Prefers the first nearby node in the preference list, so that writes of a key share a coordinator, unless
+    /// another node is much cheaper.
     First,
-    /// The first in order that stands best: what is written depends on what the coordinator has.
+    /// Takes the first node with the best connection state, for writes that depend on the coordinator's local data.
     Same,
 }
 
-/// By how many times cheaper another node must be to get a write that the first in order would get.
+/// The factor by which another node must be cheaper for `Pick::First` to choose it.
 const FIRST_IS_WORTH: u64 = 4;
 
-/// By how many times, and by how many microseconds beyond that, a node may be farther than the nearest and count as
-/// near.
+/// A node is nearby if its round-trip time is at most `NEAR_TIMES` times the shortest one, plus `NEAR_US` microseconds.
 const NEAR_TIMES: u64 = 2;
 const NEAR_US: u64 = 5_000;
 
-/// The place of the best candidate; `None` where there is none to choose. `dice` is any random number.
+/// Returns the index of the chosen candidate, or `None` if there are no candidates. `dice` is a random number.
 pub(crate) fn choose(candidates: &[Option<Candidate>], pick: Pick, dice: u64) -> Option<usize> {
     let known = || candidates.iter().enumerate().filter_map(|(at, candidate)| candidate.map(|known| (at, known)));
     let standing = known().map(|(_, candidate)| candidate.standing).min()?;

@@ -1,4 +1,4 @@
-//! The file with a client's settings: what `dynamomini dev` writes, and the command line reads, too.
+//! The client configuration file, which `dynamomini dev` writes and the command line also reads.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -12,7 +12,7 @@ use crate::limits;
 use crate::net::{TlsFiles, TlsMaterial};
 use crate::types::{ClusterName, Consistency, Namespace, Zone, parse_span};
 
-/// All that it may say.
+/// The schema of the configuration file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Settings {
@@ -40,7 +40,7 @@ struct Tls {
     key: PathBuf,
 }
 
-/// A number, or a word such as `"quorum"` or `"5s"`.
+/// A number, or a string such as `"quorum"` or `"5s"`.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 enum Amount {
@@ -67,8 +67,8 @@ impl Amount {
 }
 
 impl Client {
-    /// Connects as a file of settings says: the `client.toml` that `dynamomini dev` writes, and that the command line
-    /// reads, too. Paths in it are relative to the file.
+    /// Connects using a configuration file, such as the `client.toml` that `dynamomini dev` writes for the command
+    /// line. Relative paths in the file are resolved against the file's directory.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -80,17 +80,19 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// When the file, or one that it names, cannot be used; otherwise as [`ClientBuilder::connect`].
+    /// Fails if the file or the TLS files that it refers to are unreadable or invalid, or if [`ClientBuilder::connect`]
+    /// fails.
     pub async fn from_config(file: impl AsRef<Path>) -> Result<Self, ClientError> {
         ClientBuilder::from_config(file)?.connect().await
     }
 }
 
 impl ClientBuilder {
-    /// The settings of a file, to be changed before [`ClientBuilder::connect`]; see [`Client::from_config`].
+    /// Like [`Client::from_config`], but returns a builder so that settings can be changed before
+    /// [`ClientBuilder::connect`].
     ///
     /// # Errors
-    /// When the file, or one that it names, cannot be used.
+    /// Fails if the file or the TLS files that it refers to are unreadable or invalid.
     pub fn from_config(file: impl AsRef<Path>) -> Result<Self, ClientError> {
         let file = file.as_ref();
         let wrong = |problem: String| ClientError::Config(format!("{}: {problem}", file.display()));
@@ -118,7 +120,7 @@ impl ClientBuilder {
     }
 }
 
-/// Reads a file of bounded size.
+/// Reads a file of at most `limits::CONFIG_FILE_MAX` bytes.
 fn read(file: &Path) -> io::Result<String> {
     let mut text = String::new();
     File::open(file)?.take(limits::CONFIG_FILE_MAX + 1).read_to_string(&mut text)?;

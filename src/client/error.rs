@@ -1,4 +1,4 @@
-//! What a client can meet, by what its caller can do about it.
+//! Client errors, classified by how the caller can react to them.
 
 use std::fmt;
 
@@ -8,87 +8,90 @@ use crate::types::TraceId;
 use crate::view::ViewError;
 use crate::wire::rpc::{QuorumError, ServeError};
 
-/// Why an operation failed. [`ClientError::is_retryable`] says whether trying again can help, and
-/// [`ClientError::may_have_applied`] whether a write may have happened nonetheless.
+/// The error of a failed operation. [`ClientError::is_retryable`] indicates whether a retry may succeed, and
+/// [`ClientError::may_have_applied`] whether a failed write may still take effect.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    /// The client was set up wrongly; no node was asked.
+    /// The client's configuration or an argument is invalid. The operation was not executed.
     #[error("{0}")]
     Config(String),
-    /// The request breaks a rule or a limit, or the certificate does not allow it: it will never succeed as it is.
+    /// The request was rejected, typically because it is invalid, exceeds a limit or is not permitted by the client's
+    /// certificate. Some causes, such as overload, are temporary: check `is_retryable`.
     #[error("{0}")]
     Rejected(ServeError),
-    /// Too few replicas answered.
+    /// Too few replicas responded.
     #[error(transparent)]
     Quorum(Box<QuorumError>),
-    /// A write was refused as [`ClientError::Rejected`], but an earlier attempt at it went unanswered and may have been
-    /// applied: read the key to know.
+    /// A write was rejected as with [`ClientError::Rejected`], but an earlier attempt got no response and may have been
+    /// applied. Read the key to find out.
     #[error("an earlier attempt was not answered and may have been applied; a later one was refused: {0}")]
     Uncertain(ServeError),
-    /// The condition of a write does not hold: nothing was written. Read the key to see why.
+    /// The condition of a write did not hold, and nothing was written.
     #[error("{0}")]
     Condition(String),
-    /// No node answered in time or at all.
+    /// No node could be reached, or no node responded before the deadline.
     #[error("{0}")]
     Unreachable(Unreachable),
-    /// This client and the nodes do not accept each other (authority, role, expiry, protocol version): nothing was
-    /// executed, and it stays so until certificates or versions change. Nodes with the reason of each.
+    /// The client and the nodes reject each other because of the CA, a certificate's role or expiry, or the protocol
+    /// version. Nothing was executed, and retries fail until the certificates or versions change. Contains each node
+    /// with its reason.
     #[error("the nodes and this client do not accept each other{}", Tried(.0))]
     Refused(Vec<(String, String)>),
-    /// Of what a session has seen of the key, no replica that answers has all: those that have it are down.
+    /// The available replicas lack a version that the session has already seen, and the replicas that may have the
+    /// version are unavailable.
     #[error(
         "no replica that answers has what this session has seen of the key; those that have it are down: try again"
     )]
     Behind,
-    /// The client was closed. The operation was not begun.
+    /// The client is closed. The operation was not started.
     #[error("this client was closed")]
     Closed,
-    /// A node answered something that this client does not understand: one of the two should be upgraded.
+    /// A node sent a reply that this client does not understand. Upgrade the node or the client.
     #[error("{0}")]
     Protocol(String),
 }
 
-/// What an error is about, for programs that do something about it. There may be more kinds one day, while the variants
-/// of [`ClientError`] stay as they are.
+/// The category of an error, for programmatic handling. Future releases may add kinds, whereas the variants of
+/// [`ClientError`] are fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The client was set up wrongly.
+    /// The client's configuration or an argument is invalid.
     Config,
-    /// The request breaks a rule.
+    /// The request is invalid.
     Invalid,
-    /// The request goes beyond a limit, such as that of a value's size.
+    /// The request exceeds a limit, such as the maximum value size.
     Limit,
-    /// The certificate does not allow it.
+    /// The certificate does not permit the request, or the client and the nodes reject each other.
     Forbidden,
     /// The condition of the write does not hold.
     Condition,
-    /// Too few replicas answered.
+    /// Too few replicas responded.
     Quorum,
-    /// The nodes have more to do than they can.
+    /// The nodes are overloaded.
     Overloaded,
-    /// No node answered in time or at all.
+    /// No node could be reached or could serve the request before the deadline.
     Unreachable,
-    /// The write may have been applied or not.
+    /// The write may or may not have been applied.
     Uncertain,
-    /// The replicas that answer are behind what the session has seen.
+    /// The available replicas lack a version that the session has already seen.
     Behind,
-    /// The client was closed.
+    /// The client is closed.
     Closed,
-    /// Client and node do not understand each other, or one of them has a defect.
+    /// The client and the node are incompatible, or one of them has a bug.
     Protocol,
 }
 
-/// The nodes that were tried, and what became of it.
+/// Details of an operation that no node served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unreachable {
-    /// Whether the deadline ended the tries.
+    /// Whether the client gave up because the deadline passed.
     pub timed_out: bool,
-    /// Whether some node may have executed the request, a write.
+    /// Whether the request was a write that some node may have applied.
     pub maybe: bool,
-    /// Nodes with the last reason of each.
+    /// The nodes that were tried, each with its most recent error.
     pub tried: Vec<(String, String)>,
-    /// The number under which the nodes logged the request, if they saw it.
+    /// The trace ID under which any node that received the request logged it.
     pub trace: Option<TraceId>,
 }
 
@@ -101,7 +104,7 @@ impl fmt::Display for Unreachable {
     }
 }
 
-/// Nodes with the reason of each, in parentheses.
+/// Formats nodes and their errors as a parenthesized list.
 struct Tried<'a>(&'a [(String, String)]);
 
 impl fmt::Display for Tried<'_> {
@@ -114,7 +117,7 @@ impl fmt::Display for Tried<'_> {
 }
 
 impl ClientError {
-    /// What it is about.
+    /// Returns the category of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Config(_) => ErrorKind::Config,
@@ -130,8 +133,8 @@ impl ClientError {
         }
     }
 
-    /// Whether the same operation may succeed later. It is safe to repeat with the same request id, as the client
-    /// itself does until the deadline; a new call has a new one.
+    /// Returns whether the same operation may succeed later. The client's own retries reuse the request ID and are
+    /// deduplicated. A new call gets a new request ID, so check `may_have_applied` before repeating a write.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Quorum(_) | Self::Unreachable(_) | Self::Behind => true,
@@ -145,7 +148,7 @@ impl ClientError {
         }
     }
 
-    /// Whether a write that failed with this may be, or become, visible.
+    /// Returns whether a write that failed with this error may be visible now or become visible later.
     pub fn may_have_applied(&self) -> bool {
         match self {
             Self::Quorum(error) => error.may_appear,
@@ -162,8 +165,8 @@ impl ClientError {
         }
     }
 
-    /// The same error with the number of its request, where the logs of nodes tell more about it. What is wrong with
-    /// the request itself needs no log.
+    /// Attaches the trace ID to errors that the nodes' logs may explain. Errors in the request itself are returned
+    /// unchanged.
     pub(crate) fn of(self, trace: TraceId) -> Self {
         match self {
             Self::Quorum(mut error) => {
@@ -182,7 +185,7 @@ impl ClientError {
         }
     }
 
-    /// The same error after attempts of which one may have been executed.
+    /// Turns a rejection into `Uncertain` if `maybe` is set, which means that an earlier attempt may have been applied.
     pub(crate) fn after(self, maybe: bool) -> Self {
         match self {
             Self::Rejected(error) if maybe => Self::Uncertain(error),
@@ -263,7 +266,7 @@ mod tests {
             let text = text(error);
             assert!(text.contains("(request 000000000000002a)"), "{text}");
         }
-        // What a program prints that ends with the error.
+        // A `main` that returns the error prints it with `Debug`.
         let unreachable = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         let shown = format!("{:?}", ClientError::Unreachable(unreachable).of(TraceId(0x2a)));
         assert!(shown.contains("000000000000002a"), "{shown}");

@@ -1,4 +1,4 @@
-//! Reads and writes that tell who was asked for them: for the command line.
+//! Reads and writes that report which nodes took part. Used by the command line.
 
 use bytes::Bytes;
 
@@ -11,16 +11,16 @@ use crate::wire::blob::Blob;
 use crate::wire::examine::{ExamineRequest, Examined, Explained, Outcome, Work};
 use crate::wire::rpc::{self, Reply, Request, ServeError};
 
-/// An operation that tells how it went, whatever came of it. It is not tried again.
+/// Wraps a batch in an explain request. An explained failure is returned to the caller instead of being retried.
 struct Telling<B>(B);
 
-/// What came of it, and how.
+/// The outcome of an operation, with an explanation of how it was executed.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct Told<T> {
-    /// What came of it.
+    /// The outcome of the operation.
     pub outcome: Result<T, ClientError>,
-    /// Who was asked.
+    /// The nodes that took part, and their timings.
     pub explained: Explained,
 }
 
@@ -47,7 +47,7 @@ impl<B: Batch> Batch for Telling<B> {
         B::bytes(item)
     }
 
-    /// Of two that are under way, the explanation would be half of the truth.
+    /// Disables hedging, because an explanation would describe only one of the concurrent attempts.
     fn alone(_item: &B::Item) -> bool {
         true
     }
@@ -68,10 +68,10 @@ impl<B: Batch> Batch for Telling<B> {
 }
 
 impl Client {
-    /// Reads a key as [`Client::get_with`], and tells who was asked for it.
+    /// Reads a key like [`Client::get_with`], and reports which nodes took part.
     ///
     /// # Errors
-    /// When no node could be asked to coordinate it, or that one is too old to tell.
+    /// Fails if no coordinator is available, or if the coordinator is too old to explain requests.
     #[doc(hidden)]
     pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<Told<Found>, ClientError> {
         rpc::check_key(&key)?;
@@ -81,7 +81,7 @@ impl Client {
         told.unwrap_or_else(|| Err(unexpected()))
     }
 
-    /// Writes a key as [`Client::set_with`], and tells who was asked for it.
+    /// Writes a key like [`Client::set_with`], and reports which nodes took part.
     ///
     /// # Errors
     /// As [`Client::explain_get`].

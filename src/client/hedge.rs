@@ -1,8 +1,8 @@
-//! How long an answer is waited for before somebody else is asked too, and who pays for that.
+//! Hedging delays, and the budgets that limit extra requests.
 //!
-//! Two reasons to ask a second node are kept apart. A node that answers others but is slow with this is *hedged*: that
-//! is extra load, and its budget is a share of all operations. A node from which nothing at all has come is *failed
-//! over*: the load moves, and its budget is that of retries.
+//! There are two reasons to try a second node. If the first node is alive but slow, the request is *hedged*. That adds
+//! load, so the hedge budget is a fraction of all operations. If the first node has sent nothing at all, the request
+//! *fails over*. That only moves load, so it draws on the retry budget.
 
 use std::time::Duration;
 
@@ -12,34 +12,36 @@ use crate::meter::Budget;
 use crate::meter::Recent;
 use crate::meter::Rule;
 
-/// The share of answers of late that are not slow.
+/// The percentile of recent latencies from which the hedging delay is derived.
 const PERCENTILE: f64 = 0.99;
-/// What each item of a batch adds to the patience with it.
+/// Extra delay for each additional item of a batch.
 const ITEM: Duration = Duration::from_micros(500);
-/// What each byte of a request adds, in nanoseconds.
+/// Extra delay per request byte, in nanoseconds.
 const BYTE_NS: u64 = 50;
-/// Patience with pages of scans, questions about the cluster, and requests too large for a lane, whose times say
-/// nothing about each other. Those too large for a lane go to a second node only when the first is silent: each copy is
-/// costly.
+/// Base delay for scan pages, metadata requests and requests too large for a lane, whose latencies vary too much to
+/// predict. Requests too large for a lane are expensive to duplicate, so they fail over but are never hedged.
 const OTHER: Duration = Duration::from_secs(1);
-/// What each byte of a large request adds, in nanoseconds.
+/// Extra delay per byte of a large request, in nanoseconds.
 const LARGE_BYTE_NS: u64 = 1_000;
-/// How many times the longest wait a node may be silent over what is asked for once at a time.
+/// The failover delay of requests that must not be hedged, as a multiple of `Hedging::max`.
 const ALONE: u32 = 4;
-/// Hedges a client may have sent beyond its share.
+/// The burst size of the hedge budget.
 const HEDGE_BURST: u64 = 50;
-/// Retries and failovers: one for ten operations, so many in each second besides, and so many at once.
+/// The budget for retries and failovers: one per ten operations, plus a fixed rate and a burst. Rates are in
+/// thousandths of a request.
 const RETRIES: Rule = Rule { per_operation: 100, per_second: 50_000, burst: 2_000 };
 
-/// When a client asks a second node for what the first has not answered yet.
+/// Settings that control when a client sends a pending request to a second node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hedging {
-    /// Shortest wait, however fast answers are as a rule.
+    /// The minimum delay before a second node is tried, however low the recent latency is.
     pub min: Duration,
-    /// Longest wait before a silent node is given up, however slow answers are as a rule, unless it is far away: then
-    /// two round trips. One that is merely slow is waited for as long as answers take.
+    /// The maximum delay before failing over from an unresponsive node, however high the recent latency is. A distant
+    /// node gets at least two round trips. For a node that is alive but slow, the delay follows the recent latency
+    /// without this cap.
     pub max: Duration,
-    /// Extra requests for each hundred operations, beside a small burst. Nodes that have fallen silent do not count.
+    /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
+    /// unresponsive nodes do not count.
     pub percent: u8,
 }
 
@@ -49,19 +51,18 @@ impl Default for Hedging {
     }
 }
 
-/// What one request asks for.
+/// The properties of a request that determine its hedging delay.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Size {
     pub(crate) kind: Kind,
     pub(crate) items: usize,
-    /// Keys and values.
+    /// The total size of the keys and values.
     pub(crate) bytes: usize,
-    /// Whether a node that is merely slow is left alone with it, since a second attempt would only get in the way of
-    /// the first.
+    /// Whether hedging is disabled because a second attempt would interfere with the first. Failover still applies.
     pub(crate) alone: bool,
 }
 
-/// Patience and budgets of one client.
+/// The latency estimates and the hedge and retry budgets of one client.
 #[derive(Debug)]
 pub(crate) struct Patience {
     hedging: Option<Hedging>,
@@ -84,15 +85,15 @@ impl Patience {
         }
     }
 
-    /// An operation begins.
+    /// Credits the budgets for a new operation.
     pub(crate) fn began(&self) {
         self.hedges.earn();
         self.retries.earn();
     }
 
-    /// An attempt was answered after this time.
+    /// Records the latency of a successful attempt.
     pub(crate) fn answered(&self, size: Size, took: Duration) {
-        // Those of batches and large values say little about others.
+        // Batches and large values would distort the estimate for ordinary requests.
         match size.kind {
             _ if size.items > 1 || size.bytes > limits::LANE_FRAME_MAX => {}
             Kind::Read => self.reads.record(took),
@@ -101,8 +102,8 @@ impl Patience {
         }
     }
 
-    /// How long to wait for a node that is not silent before it is hedged; `None` when it is not. Where everything is
-    /// slow, one slow answer says nothing of its node, and extra load would do harm: there is no longest wait here.
+    /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
+    /// has no upper bound: when all requests are slow, the node is not to blame and extra load would make things worse.
     pub(crate) fn with_slow(&self, size: Size) -> Option<Duration> {
         let recent = match size.kind {
             _ if size.alone || size.bytes > limits::LANE_FRAME_MAX => return None,
@@ -114,8 +115,8 @@ impl Patience {
         self.with(size).map(|patience| patience.max(usual))
     }
 
-    /// How long to wait for a node before it is judged, and another asked if it is silent; `None` when that is not
-    /// wanted.
+    /// Returns the delay before checking whether a node is unresponsive and failing over, or `None` if hedging is
+    /// disabled.
     pub(crate) fn with(&self, size: Size) -> Option<Duration> {
         let hedging = self.hedging.as_ref()?;
         let bytes = u64::try_from(size.bytes).unwrap_or(u64::MAX);
@@ -130,23 +131,23 @@ impl Patience {
         };
         let usual = recent.patience(hedging.max).min(hedging.max).max(hedging.min);
 
-        // The longest wait, and as long again for each owner that its coordinator may be waiting for.
+        // Allow the maximum delay once for the coordinator and once for each owner that it may be waiting for.
         let usual = if size.alone { hedging.max * ALONE } else { usual };
         let items = u32::try_from(size.items.saturating_sub(1)).unwrap_or(u32::MAX);
         Some(usual + ITEM.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))
     }
 
-    /// Whether the budget allows to ask for this much twice.
+    /// Tries to take one token per item from the hedge budget.
     pub(crate) fn may_hedge(&self, size: Size, now_us: u64) -> bool {
         self.hedges.take(u64::try_from(size.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
-    /// A repetition was answered: further ones are worth trying, however many there were.
+    /// Refunds a successful retry, so that retries continue for as long as they help.
     pub(crate) fn retry_helped(&self) {
         self.retries.refund();
     }
 
-    /// Whether the budget allows to repeat a request.
+    /// Tries to take a token from the retry budget.
     pub(crate) fn may_retry(&self, now_us: u64) -> bool {
         self.retries.take(1, now_us / 1_000)
     }

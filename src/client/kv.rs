@@ -1,13 +1,13 @@
-//! Keys and values by three verbs, each with a form that takes options.
+//! A conventional `get`, `put` and `delete` interface to the client.
 
 use bytes::Bytes;
 
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Written};
 
-/// Reads and writes of single keys under the names that clients of other stores have: `get`, `put` and `delete` take no
-/// options, and `get_with`, `put_with` and `delete_with` do. Made by [`Client::kv`], and as cheap to clone.
+/// Single-key operations under the names that other key-value stores use. `get`, `put` and `delete` use the default
+/// options, while `get_with`, `put_with` and `delete_with` take options. Created by [`Client::kv`], and cheap to clone.
 ///
-/// A value takes the place of whatever its key holds, unless the options name a read or a condition.
+/// A write overwrites the key, unless its options contain a causal context or a condition.
 ///
 /// ```no_run
 /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -18,7 +18,7 @@ use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOp
 /// kv.put("greeting", "hello").await?;
 /// kv.put_with("session:7", "alice", SetOptions::default().ttl(Duration::from_secs(1800))).await?;
 ///
-/// // Replaces what was read, and nothing that was written meanwhile.
+/// // Replaces the versions that were read. Concurrent writes remain as siblings.
 /// let found = kv.get("greeting").await?;
 /// kv.put_with("greeting", "hello again", PutOptions::after(&found.context)).await?;
 /// kv.delete("greeting").await?;
@@ -29,22 +29,22 @@ use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOp
 pub struct Kv(Client);
 
 impl Client {
-    /// The same client with `put(key, value)` and `delete(key)`, which need no options: see [`Kv`].
+    /// Returns a [`Kv`] handle, whose `put(key, value)` and `delete(key)` take no options.
     pub fn kv(&self) -> Kv {
         Kv(self.clone())
     }
 }
 
 impl Kv {
-    /// Reads a key as [`Client::get`].
+    /// Reads a key, like [`Client::get`].
     ///
     /// # Errors
-    /// [`ClientError`] says whether trying again can help.
+    /// The [`ClientError`] indicates whether a retry may succeed.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Found, ClientError> {
         self.0.get(key).await
     }
 
-    /// Reads a key as [`Client::get_with`].
+    /// Reads a key, like [`Client::get_with`].
     ///
     /// # Errors
     /// As [`Kv::get`].
@@ -52,15 +52,16 @@ impl Kv {
         self.0.get_with(key, options).await
     }
 
-    /// Writes a key in place of whatever there is, as [`Client::set`].
+    /// Overwrites a key, like [`Client::set`].
     ///
     /// # Errors
-    /// [`ClientError`] says whether trying again can help and whether the write may have happened.
+    /// The [`ClientError`] indicates whether a retry may succeed and whether the write may have been applied.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written, ClientError> {
         self.0.set(key, value).await
     }
 
-    /// Writes a key: as [`Client::put`] if the options name a read or a condition, and else as [`Kv::put`].
+    /// Writes a key. Behaves like [`Client::put`] if the options contain a context or a condition, and like [`Kv::put`]
+    /// otherwise.
     ///
     /// # Errors
     /// As [`Kv::put`].
@@ -71,12 +72,13 @@ impl Kv {
         options: impl Into<PutOptions>,
     ) -> Result<Written, ClientError> {
         let options = options.into();
-        // A read that found nothing has an empty context, but one that names its key: what was written since stays.
+        // Compare with the default instead of calling `is_empty`. The context of a read that found nothing is empty but
+        // carries the key's position, and a write with that context must not overwrite concurrent writes.
         let replaces = options.context == CausalContext::default() && options.condition.is_none();
         self.0.write(key.into(), Some(value.into()), replaces, options).await
     }
 
-    /// Deletes a key, whatever it holds, as [`Client::remove`].
+    /// Deletes all versions of a key, like [`Client::remove`].
     ///
     /// # Errors
     /// As [`Kv::put`].
@@ -84,7 +86,8 @@ impl Kv {
         self.0.remove(key).await
     }
 
-    /// Deletes a key as [`Client::delete`]: what the options' context has seen, or all if that is empty.
+    /// Deletes a key, like [`Client::delete`]: the versions covered by `options.context`, or all versions if the
+    /// context is empty.
     ///
     /// # Errors
     /// As [`Kv::put`].

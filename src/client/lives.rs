@@ -1,5 +1,4 @@
-//! The lives of values count from when their write was asked for: whichever attempt is answered, and however long it
-//! waited in the client, they end at the same moment.
+//! TTL adjustment. TTLs count from the original call, so retries and queueing in the client do not extend them.
 
 use std::time::Duration;
 
@@ -8,23 +7,24 @@ use tokio::time::Instant;
 use crate::view::ClusterView;
 use crate::wire::rpc::Request;
 
-/// What it takes to tell how much is left of the lives in a request.
+/// The data needed to compute the remaining TTLs of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lives {
     asked: Instant,
-    /// Of values that have none of their own: the namespace's.
+    /// The namespace's default TTL, for values without their own.
     standard: Option<Duration>,
 }
 
 impl Lives {
-    /// `None` where nothing in the request ends.
+    /// Returns `None` if no value in the request has a TTL.
     pub(crate) fn of(request: &Request, asked: Instant, view: Option<&ClusterView>) -> Option<Self> {
         let (Request::Put(put) | Request::Set(put)) = request else { return None };
         let standard = view.and_then(|view| view.policy(&put.namespace)?.ttl);
         (standard.is_some() || put.items.iter().any(|item| item.ttl.is_some())).then_some(Self { asked, standard })
     }
 
-    /// Takes off what has passed. From when a request is sent, its node counts.
+    /// Subtracts the time since the call from each TTL, leaving at least 1 ms. The node accounts for the time after the
+    /// request is sent.
     pub(crate) fn shorten(self, request: &mut Request) {
         let (Request::Put(put) | Request::Set(put)) = request else { return };
         let passed = self.asked.elapsed();

@@ -1,24 +1,24 @@
-//! What one node costs: requests under way there, and how long its answers take of late.
+//! The load estimate for one node, based on its requests in flight and its recent latency.
 //!
-//! The latency follows a rise at once and a fall slowly, and fades while nothing is asked, so that a node that was slow
-//! is tried again. Time comes in as an argument.
+//! The latency estimate rises quickly and falls slowly. It also decays while the node is idle, so that a node that was
+//! slow is eventually tried again. Callers pass in the current time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::meter::{Gauge, GaugeGuard};
 
-/// Time without an answer after which a latency counts half, in milliseconds.
+/// The half-life of the latency estimate without new samples, in milliseconds.
 const FADE_MS: u64 = 2_000;
-/// The latency assumed before the first answer, in microseconds.
+/// The latency assumed before the first response, in microseconds.
 const UNKNOWN_US: u64 = 500;
 /// Bits of the packed latency that hold microseconds.
 const US_BITS: u32 = 28;
 
-/// Requests under way and latency of one node.
+/// The requests in flight and the latency estimate of one node.
 #[derive(Debug)]
 pub(crate) struct Load {
     under_way: Gauge,
-    /// Milliseconds of the last answer, above the latency in microseconds.
+    /// The time of the last sample in milliseconds (high bits) and the latency in microseconds (low `US_BITS` bits).
     latency: AtomicU64,
 }
 
@@ -29,22 +29,22 @@ impl Default for Load {
 }
 
 impl Load {
-    /// Counts a request for as long as the guard lives.
+    /// Counts a request as in flight until the guard is dropped.
     pub(crate) fn begin(&self) -> GaugeGuard<'_> {
         self.under_way.hold()
     }
 
-    /// Takes in how long an answer took, or how long none has come by now.
+    /// Records the latency of a response, or the time spent so far waiting for one.
     pub(crate) fn took(&self, us: u64, now_ms: u64) {
         let known = self.latency_us(now_ms);
         let us = us.min((1 << US_BITS) - 1);
-        // Up by halves, down by eighths.
+        // Move half of the way towards a higher sample, and an eighth of the way towards a lower one.
         let next = if us > known { known.midpoint(us) } else { known - (known - us) / 8 };
-        // Concurrent answers may overwrite each other; either is as good.
+        // Concurrent updates may overwrite each other, which only loses a sample.
         self.latency.store((now_ms << US_BITS) | next, Ordering::Relaxed);
     }
 
-    /// Expected wait for one request more, in units that compare.
+    /// Returns the expected wait for one more request. The value is meaningful only relative to other nodes.
     pub(crate) fn cost(&self, now_ms: u64) -> u64 {
         let queue = self.under_way.get() as u64 + 1;
         self.latency_us(now_ms).max(1).saturating_mul(queue)

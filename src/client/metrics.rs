@@ -1,4 +1,4 @@
-//! What a client did, as numbers: counted where it happens, read as one snapshot.
+//! Client metrics: live counters and their public snapshots.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use crate::meter::Counter;
 use crate::meter::Distribution;
 use crate::meter::Histogram;
 
-/// What an operation is, as far as counting and waiting are concerned.
+/// The class of an operation, which selects its metrics and hedging delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
     Write,
-    /// A page of a scan, or a question about the cluster.
+    /// A scan page or a cluster metadata request.
     Other,
 }
 
@@ -81,55 +81,56 @@ impl Meter {
     }
 }
 
-/// One kind of operation, counted since the client began. A batch counts once for each of its requests.
+/// Metrics for one kind of operation since the client was created. A batch counts once per request that it is split
+/// into.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperationMetrics {
-    /// Requests that were answered; single keys in them may have failed.
+    /// Requests that completed. Individual keys in them may still have failed.
     pub done: u64,
-    /// Requests that were not.
+    /// Requests that failed as a whole.
     pub failed: u64,
-    /// How long they took, retries included.
+    /// Request latency, including retries.
     pub latency: Distribution,
 }
 
-/// What a client did since it began, and how it stands.
+/// A snapshot of a client's cumulative counters and current gauges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientMetrics {
     /// Gets.
     pub reads: OperationMetrics,
     /// Puts and deletes.
     pub writes: OperationMetrics,
-    /// Pages of scans, and questions about the cluster.
+    /// Scan pages and cluster metadata requests.
     pub others: OperationMetrics,
-    /// Requests sent to nodes: operations, and everything beyond.
+    /// Requests sent to nodes, including hedges, failovers and retries.
     pub attempts: u64,
     /// Requests sent to a second node because the first was slow.
     pub hedges: u64,
-    /// Operations that a second or third node answered first.
+    /// Operations that a hedged request completed first.
     pub hedges_won: u64,
-    /// Hedges not sent, since the budget was spent.
+    /// Hedges that were not sent because the hedge budget was exhausted.
     pub hedges_denied: u64,
-    /// Requests sent to another node because the first had fallen silent.
+    /// Requests sent to another node because the first was unresponsive.
     pub failovers: u64,
-    /// Requests repeated because of what was answered.
+    /// Requests that were retried after an error.
     pub retries: u64,
-    /// Times a repetition had to wait for the budget.
+    /// Retries and failovers that were delayed because the retry budget was exhausted.
     pub retries_denied: u64,
-    /// Requests that a node turned away because it had too much to do.
+    /// Requests that a node rejected because it was overloaded.
     pub overloads: u64,
-    /// Times a node let a request down and was avoided from then on.
+    /// Times the client marked a node as suspect after it failed to respond.
     pub doubts: u64,
-    /// Descriptions of the cluster that were taken up.
+    /// Cluster views that the client installed.
     pub views: u64,
-    /// Operations that waited because as many as allowed were under way.
+    /// Operations that had to wait because of the client's concurrency limit.
     pub waits: u64,
-    /// Operations under way now; one with a large request counts as several.
+    /// Operations currently in flight. An operation with a large request counts as several.
     pub under_way: usize,
-    /// Connections that stand now.
+    /// Connections currently open.
     pub connections: usize,
-    /// UDP packets sent on the connections that stand now.
+    /// UDP packets sent on the currently open connections.
     pub packets_sent: u64,
-    /// UDP packets received on them.
+    /// UDP packets received on the currently open connections.
     pub packets_received: u64,
     /// Bytes of frames sent.
     pub bytes_sent: u64,

@@ -1,8 +1,8 @@
 //! The client library: partition-aware access to a cluster over mutually authenticated QUIC.
 //!
-//! A [`Client`] holds the cluster's ring and a connection to each node it needs. It sends each request to an owner of
-//! its key, tries other nodes until the deadline when one does not answer, and marks what it repeats, so that a write
-//! whose reply was lost is not applied twice. It needs a tokio runtime and nothing of a server.
+//! A [`Client`] caches the cluster's ring and connects to nodes as needed. It sends each request to an owner of the
+//! key, and tries other nodes until the deadline if the owner does not respond. Retries are marked as such, so a write
+//! whose reply was lost is not applied twice. The client needs a tokio runtime, but none of the server code.
 //!
 //! ```no_run
 //! use dynamomini::client::Client;
@@ -22,36 +22,36 @@
 //! }
 //! ```
 //!
-//! | to | see |
+//! | Task | API |
 //! |---|---|
-//! | connect without a file | [`Client::builder`] |
-//! | say `put(key, value)` and `put_with`, as with other stores | [`Client::kv`] |
-//! | write a value that ends | [`Client::set_with`] |
-//! | write only if nothing was written since, or if there is nothing | [`Client::put`] |
-//! | read and write many keys at once | [`Client::multi_get`], [`Client::multi_set`] |
-//! | read all keys with a prefix | [`Client::scan`] |
-//! | be told what changes under a prefix | [`Client::watch`] |
-//! | never read less than was read or written before | [`Client::session`] |
-//! | make one value of several that were written at the same time | [`Client::with_resolver`] |
-//! | do something about an error | [`ClientError::kind`] |
+//! | Connect without a configuration file | [`Client::builder`] |
+//! | Use `put(key, value)` and `put_with`, as in other key-value stores | [`Client::kv`] |
+//! | Write a value with a TTL | [`Client::set_with`] |
+//! | Write only if the key is unchanged or absent | [`Client::put`] |
+//! | Read and write keys in batches | [`Client::multi_get`], [`Client::multi_set`] |
+//! | Read all keys with a prefix | [`Client::scan`] |
+//! | Subscribe to changes under a prefix | [`Client::watch`] |
+//! | Get read-your-writes and monotonic reads | [`Client::session`] |
+//! | Merge concurrently written values | [`Client::with_resolver`] |
+//! | Handle an error | [`ClientError::kind`] |
 //!
 //! A client is cheap to clone, and any of its futures may be dropped at any time.
 //!
 //! # Watching it
 //!
-//! [`Client::metrics`] is a snapshot of everything the client counts and times; what grew between two of them is what
-//! it did meanwhile. [`Client::member_events`] tells which nodes come, go, fall silent and answer again.
+//! [`Client::metrics`] returns a snapshot of the client's counters and latency histograms. Subtract two snapshots to
+//! measure an interval. [`Client::member_events`] reports when nodes join, leave, stop responding and recover.
 //!
-//! With any subscriber of `tracing`, at debug level, each operation is a span `operation` with the number of the
-//! request, its verb and its namespace, and each request to a node an `attempt` inside it, with the node and the
-//! reason. Events say why there was more than one. The number is the one under which nodes trace and log the request.
-//! Without a subscriber that asks for them, spans cost nothing.
+//! The client emits `tracing` spans at debug level. Each operation has an `operation` span with its trace ID, request
+//! type and namespace. Each request to a node has a nested `attempt` span with the node and the reason for the attempt,
+//! and events explain why further attempts were needed. Nodes log the request under the same trace ID. The spans cost
+//! nothing unless a subscriber enables them.
 //!
 //! ```no_run
 //! # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
 //! use tracing_subscriber::fmt::format::FmtSpan;
 //!
-//! // A line for each operation and attempt that ends, with how long it took.
+//! // Log the duration of each operation and attempt when it ends.
 //! tracing_subscriber::fmt()
 //!     .with_max_level(tracing::Level::DEBUG)
 //!     .with_span_events(FmtSpan::CLOSE)
@@ -137,10 +137,10 @@ use crate::view::ClusterView;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Reply, Request};
 
-/// How long a closing client waits for what runs for it in the background.
+/// Timeout for each step of stopping the background tasks when the client closes.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Access to one cluster. Clones share connections; any number of operations may be under way at once.
+/// A handle to one cluster. Clones share their connections, and operations may run concurrently.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -151,25 +151,25 @@ pub struct Client {
 #[derive(Debug)]
 struct Inner {
     calls: Calls,
-    /// What the endpoint lives in.
+    /// The environment that runs the endpoint's tasks.
     pub(crate) env: Env,
-    /// Of this client's own tasks.
+    /// The scope of this client's own background tasks.
     scope: Env,
-    /// Together with the sequence this names each write of this client, for ever.
+    /// Random client ID. Together with `sequence`, it forms the unique request ID of each write.
     session: u64,
     sequence: AtomicU64,
-    /// Requests so far, of any kind.
+    /// Number of requests so far, from which trace IDs are derived.
     asked: AtomicU64,
     timeout: Duration,
-    /// Replicas for reads and for writes whose options name none.
+    /// Default R and W for operations whose options do not set them.
     r: Option<Consistency>,
     w: Option<Consistency>,
     pinned: Option<NodeName>,
-    /// The cluster to talk to, if only one will do.
+    /// The expected cluster name, if any.
     cluster: Option<ClusterName>,
 }
 
-/// A client that is dropped without being closed leaves no task behind.
+/// Stops the background tasks of a client that is dropped without being closed.
 impl Drop for Inner {
     fn drop(&mut self) {
         self.scope.stop();
@@ -177,7 +177,7 @@ impl Drop for Inner {
 }
 
 impl Client {
-    /// Settings of a new client; see [`Client::from_config`] for those of a file.
+    /// Returns a builder for a new client. To read the settings from a file, use [`Client::from_config`].
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -193,35 +193,35 @@ impl Client {
         ClientBuilder::new(tls)
     }
 
-    /// Shows other certificates in new connections from now on, and trusts what they trust: for programs that outlive
-    /// theirs. Connections that exist stay as they are.
+    /// Replaces the client certificate and the trusted CA certificates, so that a long-running program can rotate them
+    /// before they expire. Only new connections are affected.
     ///
     /// # Errors
-    /// When they cannot be used; the old ones then stay in use.
+    /// Fails if the new material is unusable. The old certificates then stay in use.
     pub fn renew(&self, tls: &TlsMaterial) -> Result<(), TlsError> {
         self.inner.calls.routes.endpoint().reload(tls)
     }
 
-    /// The same client for keys of another namespace.
+    /// Returns a clone of this client that operates on another namespace.
     #[must_use]
     pub fn in_namespace(&self, namespace: Namespace) -> Self {
         Self { namespace, ..self.clone() }
     }
 
-    /// The same client, whose readers get to see what the resolver makes of siblings.
+    /// Returns a clone of this client that passes siblings through `resolver` on every read.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use dynamomini::client::{PutOptions, UnionOfSets};
     ///
-    /// // Carts are sets, one thing a line. What was changed at the same time is joined.
+    /// // A cart is a set with one item per line. Concurrent versions are merged by union.
     /// let sets = UnionOfSets::default();
     /// let carts = client.with_resolver(sets);
     ///
     /// let found = carts.get("cart:7").await?;
     /// let mut cart = found.value()?.map(|cart| sets.members(&cart)).unwrap_or_default();
     /// cart.insert("milk".into());
-    /// // Replaces what was read, and nothing that was written meanwhile.
+    /// // Replaces the versions that were read. Concurrent writes remain as siblings.
     /// carts.put("cart:7", sets.value(&cart), PutOptions::after(&found.context)).await?;
     /// # Ok(())
     /// # }
@@ -231,13 +231,13 @@ impl Client {
         Self { resolver: Some(Arc::new(resolver)), ..self.clone() }
     }
 
-    /// A session that carries causal contexts: it reads its own writes, and never goes back, even at R=1.
+    /// Creates a session, which tracks causal contexts to provide read-your-writes and monotonic reads, even at R=1.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let session = client.session();
     /// session.set("profile:7", "alice").await?;
-    /// // Whichever node answers.
+    /// // The read sees the write, regardless of which node serves it.
     /// assert_eq!(session.get("profile:7").await?.value()?, Some("alice".into()));
     /// # Ok(())
     /// # }
@@ -246,12 +246,12 @@ impl Client {
         Session::new(self.clone())
     }
 
-    /// News of the members from now on.
+    /// Subscribes to membership events, starting from the current state.
     pub fn member_events(&self) -> MemberEvents {
         MemberEvents::new(self.clone())
     }
 
-    /// What this client did since it began. Clones share it.
+    /// Returns a snapshot of the metrics since the client was created. Clones share their metrics.
     pub fn metrics(&self) -> ClientMetrics {
         let routes = self.routes();
         let net = routes.endpoint().counters();
@@ -270,15 +270,15 @@ impl Client {
         metrics
     }
 
-    /// Reads a key at the namespace's R.
+    /// Reads a key with the default options.
     ///
     /// # Errors
-    /// [`ClientError`]; a key that does not exist is no error, it has no siblings.
+    /// Returns a [`ClientError`] if the read fails. A missing key is not an error: the result has no siblings.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Found, ClientError> {
         self.get_with(key, GetOptions::default()).await
     }
 
-    /// Reads a key.
+    /// Reads a key with the given options.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -308,20 +308,21 @@ impl Client {
         Scan::new(self.clone(), prefix.into(), options)
     }
 
-    /// Tells what changes under a prefix, from now on or from where an earlier watch was broken off.
+    /// Streams changes to keys with a prefix, starting now or from the resume token of an earlier watch.
     pub fn watch(&self, prefix: impl Into<Bytes>, options: WatchOptions) -> Watch {
         Watch::new(self.clone(), prefix.into(), options)
     }
 
-    /// The cluster as last learnt: members, namespaces, owners of keys. Nodes tell the client when it changes.
+    /// Returns the cached view of the cluster: members, namespaces and key ownership. A background task keeps the view
+    /// up to date.
     pub fn view(&self) -> Arc<ClusterView> {
         self.routes().table().expect("a client exists only once it has learnt the cluster").view.clone()
     }
 
-    /// Learns the cluster anew from any node that answers, without waiting to be told.
+    /// Fetches the cluster view from any available node, without waiting for the background update.
     ///
     /// # Errors
-    /// When none does.
+    /// Fails if no node responds, or if the responding node belongs to a different cluster than the configured one.
     pub async fn refresh(&self) -> Result<Arc<ClusterView>, ClientError> {
         let order = Order::new(self.routes(), Targets::Anyone, Pick::Cheapest);
         let reply = self.call(self.deadline(None)).send(order, Request::View).await?;
@@ -340,19 +341,20 @@ impl Client {
         self.routes().learn(info).await
     }
 
-    /// Closes all connections once the operations under way, of all clones, have ended; they have the time of one
-    /// operation left. Operations that begin later fail with [`ClientError::Closed`].
+    /// Waits for the in-flight operations of all clones to finish, for at most the client's operation timeout, and then
+    /// closes all connections. Later operations fail with [`ClientError::Closed`].
     pub async fn close(self) {
         let patience = self.inner.timeout;
         self.close_within(patience).await;
     }
 
-    /// Like [`Client::close`], with as much time as is said. Whether all operations ended in it; those that did not are
-    /// cut off, and fail as unanswered.
+    /// Like [`Client::close`], with an explicit timeout. Returns whether all operations finished in time. The remaining
+    /// operations are aborted and fail as if no response had arrived.
     pub async fn close_within(self, patience: Duration) -> bool {
         let all = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
         let room = &self.inner.calls.room;
-        // Fails, too, when another clone has closed the client, and that one waits.
+        // Holding every permit means that no operation is in flight. Acquiring fails immediately if another clone has
+        // already closed the client, in which case that clone has done the waiting.
         let held = tokio::time::timeout(patience, room.acquire_many(all)).await;
         let ended = held.is_ok();
         room.close();
@@ -377,15 +379,15 @@ impl Client {
         Call { calls: &self.inner.calls, deadline, trace: self.trace(), once: false }
     }
 
-    /// A number for the next request, which no other of this or another client is likely to have: an odd step visits
-    /// all numbers there are, from a random one on.
+    /// Returns the next trace ID. The sequence starts at a random value, which makes collisions between clients
+    /// unlikely. The step is odd, so the sequence visits every `u64` before it repeats.
     fn trace(&self) -> TraceId {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         let asked = self.inner.asked.fetch_add(1, Ordering::Relaxed);
         TraceId(self.inner.session.wrapping_add(asked.wrapping_mul(STEP)))
     }
 
-    /// Whom to ask for what every node can answer.
+    /// Returns the order in which to try nodes for a request that any node can serve.
     fn anyone(&self) -> Order<'_> {
         let targets = self.inner.pinned.as_ref().map_or(Targets::Anyone, Targets::One);
         Order::new(self.routes(), targets, Pick::Cheapest)

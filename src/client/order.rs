@@ -1,4 +1,4 @@
-//! The nodes to ask for one thing, best first, each once in a round.
+//! The order in which nodes are tried for a request: best first, and each once per round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use crate::net::link::{Link, LinkState};
 use crate::types::{Namespace, NodeName, PartitionId};
 use crate::view::ClusterView;
 
-/// Whom a request is for.
+/// The set of nodes that may serve a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Targets<'a> {
-    /// The owners of a key; when they fail, a few others, who pass it on or stand in.
+    /// The owners of a key, followed by a few other nodes that can forward the request or act as fallback nodes.
     Owners(&'a Namespace, PartitionId),
-    /// Anybody: members, then seeds.
+    /// Any node: members first, then seeds.
     Anyone,
-    /// This member and no other.
+    /// Only this member.
     One(&'a NodeName),
 }
 
-/// An order in which to ask. A new round begins with the cluster as it is known then.
+/// Yields the nodes to try. Each round uses the cluster view that is current when the round starts.
 pub(crate) struct Order<'a> {
     routes: &'a Routes,
     targets: Targets<'a>,
     pick: Pick,
     table: Option<Arc<Table>>,
-    /// The owners that were given out, by their place in the preference list.
+    /// Bitmask of the owners already returned, indexed by position in the preference list.
     given: u32,
-    /// Who comes after the owners, once that matters; last first.
+    /// The nodes to try after the owners, in reverse order. Computed on first use.
     rest: Option<Vec<Arc<Target>>>,
 }
 
@@ -40,24 +40,24 @@ impl<'a> Order<'a> {
         Self { routes, targets, pick, table: routes.table(), given: 0, rest: None }
     }
 
-    /// The owners of a key; anybody, while the cluster is not known.
+    /// Creates the order for a key's owners, or for any node if the cluster view is not known yet.
     pub(crate) fn of_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], pick: Pick) -> Self {
         let table = routes.table();
         let owners = |table: &Table| Targets::Owners(namespace, table.view.place(namespace, key).1);
         Self { routes, targets: table.as_deref().map_or(Targets::Anyone, owners), pick, table, given: 0, rest: None }
     }
 
-    /// The cluster as it was known when this round began.
+    /// Returns the cluster view of the current round.
     pub(crate) fn view(&self) -> Option<&ClusterView> {
         self.table.as_ref().map(|table| &*table.view)
     }
 
-    /// Begins another round.
+    /// Starts a new round.
     pub(crate) fn again(&mut self) {
         *self = Self::new(self.routes, self.targets, self.pick);
     }
 
-    /// Whether there is but one node to ask.
+    /// Returns whether there is only one node to try.
     pub(crate) fn is_single(&self) -> bool {
         match (&self.targets, &self.table) {
             (Targets::One(_), _) => true,
@@ -66,7 +66,7 @@ impl<'a> Order<'a> {
         }
     }
 
-    /// The best node that was not given out in this round.
+    /// Returns the best node that has not been returned in this round.
     pub(crate) fn next(&mut self) -> Option<Arc<Target>> {
         if let Some(owner) = self.owner() {
             return Some(owner);
@@ -77,8 +77,8 @@ impl<'a> Order<'a> {
         self.rest.as_mut().and_then(Vec::pop)
     }
 
-    /// The round trip to the nearest owner that was not given out; zero where there is none. `None` while all of them
-    /// are still being connected to, which this begins.
+    /// Returns the round-trip time to the nearest remaining owner, or zero if there is none. Starts connecting to the
+    /// remaining owners, and returns `None` if a handshake is in progress and no round-trip time is known yet.
     pub(crate) fn nearest_trip(&self) -> Option<Duration> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
             return Some(Duration::ZERO);
@@ -108,7 +108,7 @@ impl<'a> Order<'a> {
         if candidates.iter().flatten().any(|one| one.standing == Standing::Connecting)
             && candidates[at].is_some_and(|chosen| chosen.standing == Standing::Ready)
         {
-            // While one serves, the others are connected to, so that there is a choice.
+            // Connect to the other owners in the background, so that later requests have a choice.
             let targets = owners.iter().map(|owner| &table.targets[usize::from(*owner)].link);
             targets.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(Link::start);
         }
@@ -117,7 +117,7 @@ impl<'a> Order<'a> {
         Some(table.targets[usize::from(owners[at])].clone())
     }
 
-    /// Who else may be asked, best last.
+    /// Returns the eligible nodes other than the owners, best last.
     fn others(&self) -> Vec<Arc<Target>> {
         let Some(table) = &self.table else { return self.routes.seeds().into_iter().rev().collect() };
         let owners = match self.targets {

@@ -1,4 +1,4 @@
-//! The attempts at one operation that are under way: at most a few, at different nodes; the first to end is taken out.
+//! The concurrent attempts of one operation. There are at most a few, each at a different node.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -20,28 +20,28 @@ use crate::wire::blob;
 use crate::wire::consensus;
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// The items of a batch that a request asks for, by place; all when absent.
+/// The indices of the batch items that a request contains. `None` means all items.
 pub(crate) type Sent = Option<Vec<usize>>;
 
-/// Why an attempt was made.
+/// The reason for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
     First,
     /// Another node is slow.
     Hedge,
-    /// Another node is silent.
+    /// Another node is unresponsive.
     Failover,
     /// Another attempt failed.
     Retry,
-    /// The first copy of a write was answered, and the owners are to know that there is another.
+    /// A write's first attempt was acknowledged, and the owners must learn that a duplicate exists.
     Notice,
 }
 
-/// Why an attempt brought no reply.
+/// The failure of an attempt that got no usable reply.
 pub(crate) enum Lost {
-    /// No attempt will.
+    /// A permanent failure, which no retry can fix.
     Never(ClientError),
-    /// Another one may.
+    /// A network failure, after which another attempt may succeed.
     Link(NetError),
 }
 
@@ -50,11 +50,12 @@ pub(crate) struct Attempt {
     pub(crate) target: Arc<Target>,
     pub(crate) reason: Reason,
     pub(crate) sent: Sent,
-    /// Whether another attempt was under way when it began, or may have been executed. A write says so then.
+    /// Whether an earlier attempt was in flight or may have been applied when this attempt started. A write carries the
+    /// retry flag in that case.
     pub(crate) is_repeated: bool,
-    /// By the client's clock.
+    /// The start time on the client's clock.
     pub(crate) started_us: u64,
-    /// When the node was last looked at, and how many packets had come from it by then.
+    /// The time of the last liveness sample, and the number of packets received from the node by then.
     looked: (u64, Option<u64>),
 }
 
@@ -63,15 +64,15 @@ impl Attempt {
         Self { target, reason, sent, is_repeated, started_us, looked: (started_us, None) }
     }
 
-    /// Whether the node has answered nothing, to anybody, since it was last looked at, and not even acknowledged
-    /// anything.
+    /// Returns whether the node has sent nothing since the last sample: no reply to any request, and not even a QUIC
+    /// acknowledgement.
     fn is_silent(&self) -> bool {
         let (looked_us, packets) = self.looked;
         let quiet = || self.packets().is_none_or(|now| packets == Some(now));
         !self.target.heard_since(looked_us) && quiet()
     }
 
-    /// Packets that have come from the node; `None` without a connection.
+    /// Returns the number of packets received from the node, or `None` if there is no connection.
     fn packets(&self) -> Option<u64> {
         self.target.link.stats().map(|stats| stats.udp_rx.datagrams)
     }
@@ -79,7 +80,7 @@ impl Attempt {
 
 type Answer = Result<Reply, Lost>;
 
-/// Attempts under way.
+/// The set of attempts in flight.
 #[derive(Default)]
 pub(crate) struct Race([Option<(Attempt, BoxFuture<'static, Answer>)>; limits::CLIENT_ATTEMPTS_MAX]);
 
@@ -96,30 +97,30 @@ impl Race {
         self.0.iter().flatten().map(|(attempt, _)| attempt)
     }
 
-    /// Whether this node is being asked.
+    /// Returns whether an attempt at this node is in flight.
     pub(crate) fn has(&self, target: &Target) -> bool {
         self.attempts().any(|attempt| attempt.target.number == target.number)
     }
 
-    /// How long the latest attempt has been under way at this time of the client's clock.
+    /// Returns how long the most recent attempt has been in flight.
     pub(crate) fn waited(&self, now_us: u64) -> Duration {
         let latest_us = self.attempts().map(|attempt| attempt.started_us).max().unwrap_or(0);
         Duration::from_micros(now_us.saturating_sub(latest_us))
     }
 
-    /// Notes what has come from the nodes, so that [`Race::is_silent`] can tell later.
+    /// Samples each node's packet count, as the baseline for [`Race::is_silent`].
     pub(crate) fn note_packets(&mut self, now_us: u64) {
         for (attempt, _) in self.0.iter_mut().flatten() {
             attempt.looked = (now_us, attempt.packets());
         }
     }
 
-    /// Whether all of the nodes are silent.
+    /// Returns whether all nodes have been silent since the last sample.
     pub(crate) fn is_silent(&self) -> bool {
         self.attempts().all(Attempt::is_silent)
     }
 
-    /// Sends a request. There must be room.
+    /// Starts an attempt. The caller must ensure that there is a free slot.
     pub(crate) fn start(
         &mut self,
         attempt: Attempt,
@@ -135,7 +136,7 @@ impl Race {
         }
     }
 
-    /// The next attempt to end; never, while none is under way.
+    /// Waits for the next attempt to finish and removes it. Stays pending if no attempt is in flight.
     pub(crate) async fn next(&mut self) -> (Attempt, Answer) {
         poll_fn(|cx| {
             for place in &mut self.0 {
@@ -152,7 +153,7 @@ impl Race {
     }
 }
 
-/// Asks one node once.
+/// Sends one request to one node and decodes the reply.
 async fn ask_once(
     target: Arc<Target>,
     patience: Duration,
@@ -164,9 +165,9 @@ async fn ask_once(
     let deadline = Instant::now() + patience;
 
     if let Some(lives) = lives {
-        // A handshake may take long, and no node knows of that wait.
+        // Connect before adjusting the TTLs. A handshake can be slow, and the node cannot account for that time.
         let connection = target.link.connection(deadline).await.map_err(Lost::Link)?;
-        // Boxed, since most requests need no room for it.
+        // Boxed to keep this future small, because most requests have no TTL.
         Box::pin(connection.calibrate(deadline, encode_nothing)).await.map_err(Lost::Link)?;
         lives.shorten(&mut request.request);
     }

@@ -1,5 +1,5 @@
-//! What a reader makes of concurrent values. Pure; nothing is written back: the next write under the context of the
-//! read replaces them all.
+//! Client-side conflict resolution. Resolvers are pure and write nothing back: the next write with the read's context
+//! replaces all siblings.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,10 +8,10 @@ use bytes::{Bytes, BytesMut};
 
 use crate::client::{Found, Sibling};
 
-/// Makes of the siblings of a key what its readers get to see. Set with [`crate::client::Client::with_resolver`].
+/// Merges or filters the siblings that a read returns. Install it with [`crate::client::Client::with_resolver`].
 pub trait Resolve: fmt::Debug + Send + Sync + 'static {
-    /// What to make of these siblings, of which there are two or more. Whatever the order they come in, the result
-    /// should be the same, so that all readers agree.
+    /// Resolves two or more siblings of `key`. The result should not depend on the order of `siblings`, so that all
+    /// readers agree.
     fn resolve(&self, key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling>;
 }
 
@@ -25,7 +25,7 @@ impl Resolve for KeepAll {
     }
 }
 
-/// Keeps the sibling that was written last, by the nodes' clocks.
+/// Keeps the sibling with the latest timestamp, according to the nodes' clocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastWriteWins;
 
@@ -35,11 +35,11 @@ impl Resolve for LastWriteWins {
     }
 }
 
-/// Takes values for sets, written as their members with a separator between, and joins them: what any sibling has
-/// stays. A member that one writer took out while another wrote comes back, as in the paper's shopping cart.
+/// Treats each value as a set of delimited members, and merges siblings by union. A member that one writer removed
+/// during a concurrent write reappears, as in the shopping cart of the Dynamo paper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnionOfSets {
-    /// The byte between members, which no member contains.
+    /// The byte that separates members. Members must not contain it.
     pub separator: u8,
 }
 
@@ -50,13 +50,13 @@ impl Default for UnionOfSets {
 }
 
 impl UnionOfSets {
-    /// The members of a set; empty ones are left out.
+    /// Splits a value into its members, skipping empty members.
     pub fn members(&self, value: &Bytes) -> BTreeSet<Bytes> {
         let parts = value.split(|byte| *byte == self.separator).filter(|member| !member.is_empty());
         parts.map(|member| value.slice_ref(member)).collect()
     }
 
-    /// The set of these members, in order.
+    /// Encodes a set as a value, with the members in sorted order.
     pub fn value(&self, members: &BTreeSet<Bytes>) -> Bytes {
         let mut value = BytesMut::new();
         for member in members {
@@ -70,7 +70,7 @@ impl UnionOfSets {
 }
 
 impl Resolve for UnionOfSets {
-    /// The union has name and stamp of the last write, and lives as long as the sibling that lives longest.
+    /// The merged sibling has the dot and timestamp of the latest write, and the latest expiry of all siblings.
     fn resolve(&self, _key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling> {
         let members = siblings.iter().flat_map(|sibling| self.members(&sibling.value)).collect();
         let expires_at = siblings.iter().map(|sibling| sibling.expires_at.unwrap_or(u64::MAX)).max();
@@ -80,7 +80,7 @@ impl Resolve for UnionOfSets {
     }
 }
 
-/// What a resolver makes of what was found.
+/// Applies the resolver, if any, to a result with more than one sibling.
 pub(crate) fn apply(resolver: Option<&dyn Resolve>, key: &[u8], mut found: Found) -> Found {
     if let Some(resolver) = resolver.filter(|_| found.siblings.len() > 1) {
         found.siblings = resolver.resolve(key, found.siblings);

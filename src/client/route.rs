@@ -1,4 +1,4 @@
-//! The nodes a client knows: the cluster as last learnt, a link to each member, and whom it doubts.
+//! The client's routing state: the latest cluster view, a link to each member, and probing of suspect nodes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,22 +23,22 @@ use crate::types::{Namespace, NodeName, Zone};
 use crate::view::ClusterView;
 use crate::wire::rpc::{ClusterInfo, GetRequest, Request, Traced};
 
-/// How long a doubted node has to answer a question.
+/// Timeout of a probe to a suspect node.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The nodes a client knows.
+/// The nodes that a client knows, and its links to them.
 #[derive(Debug)]
 pub(crate) struct Routes {
     endpoint: Endpoint,
     links: LinkSettings,
     pool: Pool,
-    /// Of everything that runs for this client.
+    /// The scope of this client's background tasks.
     scope: Env,
     addresses: Vec<String>,
     zone: Option<Zone>,
     seeds: Mutex<Vec<Arc<Target>>>,
     table: RwLock<Option<Arc<Table>>>,
-    /// Another cluster, or a node that is doubted or trusted again.
+    /// Notified when the cluster view changes, or when a node becomes suspect or recovers.
     pub(crate) news: Notify,
     targets_made: AtomicU64,
     dice: AtomicU64,
@@ -78,12 +78,12 @@ impl Routes {
         &self.endpoint
     }
 
-    /// Microseconds of this client's clock.
+    /// Returns the client's clock: microseconds since the client was created.
     pub(crate) fn now_us(&self) -> u64 {
         micros(self.started.elapsed())
     }
 
-    /// A random number, cheap and of no secret.
+    /// Returns a cheap, non-cryptographic random number.
     pub(crate) fn roll(&self) -> u64 {
         // SplitMix64: a counter in steps of the golden ratio, mixed.
         let mut roll = self.dice.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
@@ -92,18 +92,18 @@ impl Routes {
         roll ^ (roll >> 31)
     }
 
-    /// The routes as last learnt.
+    /// Returns the current routing table, or `None` before the first cluster view arrives.
     pub(crate) fn table(&self) -> Option<Arc<Table>> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether any node that is connected speaks the first protocol only.
+    /// Returns whether any connected node supports only protocol 1.
     pub(crate) fn meets_old_nodes(&self) -> bool {
         let is_old = |target: &Arc<Target>| target.link.protocol() == Some(FIRST_PROTOCOL);
         self.table().is_some_and(|table| table.targets.iter().any(is_old)) || self.seeds().iter().any(is_old)
     }
 
-    /// The nodes to begin with.
+    /// Returns the seed nodes.
     pub(crate) fn seeds(&self) -> Vec<Arc<Target>> {
         self.seeds.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -112,7 +112,8 @@ impl Routes {
         Arc::new(Target::new(self.targets_made.fetch_add(1, Ordering::Relaxed), label, link))
     }
 
-    /// Forgets the connections to seeds: members have their own. They are connected to again when nobody else answers.
+    /// Replaces the seed links with idle ones, since members have their own connections. Seeds are reconnected only if
+    /// no member responds.
     fn renew_seeds(&self) {
         let seed = |address: &String| {
             let link =
@@ -123,9 +124,9 @@ impl Routes {
         *self.seeds.lock().unwrap_or_else(PoisonError::into_inner) = seeds;
     }
 
-    /// Takes a newly learnt cluster: connections to members that stay are kept.
+    /// Installs a new cluster view unless it is unchanged or outdated. Connections to remaining members are kept.
     pub(crate) async fn learn(&self, info: ClusterInfo) -> Result<Arc<ClusterView>, ClientError> {
-        // Rings of large clusters take milliseconds.
+        // Computing the rings of a large cluster takes milliseconds, so do it on a blocking thread.
         let known = self.table().map(|table| table.view.clone());
         let compute = move || match known {
             Some(known) => known.becoming(info),
@@ -147,7 +148,7 @@ impl Routes {
 
         let table = Table::new(view.clone(), self.zone.as_ref(), |name| {
             let addresses: Vec<String> = members.get(name).map(|address| (*address).clone()).into_iter().collect();
-            // Moves a link that exists.
+            // This also updates the address of an existing link.
             let link = self.pool.link(name, &addresses);
             let kept = before.as_ref().and_then(|before| before.named(name)).cloned();
             kept.unwrap_or_else(|| self.target(name.to_string(), link))
@@ -161,14 +162,14 @@ impl Routes {
         Ok(view)
     }
 
-    /// A node answered a request.
+    /// Records that a node responded to a request.
     pub(crate) fn heard(&self, target: &Target, now_us: u64) {
         if target.heard(now_us) {
             self.news.notify_waiters();
         }
     }
 
-    /// Prefers others to a node that let a request down, until it answers.
+    /// Marks a node as suspect and starts probing it. Other nodes are preferred until it responds.
     pub(crate) fn doubt(self: &Arc<Self>, target: &Arc<Target>) {
         let Some(pause) = target.doubt() else { return };
         self.meter.doubts.one();
@@ -183,7 +184,7 @@ impl Routes {
         });
     }
 
-    /// Asks a doubted node for nothing, again and again, until it answers or somebody else got an answer of it.
+    /// Probes a suspect node with backoff, until it responds to a probe or another request, or leaves the cluster.
     async fn probe(&self, target: &Arc<Target>, mut pause: Duration) {
         let mut rng = self.scope.rng("client-probe");
         for questions in 0_u32.. {
@@ -196,7 +197,7 @@ impl Routes {
             target.link.retry_now();
             let answer = target.link.request(PROBE_PATIENCE, encode_nothing).await;
 
-            // Whatever it says, it speaks.
+            // Any reply, even an error, shows that the node is alive.
             if answer.is_ok() {
                 if target.trust(self.now_us()) {
                     tracing::debug!(node = %target.label, "a node answers again");
@@ -209,7 +210,7 @@ impl Routes {
     }
 }
 
-/// Appends a request of no consequence, which every version of a node answers.
+/// Appends a no-op request that nodes of every version respond to.
 pub(crate) fn encode_nothing(frame: &mut BytesMut) {
     let nothing = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
     encode(&Traced::untraced(Request::Get(nothing)), frame);

@@ -1,4 +1,4 @@
-//! Reading all keys with a prefix.
+//! Prefix scans.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -17,27 +17,27 @@ use crate::types::Consistency;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Reply, Request, ScanCursor, ScanDone, ScanRequest};
 
-/// How to scan. The default follows the namespace.
+/// Options for a scan. Unset options default to the settings of the client or the namespace.
 #[derive(Debug, Clone, Default)]
 pub struct ScanOptions {
-    /// Replicas that must answer for each partition.
+    /// The number of replicas that must respond for each partition.
     pub r: Option<Consistency>,
-    /// Whether values are left out.
+    /// Whether to omit values.
     pub keys_only: bool,
-    /// Keys fetched at a time; as many as allowed when 0.
+    /// The maximum number of keys per page. 0 selects the largest allowed page.
     pub page: u32,
-    /// Time for one page with all its retries.
+    /// The timeout for each page, including retries.
     pub timeout: Option<Duration>,
 }
 
-/// A scan under way: a [`Stream`] of keys with what was found under each, or one by one with [`Scan::next`].
+/// A scan in progress. Consume its keys and values as a [`Stream`] or with [`Scan::next`].
 ///
-/// It goes on whatever becomes of the nodes it has asked, and of the ring: its place is a part of the hash space and a
-/// key, which no change of owners moves. Keys come in the order of partitions, which is the same in every scan, and
-/// sorted within each. A key that exists during the whole scan comes exactly once; one that is written meanwhile comes
-/// once or not at all.
+/// A scan survives node failures and rebalancing, because its cursor (a range of the hash space and a key) does not
+/// depend on ownership. Keys are returned in partition order, which is the same in every scan, and are sorted within
+/// each partition. A scan is not a snapshot: a key that exists throughout the scan is returned exactly once, and a key
+/// that is created or deleted during the scan is returned at most once.
 ///
-/// After an error it may be asked again, and goes on where it was.
+/// After an error, poll the scan again to continue from the same position.
 ///
 /// ```no_run
 /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -57,11 +57,11 @@ pub struct Scan {
     cursor: Option<ScanCursor>,
     started: bool,
     ready: VecDeque<(Bytes, Found)>,
-    /// The page that was asked for and has not come.
+    /// The page request in flight.
     asked: Option<Page>,
 }
 
-/// A page on its way. Unlike most boxed futures it may be shared between threads, and the scan with it.
+/// A pending page request. Unlike `BoxFuture`, this type is `Sync`, which keeps `Scan` `Sync`.
 type Page = ReusableBoxFuture<'static, Result<ScanDone, ClientError>>;
 
 impl Scan {
@@ -69,12 +69,12 @@ impl Scan {
         Self { client, prefix, options, cursor: None, started: false, ready: VecDeque::new(), asked: None }
     }
 
-    /// Keys that [`Scan::next`] returns without asking a node.
+    /// Returns the number of keys that [`Scan::next`] can return without sending a request.
     pub fn buffered(&self) -> usize {
         self.ready.len()
     }
 
-    /// The next key with what was found under it; `None` at the end. Cancel-safe: nothing is lost when it is dropped.
+    /// Returns the next key and its values, or `None` at the end of the scan. This method is cancel-safe.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -82,12 +82,12 @@ impl Scan {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await.transpose()
     }
 
-    /// The scan as a stream, which it is by itself.
+    /// Returns the scan as an opaque stream. `Scan` also implements `Stream` directly.
     pub fn into_stream(self) -> impl Stream<Item = Result<(Bytes, Found), ClientError>> + Send {
         self
     }
 
-    /// Asks for the next page.
+    /// Creates the request for the next page.
     fn ask_next_page(&self) -> Page {
         let page = u32::try_from(limits::SCAN_PAGE_MAX).unwrap_or(u32::MAX);
         let request = ScanRequest {

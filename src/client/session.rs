@@ -1,6 +1,5 @@
-//! A session: reads that never go back behind what it has read or written, and writes that replace exactly that,
-//! without the application carrying contexts. It remembers what it has seen of each key, and asks more replicas when
-//! one is behind.
+//! Sessions, which provide read-your-writes and monotonic reads without the application handling causal contexts. A
+//! session remembers the versions that it has seen of each key, and reads more replicas if a response is stale.
 
 mod reread;
 
@@ -17,17 +16,17 @@ use crate::client::{
 use crate::limits;
 use crate::version::Context;
 
-/// Reads and writes of one user or task, in the order it makes them. Made by [`Client::session`].
+/// A causally ordered sequence of reads and writes by one user or task. Created by [`Client::session`].
 ///
-/// A read returns whatever this session has read or written of the key before, or something later, even at R=1: an
-/// answer that is behind is asked for again, at each replica that this client reaches. A write replaces what the
-/// session has seen. Of at most [`limits::SESSION_KEYS_MAX`] keys this is remembered.
+/// A read returns the versions that this session has already read or written, or newer ones, even at R=1. If a response
+/// is stale, the session reads from each replica that the client can reach. A write replaces the versions that the
+/// session has seen. The session tracks the [`limits::SESSION_KEYS_MAX`] most recently used keys.
 ///
 /// If every owner responds and none has a version that the session has seen, the version is considered lost, and the
 /// session continues from the value that the owners have.
 #[derive(Debug)]
 pub struct Session {
-    /// Without the resolver, which comes after what several replicas say has been joined.
+    /// A client without the resolver, which must run only after the responses of several replicas are joined.
     client: Client,
     resolver: Option<Arc<dyn Resolve>>,
     seen: Mutex<Seen>,
@@ -36,17 +35,17 @@ pub struct Session {
 #[derive(Debug, Default)]
 struct Seen {
     keys: BTreeMap<Bytes, Known>,
-    /// Keys by when they were last used.
+    /// Keys ordered by last use, for LRU eviction.
     uses: BTreeMap<u64, Bytes>,
     clock: u64,
 }
 
-/// What a session knows of one key.
+/// The session's state for one key.
 #[derive(Debug, Default)]
 struct Known {
-    /// What each further read must have seen.
+    /// The versions that every later read must cover.
     min_context: Context,
-    /// What the next write carries.
+    /// The context to send with the next write.
     carry: CausalContext,
     used: u64,
 }
@@ -57,7 +56,7 @@ impl Session {
         Self { client: Client { resolver: None, ..client }, resolver, seen: Mutex::default() }
     }
 
-    /// Reads a key as [`Client::get`], never behind what the session has seen.
+    /// Reads a key like [`Client::get`], but never returns a state older than the session has seen.
     ///
     /// # Errors
     /// As [`Client::get`]; [`ClientError::Behind`] when a version that the session has seen is missing from the
@@ -66,7 +65,7 @@ impl Session {
         self.get_with(key, GetOptions::default()).await
     }
 
-    /// Reads a key as [`Client::get_with`], never behind what the session has seen.
+    /// Reads a key like [`Client::get_with`], but never returns a state older than the session has seen.
     ///
     /// # Errors
     /// As [`Session::get`].
@@ -95,7 +94,7 @@ impl Session {
         Ok(resolve::apply(self.resolver.as_deref(), &key, found))
     }
 
-    /// Writes a key as [`Client::set`], in place of whatever there is, and of all that the session has seen.
+    /// Overwrites a key like [`Client::set`], also replacing all versions that the session has seen.
     ///
     /// # Errors
     /// As [`Client::set`].
@@ -103,7 +102,7 @@ impl Session {
         self.set_with(key, value, SetOptions::default()).await
     }
 
-    /// Writes a key as [`Session::set`].
+    /// Like [`Session::set`], with options.
     ///
     /// # Errors
     /// As [`Client::set`].
@@ -116,7 +115,7 @@ impl Session {
         self.replace(key.into(), Some(value.into()), options).await
     }
 
-    /// Removes a key as [`Client::remove`], whatever it holds.
+    /// Removes all versions of a key, like [`Client::remove`].
     ///
     /// # Errors
     /// As [`Client::set`].
@@ -131,8 +130,7 @@ impl Session {
         Ok(written)
     }
 
-    /// Writes a key as [`Client::put`]; replaces what the session has seen, or what the options' context names if it
-    /// names anything.
+    /// Writes a key like [`Client::put`]. If `options.context` is empty, the session's context for the key is used.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -149,7 +147,7 @@ impl Session {
         Ok(written)
     }
 
-    /// Deletes a key as [`Client::delete`], under what the session has seen of it.
+    /// Deletes a key like [`Client::delete`]. If `options.context` is empty, the session's context for the key is used.
     ///
     /// # Errors
     /// As [`Client::delete`].
@@ -161,7 +159,7 @@ impl Session {
         Ok(written)
     }
 
-    /// The context that the next write of a key carries.
+    /// Returns the context that the session will send with its next write of the key.
     pub fn context(&self, key: &[u8]) -> CausalContext {
         self.lock().keys.get(key).map(|known| known.carry.clone()).unwrap_or_default()
     }
@@ -172,7 +170,7 @@ impl Session {
     }
 
     fn lock(&self) -> MutexGuard<'_, Seen> {
-        // Nothing in here can be left half done by a panic.
+        // Poisoning is harmless, because no panic can leave the state half updated.
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -184,7 +182,7 @@ impl Seen {
 
     fn read(&mut self, key: &Bytes, found: &Found) {
         let known = self.known(key);
-        // A read that began before a write of the same session ended must not make it forget that write.
+        // A read that overlapped a write of this session may not include the write. Keep the write's context then.
         let newer = found.context.0.context.includes(&known.min_context);
         known.min_context.merge(&found.context.0.context);
         if newer {
@@ -208,7 +206,7 @@ impl Seen {
         known.carry = written.context.clone();
     }
 
-    /// The entry of a key, used just now.
+    /// Returns the entry for a key and marks it as most recently used. Evicts the oldest entry if the map is full.
     fn known(&mut self, key: &Bytes) -> &mut Known {
         self.clock += 1;
         if let Some(known) = self.keys.get(key) {
@@ -253,7 +251,7 @@ mod tests {
         assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&seen.min_context(&key)));
         seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
         assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&seen.min_context(&key)));
-        // An old answer that comes late changes nothing.
+        // A delayed, stale response does not change the context.
         let carried = seen.keys[&key].carry.clone();
         seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
         assert_eq!(seen.keys[&key].carry, carried);

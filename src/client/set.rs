@@ -1,4 +1,4 @@
-//! Plain writes: a value takes the place of whatever its key holds, and a key that is removed is gone.
+//! Writes that overwrite or remove a key without needing a causal context.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::client::{Client, ClientError, PutOptions, Written};
 use crate::types::Consistency;
 
-/// How to write in place of what is there. The default follows the namespace.
+/// Options for overwriting a key. Unset options default to the settings of the client or the namespace.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -26,26 +26,26 @@ pub struct SetOptions {
 }
 
 impl SetOptions {
-    /// Life of the value from now on. By default as the namespace says.
+    /// Sets the TTL of the value, counted from the call. Defaults to the namespace's TTL.
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
         self.ttl = ttl.into();
         self
     }
 
-    /// Replicas that must have the value before the write is acknowledged. By default as many as the namespace says,
-    /// and at least as many as its reads ask.
+    /// Sets the number of replicas that must store the value before the write is acknowledged. Defaults to the client's
+    /// W if that is set, and otherwise to the larger of the namespace's W and R.
     pub fn w(mut self, w: impl Into<Option<Consistency>>) -> Self {
         self.w = w.into();
         self
     }
 
-    /// Whether other nodes may stand in for owners that do not answer. By default as the namespace says.
+    /// Sets whether fallback nodes may substitute for unresponsive owners. Defaults to the namespace's setting.
     pub fn sloppy(mut self, sloppy: impl Into<Option<bool>>) -> Self {
         self.sloppy = sloppy.into();
         self
     }
 
-    /// Time for the operation with all its retries. By default the client's.
+    /// Sets the timeout of the operation, including retries. Defaults to the client's timeout.
     pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         self.timeout = timeout.into();
         self
@@ -59,7 +59,7 @@ impl From<SetOptions> for PutOptions {
     }
 }
 
-/// One write of a batch, in place of whatever its key holds. A pair of key and value is one, too.
+/// One overwrite or removal in a batch. A `(key, value)` pair converts into this type.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct BatchSet {
@@ -69,17 +69,17 @@ pub struct BatchSet {
 }
 
 impl BatchSet {
-    /// Writes a key.
+    /// Creates an item that overwrites a key.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self { key: key.into(), value: Some(value.into()), ttl: None }
     }
 
-    /// Removes a key.
+    /// Creates an item that removes a key.
     pub fn remove(key: impl Into<Bytes>) -> Self {
         Self { key: key.into(), value: None, ttl: None }
     }
 
-    /// Life of the value from now on. By default as the options of the batch say.
+    /// Sets the TTL of the value, counted from the call. Defaults to the TTL in the batch's options.
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
         self.ttl = ttl.into();
         self
@@ -92,27 +92,27 @@ impl<K: Into<Bytes>, V: Into<Bytes>> From<(K, V)> for BatchSet {
     }
 }
 
-/// Plain writes.
+/// Overwriting and removing keys.
 impl Client {
-    /// Writes a key. The value takes the place of whatever there is: all that a quorum of the key's owners knows.
+    /// Overwrites a key. The value replaces all versions that a quorum of the key's owners holds.
     ///
     /// With a quorum write, which is the default, the write is linearizable, and concurrent writes leave one value. A
     /// sloppy quorum can leave siblings: see [`Found::value`](crate::client::Found::value).
     ///
     /// # Errors
-    /// [`ClientError`] says whether trying again can help and whether the write may have happened.
+    /// The [`ClientError`] indicates whether a retry may succeed and whether the write may have been applied.
     pub async fn set(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Written, ClientError> {
         self.set_with(key, value, SetOptions::default()).await
     }
 
-    /// Writes a key as [`Client::set`].
+    /// Like [`Client::set`], with options.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use std::time::Duration;
     /// use dynamomini::client::SetOptions;
     ///
-    /// // Gone after half an hour.
+    /// // Expires after 30 minutes.
     /// client.set_with("session:7", "alice", SetOptions::default().ttl(Duration::from_secs(1800))).await?;
     /// # Ok(())
     /// # }
@@ -129,7 +129,7 @@ impl Client {
         self.write(key.into(), Some(value.into()), true, options.into()).await
     }
 
-    /// Removes a key, whatever it holds; also when there is none.
+    /// Removes all versions of a key. Succeeds even if the key does not exist.
     ///
     /// # Errors
     /// As [`Client::set`].
@@ -137,8 +137,8 @@ impl Client {
         self.write(key.into(), None, true, PutOptions::default()).await
     }
 
-    /// Writes several keys as [`Client::set`], with as few requests as their limits allow. Each stands and fails alone,
-    /// with one outcome each, in order. Of several writes of one key the last counts.
+    /// Overwrites several keys like [`Client::set`], in as few requests as the size limits allow. Returns one result
+    /// per item, in order; items succeed or fail independently. If a key occurs more than once, its last item wins.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {

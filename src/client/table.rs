@@ -1,4 +1,4 @@
-//! Routes worked out once for each view of the cluster, so that a request finds its owners without a search.
+//! The routing table, precomputed for each cluster view so that finding a partition's owners needs no search.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,26 +7,26 @@ use crate::client::target::Target;
 use crate::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Zone};
 use crate::view::ClusterView;
 
-/// The nodes of one view, and the owners of each partition as places among them.
+/// The nodes of one cluster view, and the owners of each partition as indices into `targets`.
 #[derive(Debug)]
 pub(crate) struct Table {
     pub(crate) view: Arc<ClusterView>,
-    /// In the order of their identifiers.
+    /// The members, ordered by node ID.
     pub(crate) targets: Vec<Arc<Target>>,
-    /// Whether each is in the client's zone; all are when it has none.
+    /// Whether each member is in the client's zone. All entries are true if the client has no zone.
     pub(crate) near: Vec<bool>,
     places: Places,
 }
 
-/// Members and owners as places in the list of members, by identifier.
+/// Maps member names and partition owners to indices in the member list.
 #[derive(Debug)]
 struct Places {
     names: BTreeMap<NodeName, u16>,
-    /// By copies.
+    /// The owners for each replication factor.
     owners: BTreeMap<Copies, Owners>,
 }
 
-/// The owners of all partitions, in one list.
+/// The owners of all partitions in a flat list, `width` entries per partition.
 #[derive(Debug)]
 struct Owners {
     width: usize,
@@ -35,7 +35,7 @@ struct Owners {
 
 impl Places {
     fn new(view: &ClusterView) -> Self {
-        // There are fewer members than a u16 counts: see limits::MEMBERS_MAX.
+        // The indices fit in a `u16`: see `limits::MEMBERS_MAX`.
         let places: BTreeMap<NodeId, u16> = view.members().keys().copied().zip(0_u16..).collect();
         let names = view.members().values().map(|member| member.name.clone()).zip(0_u16..).collect();
 
@@ -49,7 +49,7 @@ impl Places {
         Self { names, owners }
     }
 
-    /// Of the partition with this place among all.
+    /// Returns the owners of the partition with index `at`.
     fn owners(&self, copies: Copies, at: usize) -> &[u16] {
         let Some(owners) = self.owners.get(&copies) else { return &[] };
         let start = at.saturating_mul(owners.width);
@@ -58,7 +58,7 @@ impl Places {
 }
 
 impl Table {
-    /// Works out the routes. `target` gives the target of a member, in the order of identifiers.
+    /// Builds the table. `target` is called for each member, in node ID order.
     pub(crate) fn new(view: Arc<ClusterView>, zone: Option<&Zone>, target: impl Fn(&NodeName) -> Arc<Target>) -> Self {
         let members = view.members();
         let targets = members.values().map(|member| target(&member.name)).collect();
@@ -67,13 +67,13 @@ impl Table {
         Self { view, targets, near, places }
     }
 
-    /// The places of a partition's owners, best first; none when there is no such namespace.
+    /// Returns the indices of a partition's owners in preference order, or an empty slice for an unknown namespace.
     pub(crate) fn owners(&self, namespace: &Namespace, partition: PartitionId) -> &[u16] {
         let Some(at) = self.view.partitions().place(partition) else { return &[] };
         self.view.copies(namespace).map_or(&[], |copies| self.places.owners(copies, at))
     }
 
-    /// The target of a member.
+    /// Returns the target of the member with this name.
     pub(crate) fn named(&self, name: &NodeName) -> Option<&Arc<Target>> {
         self.places.names.get(name).and_then(|at| self.targets.get(usize::from(*at)))
     }

@@ -1,4 +1,4 @@
-//! One node as a client sees it: its link, what it costs, and whether it answers.
+//! The client's state for one node: its link, load and responsiveness.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -7,30 +7,30 @@ use crate::client::choose::Standing;
 use crate::client::load::Load;
 use crate::net::link::{Link, LinkState};
 
-/// Pause before the first question whether a doubted node answers again; doubled with each doubt in a row.
+/// Delay before the first probe of a suspect node. It doubles each time the node becomes suspect in a row.
 const PROBE_PAUSE: Duration = Duration::from_millis(50);
-/// Longest such pause.
+/// Maximum delay between probes.
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Time between looks at the round trip, in milliseconds: to ask the connection takes a lock.
+/// How long the round-trip time is cached, in milliseconds. Reading it from the connection takes a lock.
 const TRIP_LOOK_MS: u64 = 1_000;
 
-/// A node to ask.
+/// A node that requests can be sent to.
 #[derive(Debug)]
 pub(crate) struct Target {
-    /// Tells targets apart.
+    /// An ID that is unique within the client.
     pub(crate) number: u64,
-    /// Its name, or the address of a seed whose name is not known yet.
+    /// The node's name, or its address if it is a seed.
     pub(crate) label: String,
     pub(crate) link: Link,
     pub(crate) load: Load,
-    /// The round trip in microseconds, and when it was looked at, in milliseconds of the client's clock.
+    /// The cached round-trip time. `trip_looked_ms` is when it was sampled, on the client's clock.
     trip_us: AtomicU64,
     trip_looked_ms: AtomicU64,
-    /// When it last answered anything, in microseconds of the client's clock.
+    /// The time of the node's last response, on the client's clock.
     heard_us: AtomicU64,
-    /// Whether it let a request down and has not answered since.
+    /// Whether the node is suspect: it failed to respond to a request and has not responded since.
     doubted: AtomicBool,
-    /// Doubts since a request was last answered in time.
+    /// The number of times the node became suspect since it last responded to a real request.
     doubts: AtomicU32,
 }
 
@@ -58,7 +58,7 @@ impl Target {
         }
     }
 
-    /// The round trip to it in microseconds, as it was at most a second ago; 0 until it was connected to.
+    /// Returns the round-trip time in microseconds, cached for a second, or 0 if the node was never connected.
     pub(crate) fn trip_us(&self, now_ms: u64) -> u64 {
         let known = self.trip_us.load(Ordering::Relaxed);
         if known > 0 && now_ms.saturating_sub(self.trip_looked_ms.load(Ordering::Relaxed)) < TRIP_LOOK_MS {
@@ -72,7 +72,7 @@ impl Target {
         trip
     }
 
-    /// Whether it answered something at or after this time, by the client's clock.
+    /// Returns whether the node has responded at or after time `us` on the client's clock.
     pub(crate) fn heard_since(&self, us: u64) -> bool {
         self.heard_us.load(Ordering::Relaxed) >= us
     }
@@ -81,23 +81,24 @@ impl Target {
         self.doubted.load(Ordering::Relaxed)
     }
 
-    /// It answered. Whether that ends a doubt.
+    /// Records a response to a request, and returns whether the node was suspect.
     pub(crate) fn heard(&self, now_us: u64) -> bool {
         self.heard_us.store(now_us, Ordering::Relaxed);
-        // Loads cost less than stores, and this is on every request's way.
+        // This runs for every request, so avoid the store when a load suffices.
         if self.doubts.load(Ordering::Relaxed) > 0 {
             self.doubts.store(0, Ordering::Relaxed);
         }
         self.is_doubted() && self.doubted.swap(false, Ordering::Relaxed)
     }
 
-    /// It answered a question of no consequence: it gets requests again, but the next doubt lasts longer.
+    /// Records a response to a probe, and returns whether the node was suspect. The node gets requests again, but its
+    /// probe backoff is not reset.
     pub(crate) fn trust(&self, now_us: u64) -> bool {
         self.heard_us.store(now_us, Ordering::Relaxed);
         self.doubted.swap(false, Ordering::Relaxed)
     }
 
-    /// It let a request down. The pause before it is to be asked whether it answers, unless that is under way.
+    /// Marks the node as suspect. Returns the delay before the first probe, or `None` if the node was already suspect.
     pub(crate) fn doubt(&self) -> Option<Duration> {
         if self.doubted.swap(true, Ordering::Relaxed) {
             return None;
@@ -106,7 +107,7 @@ impl Target {
         Some(Self::pause(doubts))
     }
 
-    /// The pause after so many vain questions.
+    /// Returns the probe delay after the given number of failures.
     pub(crate) fn pause(questions: u32) -> Duration {
         PROBE_PAUSE.saturating_mul(1 << questions.min(16)).min(PROBE_PAUSE_MAX)
     }

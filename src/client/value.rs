@@ -1,4 +1,4 @@
-//! What reads return and writes take: siblings, causal contexts, options.
+//! Results and options of reads and writes, including siblings and causal contexts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,24 +12,25 @@ use crate::types::{Condition, Consistency, Invalid};
 use crate::version::{Dot, Stamp};
 use crate::wire::rpc::{GetDone, KeyContext, PutDone, SiblingInfo};
 
-/// What a client has read of one key, to be carried into its next write of that key: the write then supersedes exactly
-/// what was read. It is opaque and has a text form for the command line and for storing.
+/// The versions of one key that a client has seen. A write that carries the context replaces exactly those versions.
+/// The context is opaque; use `Display` and `FromStr` to store it or pass it on the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct CausalContext(pub(crate) KeyContext);
 
 impl CausalContext {
-    /// Whether nothing was read: a write under it is concurrent with whatever is there.
+    /// Returns whether the context covers no version. A write with an empty context is concurrent with all existing
+    /// versions.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether what was read under this one includes all that was read under the other: a read whose context covers
-    /// that of an earlier read of the same key has not gone back behind it.
+    /// Returns whether this context includes every version in `other`. If the context of a read covers that of an
+    /// earlier read of the same key, the two reads are monotonic.
     pub fn covers(&self, other: &Self) -> bool {
         self.0.context.includes(&other.0.context)
     }
 
-    /// Adds what was read later of the same key.
+    /// Merges in the context of a later read of the same key.
     pub(crate) fn merge(&mut self, later: Self) {
         self.0.position = later.0.position;
         self.0.context.merge(&later.0.context);
@@ -57,13 +58,13 @@ impl FromStr for CausalContext {
 /// One of the concurrent values of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sibling {
-    /// The value; empty, whatever was written, where a scan or watch leaves values out.
+    /// The value. Always empty in a scan or watch with `keys_only` set.
     pub value: Bytes,
-    /// Milliseconds since the Unix epoch from which on it is gone.
+    /// The expiry time in milliseconds since the Unix epoch, if any.
     pub expires_at: Option<u64>,
-    /// The name of the write.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// When it was coordinated.
+    /// The timestamp that the coordinator assigned to the write.
     pub stamp: Stamp,
 }
 
@@ -73,17 +74,17 @@ impl From<SiblingInfo> for Sibling {
     }
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Found {
-    /// The concurrent values: none when the key does not exist, one in the common case.
+    /// The concurrent values. Usually there is one, and there are none if the key does not exist.
     pub siblings: Vec<Sibling>,
-    /// What was read, to be carried into the next write. A deleted key has one too.
+    /// The causal context to pass to the next write. A deleted key also has a context.
     pub context: CausalContext,
 }
 
 impl Found {
-    /// The value; none when the key does not exist.
+    /// Returns the value, or `None` if the key does not exist.
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -95,7 +96,7 @@ impl Found {
     /// ```
     ///
     /// # Errors
-    /// [`Several`] when there is more than one.
+    /// Returns [`Several`] if the key has more than one value.
     pub fn value(&self) -> Result<Option<Bytes>, Several> {
         match &self.siblings[..] {
             [] => Ok(None),
@@ -104,7 +105,8 @@ impl Found {
         }
     }
 
-    /// The value, when there is exactly one: none may mean that there are several. See [`Found::value`].
+    /// Returns the value if there is exactly one. Unlike [`Found::value`], this returns `None` both for a missing key
+    /// and for a key with several siblings.
     pub fn single(&self) -> Option<&Bytes> {
         match &self.siblings[..] {
             [one] => Some(&one.value),
@@ -112,7 +114,7 @@ impl Found {
         }
     }
 
-    /// Whether the key has a value.
+    /// Returns whether the key has at least one value.
     pub fn exists(&self) -> bool {
         !self.siblings.is_empty()
     }
@@ -125,26 +127,26 @@ impl From<GetDone> for Found {
     }
 }
 
-/// A key has several values where one was asked for: it was written at the same time by writers that did not know of
-/// each other. They are the [siblings](Found::siblings); a [resolver](crate::client::Client::with_resolver) makes one
-/// of them.
+/// The error returned when a single value was requested but concurrent writes left several. Inspect the
+/// [siblings](Found::siblings), or use a [resolver](crate::client::Client::with_resolver) to merge them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the key has {values} values, written at the same time: set it anew, or read it with a resolver")]
 #[non_exhaustive]
 pub struct Several {
-    /// How many there are.
+    /// The number of siblings.
     pub values: usize,
 }
 
-/// A write that was acknowledged.
+/// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// What the writer has seen now, its own write included. A write that met others which its writer had not seen may
-    /// be missing here: the next write under this context then becomes its sibling, until somebody reads all of them.
+    /// The causal context for the writer's next write, which normally covers this write. It may not if the key had
+    /// concurrent versions that the writer had not seen. A write with this context then becomes a sibling of this
+    /// write, until a client reads and replaces all siblings.
     pub context: CausalContext,
-    /// The name of the write.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// Replicas that had it when it was acknowledged.
+    /// The number of replicas that had stored the write when it was acknowledged.
     pub acks: u8,
 }
 
@@ -154,53 +156,55 @@ impl From<PutDone> for Written {
     }
 }
 
-/// How to write beside what is there, or in place of what was read. The default follows the namespace.
+/// Options for a write with a causal context or a condition. Unset options default to the settings of the client or the
+/// namespace.
 #[derive(Debug, Clone, Default)]
 pub struct PutOptions {
-    /// What was read before.
+    /// The context of an earlier read or write. The write replaces the versions that the context covers.
     pub context: CausalContext,
-    /// Life of the value from now on.
+    /// The TTL of the value, counted from the call.
     pub ttl: Option<Duration>,
-    /// What must hold of the key for the write to happen; otherwise it fails with [`ClientError::Condition`]. Such a
-    /// write needs a majority of the key's owners, whatever W is, and no stand-in counts.
+    /// A precondition. If it does not hold, the write fails with [`ClientError::Condition`]. A conditional write needs
+    /// a majority of the key's owners regardless of W, and fallback nodes do not count.
     ///
     /// [`ClientError::Condition`]: crate::client::ClientError::Condition
     pub condition: Option<Condition>,
-    /// Replicas that must have it before it is acknowledged.
+    /// The number of replicas that must store the write before it is acknowledged.
     pub w: Option<Consistency>,
-    /// Whether stand-ins may count.
+    /// Whether fallback nodes may count towards W.
     pub sloppy: Option<bool>,
-    /// Time for the operation with all its retries.
+    /// The timeout of the operation, including retries.
     pub timeout: Option<Duration>,
 }
 
 impl PutOptions {
-    /// A write that supersedes what was read.
+    /// Returns options for a write that replaces the versions covered by `context`.
     pub fn after(context: &CausalContext) -> Self {
         Self { context: context.clone(), ..Self::default() }
     }
 
-    /// A write that happens only if the key has no value.
+    /// Returns options for a write that succeeds only if the key has no value.
     pub fn if_absent() -> Self {
         Self { condition: Some(Condition::IfAbsent), ..Self::default() }
     }
 
-    /// A write that supersedes what was read, and happens only if nothing was written since.
+    /// Returns options for a write that replaces the versions covered by `context`, and succeeds only if the key has
+    /// not been written since.
     pub fn if_current(context: &CausalContext) -> Self {
         Self { condition: Some(Condition::IfCurrent), ..Self::after(context) }
     }
 }
 
-/// How to read. The default follows the namespace.
+/// Options for a read. Unset options default to the settings of the client or the namespace.
 #[derive(Debug, Clone, Default)]
 pub struct GetOptions {
-    /// Replicas that must answer.
+    /// The number of replicas that must respond.
     pub r: Option<Consistency>,
-    /// Time for the operation with all its retries.
+    /// The timeout of the operation, including retries.
     pub timeout: Option<Duration>,
-    /// Whether the read is linearizable: it returns only a value that no later read can precede, even if a write failed
-    /// halfway. This needs R to be a majority of the owners, as it is by default, and takes longer than a plain read only
-    /// if the replicas differ. With a lower R, the replicas that were read are merely repaired before the read returns.
+    /// Whether the read is linearizable: no later read returns an older value, even if a write failed halfway. This
+    /// needs R to be a majority of the owners, as it is by default, and takes longer than a plain read only if the
+    /// replicas differ. With a lower R, the replicas that were read are merely repaired before the read returns.
     pub strict: bool,
 }
 

@@ -1,6 +1,6 @@
-//! Hearing of changes: the cluster's description, pushed by one node at a time, and news of members for applications.
+//! Keeps the cluster view up to date by long-polling one node at a time, and reports membership events to applications.
 //!
-//! What a member is said to be comes from nodes; whether it answers is this client's own experience.
+//! Membership data comes from the nodes, whereas responsiveness is the client's own observation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::types::{ClusterName, NodeName};
 use crate::wire::blob;
 use crate::wire::rpc::{MemberInfo, Reply, Request, Traced};
 
-/// Pause before the first question, so that a client that lives briefly asks none, and after one that failed.
+/// Initial backoff after a failed poll. The first poll is also delayed, so that short-lived clients never poll.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longest pause after questions that failed.
+/// Maximum backoff after failed polls.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// How much later than it was told to a node may answer.
+/// Time allowed for a response beyond the long-poll duration.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Keeps the routes up to date until the scope is told to stop.
+/// Keeps the routes up to date until the scope stops.
 pub(crate) async fn follow(routes: Arc<Routes>, cluster: Option<ClusterName>, scope: Env) {
     scope.until_stopped(follow_forever(&routes, cluster.as_ref(), &scope)).await;
 }
@@ -48,7 +48,7 @@ async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &
             () = doubted(routes, &node) => None,
         };
 
-        // A node that says at once that nothing is new is shutting down, or has no room.
+        // A node that immediately reports no change is shutting down or at capacity, so back off and choose again.
         if news.is_some_and(|changed| changed || asked.elapsed() > PAUSE) {
             current = Some(node);
             backoff.reset();
@@ -58,7 +58,8 @@ async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &
     }
 }
 
-/// Asks a node for another cluster than the one that is known. Whether there was one; `None` when it did not answer.
+/// Long-polls a node for a new cluster view. Returns whether the view changed, or `None` if the poll failed or returned
+/// an unusable view.
 async fn ask_for_news(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
     let (known, version) = {
         let view = &routes.table()?.view;
@@ -80,7 +81,8 @@ async fn ask_for_news(routes: &Routes, cluster: Option<&ClusterName>, node: &Tar
     }
 
     if info.layout.version < version {
-        // What is known is later; asked again, that node would answer at once.
+        // The node's view is older than the client's. Treat that as a failure, because another poll would return
+        // immediately.
         return None;
     }
 
@@ -104,23 +106,23 @@ async fn doubted(routes: &Routes, node: &Target) {
     }
 }
 
-/// What became of a member.
+/// A change in a member's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberEvent {
-    /// It is a member now.
+    /// The node joined the cluster.
     Joined(NodeName),
-    /// It is no member any more.
+    /// The node is no longer a member.
     Left(NodeName),
-    /// Its address, zone or weight is another.
+    /// The node's address, zone or weight changed.
     Changed(NodeName),
-    /// It let a request of this client down; others are asked instead.
+    /// The node failed to respond to this client, which now prefers other nodes.
     Silent(NodeName),
-    /// It answers this client again.
+    /// The node responds to this client again.
     Answers(NodeName),
 }
 
-/// News of the members, from [`Client::member_events`]. What changes twice between two calls may show once or not at
-/// all: it holds the last state, never a queue that could grow.
+/// A subscription to membership events, created by [`Client::member_events`]. Events are computed by comparing states,
+/// so memory use is bounded, but two changes between calls may produce one event or none.
 #[derive(Debug)]
 pub struct MemberEvents {
     client: Client,
@@ -134,14 +136,14 @@ impl MemberEvents {
         Self { client, known, ready: VecDeque::new() }
     }
 
-    /// The next event since this was made; `None` once the client is closed. Cancel-safe.
+    /// Returns the next event, or `None` once the client is closed. This method is cancel-safe.
     pub async fn next(&mut self) -> Option<MemberEvent> {
         let routes = self.client.routes().clone();
         let scope = self.client.inner.scope.clone();
 
         loop {
             let mut news = std::pin::pin!(routes.news.notified());
-            // From here on no change is missed.
+            // Register for notifications before reading the state, so that no change is missed.
             news.as_mut().enable();
             if let Some(event) = self.ready.pop_front() {
                 return Some(event);
@@ -161,7 +163,7 @@ impl MemberEvents {
     }
 }
 
-/// The members, and which of them are doubted.
+/// Returns the current members, each with whether it is suspect.
 fn now(client: &Client) -> BTreeMap<NodeName, (MemberInfo, bool)> {
     let Some(table) = client.routes().table() else { return BTreeMap::new() };
     let doubted = |name| table.named(name).is_some_and(|target| target.is_doubted());

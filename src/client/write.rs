@@ -1,5 +1,5 @@
-//! Writes of one key and of several: each is checked, gets the name by which nodes know it in every attempt, and goes
-//! as a batch.
+//! Single-key and multi-key writes. Each write is validated, assigned a request ID that stays the same across retries,
+//! and sent as part of a batch.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -21,15 +21,15 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, PutItem};
 
 impl Client {
-    /// Writes a key beside what it holds, but for what the options' context has seen: that is replaced. To write in
-    /// place of whatever there is, see [`Client::set`].
+    /// Writes a value that replaces the versions covered by `options.context`. Other versions remain as siblings,
+    /// unless the namespace is `last-write-wins`. To overwrite a key, use [`Client::set`].
     ///
     /// ```no_run
     /// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use std::time::Duration;
     /// use dynamomini::client::{ErrorKind, PutOptions};
     ///
-    /// // A lock that ends by itself: of those who try, one gets it.
+    /// // A lock with a TTL. At most one of several concurrent callers acquires it.
     /// let lock = PutOptions { ttl: Some(Duration::from_secs(30)), ..PutOptions::if_absent() };
     /// match client.put("lock:7", "worker 3", lock).await {
     ///     Ok(_) => println!("it is ours"),
@@ -37,7 +37,7 @@ impl Client {
     ///     Err(error) => return Err(error.into()),
     /// }
     ///
-    /// // Counts up, unless somebody else has meanwhile.
+    /// // Increment a counter, unless it was written after the read.
     /// let found = client.get("visits").await?;
     /// let visits = found.value()?.map_or(Ok(0), |text| String::from_utf8_lossy(&text).parse::<u64>())?;
     /// client.put("visits", (visits + 1).to_string(), PutOptions::if_current(&found.context)).await?;
@@ -46,7 +46,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError`] says whether trying again can help and whether the write may have happened.
+    /// The [`ClientError`] indicates whether a retry may succeed and whether the write may have been applied.
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -56,7 +56,8 @@ impl Client {
         self.write(key.into(), Some(value.into()), false, options).await
     }
 
-    /// Deletes a key: what the context has seen, or, with an empty context, all that a quorum of its owners knows.
+    /// Deletes the versions of a key that `options.context` covers. Without a context or a condition, deletes all
+    /// versions, like `remove`.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -65,7 +66,8 @@ impl Client {
         self.write(key.into(), None, deletes_all, options).await
     }
 
-    /// Writes a key, in place of all that a quorum of its owners knows if it `replaces`.
+    /// Writes a key, or deletes it if `value` is `None`. If `replaces` is set, the write overwrites all versions that a
+    /// quorum of the key's owners holds.
     pub(super) async fn write(
         &self,
         key: Bytes,
@@ -74,15 +76,15 @@ impl Client {
         options: PutOptions,
     ) -> Result<Written, ClientError> {
         let PutOptions { mut context, ttl, condition, w, sloppy, timeout } = options;
-        // Known to be refused, it need not be sent.
+        // Validate locally, to avoid sending a request that the node would reject.
         rpc::check_key(&key)?;
         rpc::check_value(value.as_ref().map_or(0, Bytes::len))?;
 
         let deadline = self.deadline(timeout);
         let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
         let send = async |context: CausalContext, replaces: bool| {
-            // A coordinator that took the write before knows what is replaced, and which write is the last one is
-            // better told by one clock than by several: such writes of one key should meet at one node.
+            // Send overwrites of a key to the same coordinator. The coordinator of the previous write already knows the
+            // versions to replace, and one clock orders writes more reliably than several.
             let meets = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
             let pick = if meets { Pick::Same } else { Pick::First };
 
@@ -102,21 +104,22 @@ impl Client {
             }
         }
 
-        // They cannot replace by themselves: the write names what it replaces.
+        // Protocol 1 nodes have no overwrite request. Read the key, then write with the resulting context.
         let left = deadline.saturating_duration_since(Instant::now());
         let read = GetOptions { timeout: Some(left), ..GetOptions::default() };
         context.merge(self.get_with(key.clone(), read).await?.context);
         send(context, false).await
     }
 
-    /// Writes several keys, in as few requests to the owners concerned as their limits allow; each stands and fails
-    /// alone, one outcome each, in order. The options' context and ttl are not used: each item has its own.
+    /// Writes several keys, grouped by owner into as few requests as the size limits allow. Returns one result per
+    /// item, in order; items succeed or fail independently. Each item has its own context, TTL and condition, and those
+    /// in `options` are ignored.
     pub async fn multi_put(&self, puts: Vec<BatchPut>, options: PutOptions) -> Vec<Result<Written, ClientError>> {
         let PutOptions { w, sloppy, timeout, .. } = options;
         self.write_all(&puts, BTreeMap::new(), false, w, sloppy, self.deadline(timeout)).await.into_values().collect()
     }
 
-    /// Writes several keys as [`Client::multi_set`].
+    /// Like [`Client::multi_set`], with options.
     pub async fn multi_set_with<S: Into<BatchSet>>(
         &self,
         sets: impl IntoIterator<Item = S>,
@@ -125,7 +128,8 @@ impl Client {
         let SetOptions { ttl, w, sloppy, timeout } = options;
         let deadline = self.deadline(timeout);
 
-        // Requests for one node are under way together, so that only one of them may name a key.
+        // Requests run concurrently, so duplicate keys would race. Keep only the last write of each key; `places` maps
+        // each input to its entry in `puts`.
         let mut puts = Vec::new();
         let mut places = Vec::new();
         let mut known: BTreeMap<Bytes, usize> = BTreeMap::new();
@@ -151,7 +155,7 @@ impl Client {
         }
 
         if outcomes.len() < puts.len() {
-            // Old nodes cannot replace by themselves: the writes name what they replace.
+            // Protocol 1 nodes have no overwrite request. Read the keys, then write with the resulting contexts.
             let left: Vec<usize> = (0..puts.len()).filter(|at| !outcomes.contains_key(at)).collect();
             let keys: Vec<Bytes> = left.iter().map(|at| puts[*at].key.clone()).collect();
             let time_left = deadline.saturating_duration_since(Instant::now());
@@ -168,7 +172,7 @@ impl Client {
         places.into_iter().map(|place| outcomes[&place].clone()).collect()
     }
 
-    /// Writes those that have no outcome yet; then each has one.
+    /// Writes the items that have no entry in `outcomes` yet, and returns the outcomes of all items by index.
     async fn write_all(
         &self,
         puts: &[BatchPut],

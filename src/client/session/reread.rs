@@ -46,7 +46,7 @@ pub(super) async fn reread(
     let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
     let owners = owners(client, key);
     let mut answers: FuturesUnordered<_> = match &owners[..] {
-        // It goes through one node, or nothing is known of the cluster.
+        // The client is pinned to one node or does not know the owners, so raise R instead.
         [] => [Consistency::Quorum, Consistency::All]
             .map(|r| read_from(client, key, None, gets(r), deadline))
             .into_iter()
@@ -83,7 +83,7 @@ pub(super) async fn reread(
     if joined.context.0.context.includes(min_context) { Reread::CaughtUp(joined) } else { Reread::VersionLost(joined) }
 }
 
-/// The owners of a key, where this client may choose among them.
+/// Returns the owners of a key, or an empty list if the client is pinned or does not know them.
 fn owners(client: &Client, key: &[u8]) -> Vec<NodeName> {
     let Some(table) = client.routes().table().filter(|_| client.inner.pinned.is_none()) else { return Vec::new() };
     let (_, partition) = table.view.place(&client.namespace, key);
@@ -92,7 +92,7 @@ fn owners(client: &Client, key: &[u8]) -> Vec<NodeName> {
     owners.iter().map(|owner| table.view.name_of(*owner)).collect()
 }
 
-/// One read, by this owner if one is named.
+/// Reads a key without retrying any node, through `owner` if one is given.
 async fn read_from(
     client: &Client,
     key: &Bytes,
@@ -109,9 +109,11 @@ async fn read_from(
     each.finish(result).pop().unwrap_or_else(|| Err(crate::client::call::unexpected()))
 }
 
-/// What two answers say together: a value stays when both have it, or when the one that lacks it has not seen it.
+/// Joins two read results. A sibling survives if both results contain it, or if the result that lacks it has not seen
+/// it.
 fn join(one: Found, other: Found, last_wins: bool) -> Found {
-    // A write that was coordinated twice has two names, which only its request joins.
+    // A write that was coordinated twice has two dots, which only its request ID links. If one result knows all request
+    // IDs of the other, the other's siblings are duplicates or superseded, and are ignored.
     let knows = |one: &Found, other: &Found| {
         let (one, other) = (&one.context.0.wrote, &other.context.0.wrote);
         !other.is_empty() && other.iter().all(|write| one.contains(write))
@@ -153,7 +155,7 @@ mod tests {
         Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter }
     }
 
-    /// Values by the node that named them, all that was seen, and the writes it was seen by.
+    /// Builds a read result from the siblings' `(node, counter)` dots, further covered dots, and request IDs.
     fn found(values: &[(u64, u64)], seen: &[(u64, u64)], wrote: &[u64]) -> Found {
         let mut context = Context::new();
         values.iter().chain(seen).for_each(|(node, counter)| context.add(dot(*node, *counter)));
