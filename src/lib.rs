@@ -1,5 +1,5 @@
-//! DynamoMini is a leaderless, replicated key-value store in the Dynamo family. This is its client library: feature
-//! `client`, which brings no server, no storage engine and no command line.
+//! DynamoMini is a leaderless, replicated key-value store in the Dynamo family. These pages document its client
+//! library. The `client` feature builds the library without the server, the storage engines or the command line.
 //!
 //! ```no_run
 //! use dynamomini::client::{Client, PutOptions};
@@ -10,7 +10,7 @@
 //!
 //! client.set("cart:7", "2 apples").await?;
 //!
-//! // With the context of the read, this write replaces what was read, and nothing that others write meanwhile.
+//! // This write replaces the versions that were read. Concurrent writes remain as siblings.
 //! let found = client.get("cart:7").await?;
 //! client.put("cart:7", "3 apples", PutOptions::after(&found.context)).await?;
 //! client.close().await;
@@ -18,19 +18,20 @@
 //! # }
 //! ```
 //!
-//! | to | there is |
+//! | Task | API |
 //! |---|---|
-//! | write, read, delete and list keys | [`Client`](client::Client), and its `multi_set` and `multi_get` for many at once |
-//! | connect without a file | [`Client::builder`](client::Client::builder) |
-//! | write only if nobody else did | [`PutOptions::if_absent`](client::PutOptions::if_absent), [`if_current`](client::PutOptions::if_current) |
-//! | read your own writes, whichever node answers | [`Session`](client::Session) |
-//! | settle concurrent writes | [`Resolve`](client::Resolve), with [`UnionOfSets`](client::UnionOfSets) and others ready-made |
-//! | know whether to try again | [`ClientError`](client::ClientError) |
-//! | see what the client does | [`Client::metrics`](client::Client::metrics), and [spans](client#watching-it) of `tracing` |
-//! | watch and administer the cluster | what [`cluster`] has, by functions of [`Client`](client::Client) |
+//! | Write, read, delete and scan keys | [`Client`](client::Client), or its batch methods `multi_set` and `multi_get` |
+//! | Connect without a configuration file | [`Client::builder`](client::Client::builder) |
+//! | Write only if the key is absent | [`PutOptions::if_absent`](client::PutOptions::if_absent) |
+//! | Write only if the key is unchanged | [`PutOptions::if_current`](client::PutOptions::if_current) |
+//! | Read your own writes on any node | [`Session`](client::Session) |
+//! | Merge siblings | [`Resolve`](client::Resolve), or a built-in such as [`UnionOfSets`](client::UnionOfSets) |
+//! | Decide whether to retry | [`ClientError`](client::ClientError) |
+//! | Monitor the client | [`Client::metrics`](client::Client::metrics), and `tracing` [spans](client#watching-it) |
+//! | Inspect and administer the cluster | [`Client`](client::Client) methods and the types in [`cluster`] |
 //!
-//! What these pages show works in all later versions. Other modules can be reached, but belong to the store, and change
-//! with it.
+//! The API documented here stays compatible in later releases. Modules that are public but undocumented are internal
+//! and may change in any release.
 
 #[doc(hidden)]
 pub mod limits;
@@ -77,7 +78,7 @@ pub mod plan;
 #[doc(hidden)]
 pub mod env;
 
-/// What a program connects with: its certificate, and settings of connections.
+/// The client's TLS certificates and connection settings.
 #[cfg(feature = "client")]
 pub mod net;
 #[cfg(feature = "server")]
@@ -134,7 +135,7 @@ pub mod resp;
 #[doc(hidden)]
 pub mod cli;
 
-/// What a [`Client`](client::Client) tells about a cluster, and the orders that it gives to one.
+/// Types for inspecting and administering a cluster through a [`Client`](client::Client).
 #[cfg(feature = "client")]
 pub mod cluster {
     #[doc(inline)]
@@ -163,7 +164,7 @@ pub mod cluster {
     pub use crate::wire::tasks::{Task, TaskKind, TaskOrder, TaskState, TasksReport};
 }
 
-/// The examples in the manual, which are compiled with the documentation's tests.
+/// Compiles the examples in the client manual as doctests.
 #[cfg(all(doctest, feature = "client"))]
 #[doc = include_str!("../docs/client.md")]
 struct Manual;

@@ -1,6 +1,6 @@
-//! The small nouns that everything speaks of: nodes, namespaces, partitions, quorums, policies.
+//! Basic types shared by all layers: nodes, namespaces, partitions, consistency levels and policies.
 //!
-//! Each is checked when it is built and cannot be wrong afterwards. Nothing here does I/O.
+//! Names and partition counts are validated on construction. This module performs no I/O.
 
 mod partition;
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::limits;
 
-/// Why a name or number was refused; the text says what is allowed.
+/// The error for an invalid name or number. Its message states which values are allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {given:?} is not valid: {allowed}")]
 pub struct Invalid {
@@ -27,16 +27,16 @@ pub struct Invalid {
 }
 
 impl Invalid {
-    /// Describes a refused value.
+    /// Creates an error from the kind of value, the rejected input and a description of the allowed values.
     pub fn new(what: &'static str, given: impl Into<String>, allowed: impl Into<String>) -> Self {
         Self { what, given: given.into(), allowed: allowed.into() }
     }
 }
 
-/// Reads a span of time: a whole number with a unit of ms, s, m, h, d or w.
+/// Parses a duration: an integer followed by one of the units ms, s, m, h, d or w.
 ///
 /// # Errors
-/// When the unit is missing or unknown, or the number is not whole or too large.
+/// Fails if the unit is missing or unknown, or if the number is not an integer or is too large.
 pub(crate) fn parse_span(text: &str) -> Result<Duration, Invalid> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
@@ -56,7 +56,7 @@ pub(crate) fn parse_span(text: &str) -> Result<Duration, Invalid> {
     })
 }
 
-/// Defines a checked, cheaply cloned name.
+/// Defines a validated name type that is cheap to clone.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident, $allowed:expr) => {
         $(#[$doc])*
@@ -65,10 +65,10 @@ macro_rules! name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Checks and takes the text.
+            /// Validates `text` and creates a name from it.
             ///
             /// # Errors
-            /// [`Invalid`] says what is allowed.
+            /// Returns [`Invalid`] if `text` is not a valid name.
             pub fn new(text: impl AsRef<str>) -> Result<Self, Invalid> {
                 let text = text.as_ref();
                 if $check(text) {
@@ -78,7 +78,7 @@ macro_rules! name {
                 }
             }
 
-            /// The text.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -137,22 +137,22 @@ name!(
     "1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-'"
 );
 name!(
-    /// The name of a namespace, which carries N, R, W, conflict policy and expiry of its keys.
+    /// The name of a namespace. A namespace sets N, R, W, the conflict policy and the default TTL of its keys.
     Namespace,
     "namespace",
     is_namespace,
     "1 to 64 of a-z, 0-9, '-' and '_'"
 );
 name!(
-    /// The failure zone of a node (rack, hall, region): replicas are spread over zones.
+    /// The failure zone of a node, such as a rack, data center or region. Replicas are spread across zones.
     Zone,
     "zone",
     is_zone,
     "1 to 64 of a-z, 0-9, '-' and '_'"
 );
 name!(
-    /// The name of a cluster, fixed at its creation: nodes and clients of another cluster are refused, and the
-    /// hash space is keyed by it.
+    /// The name of a cluster, fixed at its creation. Nodes and clients of another cluster are rejected, and the name
+    /// seeds the hash that places keys.
     ClusterName,
     "cluster name",
     is_cluster_name,
@@ -160,7 +160,7 @@ name!(
 );
 
 impl Namespace {
-    /// The name of the namespace that is used where none is given.
+    /// The name of the default namespace.
     pub const DEFAULT: &'static str = "default";
 }
 
@@ -170,7 +170,7 @@ impl Default for Namespace {
     }
 }
 
-/// A node, as the machinery knows it: the hash of its name (see [`crate::hash::ClusterHash::node_id`]).
+/// The internal ID of a node: the hash of its name (see [`crate::hash::ClusterHash::node_id`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -187,8 +187,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The life of a node's storage: it changes whenever the storage may have lost writes, so that no dot is ever
-/// issued twice.
+/// The generation of a node's store. It changes whenever the store may have lost writes, so that no dot is ever issued
+/// twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
@@ -199,14 +199,14 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The number of one request of a client, drawn by it and carried to every node that takes part, so that their logs can
-/// be laid side by side. It decides nothing.
+/// The ID that a client assigns to a request. It is passed to every node involved so that their logs can be correlated,
+/// and has no effect on the result.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TraceId(pub u64);
 
 impl TraceId {
-    /// Of work in the background: no client waits for what is asked under it.
+    /// The trace ID of background work, which no client is waiting for.
     pub const NONE: Self = Self(0);
 }
 
@@ -216,14 +216,14 @@ impl fmt::Display for TraceId {
     }
 }
 
-/// As in logs: programs that end with an error print it so.
+/// Uses the same hexadecimal form as the logs, because a `main` that returns an error prints it with `Debug`.
 impl fmt::Debug for TraceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TraceId({self})")
     }
 }
 
-/// How many replicas must take part in one read or write.
+/// The number of replicas that must take part in a read or write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Consistency {
     /// One replica.
@@ -232,15 +232,15 @@ pub enum Consistency {
     Quorum,
     /// All N replicas.
     All,
-    /// Exactly this many.
+    /// An explicit number of replicas.
     Count(u8),
 }
 
 impl Consistency {
-    /// The number of replicas out of `n`.
+    /// Returns the number of replicas required out of `n`.
     ///
     /// # Errors
-    /// When a count is zero or above `n`.
+    /// Fails if an explicit count is zero or greater than `n`.
     pub fn needed(self, n: u8) -> Result<u8, Invalid> {
         match self {
             Self::One => Ok(1),
@@ -253,7 +253,7 @@ impl Consistency {
         }
     }
 
-    /// The same, with a count lowered to `n` where it is above.
+    /// Returns this level with an explicit count capped at `n`.
     #[must_use]
     pub fn within(self, n: u8) -> Self {
         if let Self::Count(count) = self { Self::Count(count.min(n)) } else { self }
@@ -290,24 +290,24 @@ impl fmt::Display for Consistency {
     }
 }
 
-/// What must hold of a key for a write of it to happen. Writes with conditions exclude each other; writes without one
-/// are not held up by them.
+/// The precondition of a conditional write. Conditional writes of a key are linearizable, and need a majority of the
+/// key's owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The key has no value.
     IfAbsent,
-    /// Nothing was written to the key that the write's context has not seen.
+    /// The key has no write that the request's causal context does not cover.
     IfCurrent,
 }
 
-/// What becomes of concurrent writes to one key.
+/// The handling of concurrent writes to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConflictPolicy {
-    /// All are kept as siblings; a put supersedes just what its causal context has seen.
+    /// Concurrent writes are kept as siblings. A put replaces only the versions that its causal context covers.
     #[default]
     Siblings,
-    /// The one with the latest hybrid logical stamp is read; a put supersedes what those have that acknowledge it.
+    /// Reads return the write with the latest hybrid logical timestamp, and every put overwrites the key.
     LastWriteWins,
 }
 
@@ -331,23 +331,23 @@ impl fmt::Display for ConflictPolicy {
     }
 }
 
-/// How many copies there are of each key of a namespace, by the placement in force and by the next. The two differ only
-/// while the number is being changed. Namespaces of which both are equal have the same owners, now and next.
+/// The replication factor of a namespace in the current and the next placement. The two differ only while the factor is
+/// being changed. Namespaces with equal `Copies` have the same owners in both placements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Copies {
-    /// By the placement in force.
+    /// The replication factor in the current placement.
     pub now: u8,
-    /// By the next one.
+    /// The replication factor in the next placement.
     pub next: u8,
 }
 
 impl Copies {
-    /// A number that stays as it is.
+    /// Returns the value for a replication factor that is not changing.
     pub fn settled(n: u8) -> Self {
         Self { now: n, next: n }
     }
 
-    /// Whether the number is being changed.
+    /// Returns whether the replication factor is being changed.
     pub fn is_changing(self) -> bool {
         self.now != self.next
     }
@@ -362,34 +362,34 @@ impl fmt::Display for Copies {
     }
 }
 
-/// How the keys of one namespace are kept.
+/// The replication, conflict and expiry settings of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespacePolicy {
-    /// Copies of each key.
+    /// The replication factor: the number of copies of each key.
     pub n: u8,
-    /// Replicas that answer a read unless the request says otherwise.
+    /// The default number of replicas that must respond to a read.
     pub r: Consistency,
-    /// Replicas that hold a write before it is acknowledged, unless the request says otherwise.
+    /// The default number of replicas that must store a write before it is acknowledged.
     pub w: Consistency,
-    /// What becomes of concurrent writes.
+    /// The handling of concurrent writes.
     pub conflict: ConflictPolicy,
-    /// Expiry of a put that names none.
+    /// The TTL of writes that do not set their own.
     pub ttl: Option<Duration>,
-    /// Whether a healthy node outside the preference list stands in for an owner that does not answer.
+    /// Whether a healthy node outside the preference list may act as a fallback for an unresponsive owner.
     pub sloppy: bool,
 }
 
 impl NamespacePolicy {
-    /// The same with another number of copies. R and W as numbers are no more than that.
+    /// Returns this policy with the replication factor `n`. Explicit counts for R and W are capped at `n`.
     #[must_use]
     pub fn with_copies(&self, n: u8) -> Self {
         Self { n, r: self.r.within(n), w: self.w.within(n), ..self.clone() }
     }
 
-    /// Checks the numbers against each other.
+    /// Validates N, R and W.
     ///
     /// # Errors
-    /// When N is out of bounds, or R or W are above N.
+    /// Fails if N is out of range, or if R or W is zero or greater than N.
     pub fn check(&self) -> Result<(), Invalid> {
         if self.n == 0 || usize::from(self.n) > limits::REPLICAS_MAX {
             return Err(Invalid::new("n", self.n.to_string(), format!("1 to {}", limits::REPLICAS_MAX)));

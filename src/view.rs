@@ -1,7 +1,7 @@
-//! The cluster as one immutable value: members, namespaces, and the ring of each replica count in use.
+//! An immutable snapshot of the cluster: its members, its namespaces, and a ring for each replication factor in use.
 //!
-//! Nodes and clients compute it from the same [`ClusterInfo`], so they route alike. It says who owns what, never who is
-//! alive.
+//! Nodes and clients compute the view from the same [`ClusterInfo`], so they route identically. A view describes
+//! ownership only, not liveness.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -13,40 +13,40 @@ use crate::ring::{Counts, Ring, RingError, RingMember};
 use crate::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
-/// Why a cluster's description makes no cluster.
+/// The error for an inconsistent cluster description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ViewError {
-    /// Two members have one name, or names with the same hash.
+    /// Two members have the same name, or names with the same hash.
     #[error("members {0} and {1} are the same node or have the same identifier: rename one")]
     SameNode(NodeName, NodeName),
-    /// The members make no ring.
+    /// No ring can be built from the members.
     #[error(transparent)]
     Ring(#[from] RingError),
-    /// A namespace's numbers do not fit.
+    /// A namespace has an invalid N, R or W.
     #[error("namespace {0}: {1}")]
     Namespace(Namespace, Invalid),
-    /// The layout has fewer partitions than the cluster was founded with.
+    /// The layout has fewer partitions than the cluster was created with.
     #[error(
         "{now} partitions in the layout, {founded} at the founding: cluster.partitions must be the same on all nodes"
     )]
     Partitions {
-        /// By the layout.
+        /// The partition count in the layout.
         now: u32,
-        /// By the configuration.
+        /// The initial partition count in the configuration.
         founded: u32,
     },
-    /// The members are not those of the layout.
+    /// The member list does not match the layout.
     #[error("the members are not those who have a role in the layout of version {0}")]
     Layout(u64),
-    /// There are more members than the limit.
+    /// The number of members exceeds the limit.
     #[error("{0} members are more than the limit of {max}", max = limits::MEMBERS_MAX)]
     TooManyMembers(usize),
-    /// There are more namespaces than the limit.
+    /// The number of namespaces exceeds the limit.
     #[error("{0} namespaces are more than the limit of {max}", max = limits::NAMESPACES_MAX)]
     TooManyNamespaces(usize),
 }
 
-/// The cluster, ready for routing.
+/// A snapshot of the cluster with its rings computed, ready for routing.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
     info: ClusterInfo,
@@ -54,26 +54,26 @@ pub struct ClusterView {
     members: BTreeMap<NodeId, MemberInfo>,
     namespaces: BTreeMap<Namespace, NamespacePolicy>,
     copies: BTreeMap<Namespace, Copies>,
-    /// Each value of those once.
+    /// The distinct values of `copies`.
     all_copies: BTreeSet<Copies>,
-    /// By the number of copies that reads go by.
+    /// The rings that serve reads, by replication factor.
     rings: BTreeMap<u8, Ring>,
-    /// While ownership changes, those of the owners that are written to as well.
+    /// During an ownership change, the rings of the other placement, which also receives writes.
     other: BTreeMap<u8, Ring>,
     digest: u64,
 }
 
 impl ClusterView {
-    /// Computes the rings.
+    /// Validates a cluster description and computes its rings.
     ///
     /// # Errors
-    /// [`ViewError`] when the description contradicts itself.
+    /// Returns [`ViewError`] if the description is inconsistent.
     pub fn new(info: ClusterInfo) -> Result<Self, ViewError> {
         Self::with(info, &[])
     }
 
-    /// The same cluster by another description. Rings that are as they were are not computed again, so that the stages
-    /// of a change, and a member's new address, cost little.
+    /// Computes the view for a new description of the same cluster. Unchanged rings are reused, so a new address or the
+    /// next stage of an ownership change is cheap to apply.
     ///
     /// # Errors
     /// As [`ClusterView::new`].
@@ -141,32 +141,33 @@ impl ClusterView {
         Ok(Self { info, hash, members, namespaces, copies, all_copies, rings, other, digest })
     }
 
-    /// The description this was computed from.
+    /// Returns the description from which the view was computed.
     pub fn info(&self) -> &ClusterInfo {
         &self.info
     }
 
-    /// A hash of all that is the same on every node: members in whatever order, namespaces, partitions.
+    /// Returns a hash of the members, namespaces, partition count and layout. It does not depend on the order of the
+    /// members or on which node supplied the description.
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// The cluster's hashes.
+    /// Returns the cluster's hash functions.
     pub fn hash(&self) -> &ClusterHash {
         &self.hash
     }
 
-    /// All members by identifier.
+    /// Returns all members by node ID.
     pub fn members(&self) -> &BTreeMap<NodeId, MemberInfo> {
         &self.members
     }
 
-    /// All members but the node whose view this is.
+    /// Iterates over all members except the node that supplied the description.
     pub fn others(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, member)| member.name != self.info.node).map(|(node, _)| *node)
     }
 
-    /// The name of a member; its identifier in hexadecimal, which is a valid name, for one that is not known.
+    /// Returns the name of a member. For an unknown node, returns its ID in hexadecimal, which is a valid name.
     pub fn name_of(&self, node: NodeId) -> NodeName {
         match self.members.get(&node) {
             Some(member) => member.name.clone(),
@@ -174,37 +175,39 @@ impl ClusterView {
         }
     }
 
-    /// How a namespace's keys are kept, with the copies that reads go by. `None` when there is no such namespace.
+    /// Returns a namespace's policy with the replication factor that reads use, or `None` if the namespace is unknown.
     pub fn policy(&self, namespace: &Namespace) -> Option<&NamespacePolicy> {
         self.namespaces.get(namespace)
     }
 
-    /// The same with the copies that writes go by as well while the number is being changed.
+    /// Returns a namespace's policy with the replication factor of the other placement, which also receives writes
+    /// while the factor is being changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
         Some(self.policy(namespace)?.with_copies(other_number(self.layout(), self.copies(namespace)?)))
     }
 
-    /// All namespaces in order.
+    /// Iterates over all namespaces in name order.
     pub fn namespaces(&self) -> impl Iterator<Item = (&Namespace, &NamespacePolicy)> {
         self.namespaces.iter()
     }
 
-    /// The copies of a namespace's keys. `None` when there is no such namespace.
+    /// Returns a namespace's current and next replication factors, or `None` if the namespace is unknown.
     pub fn copies(&self, namespace: &Namespace) -> Option<Copies> {
         self.copies.get(namespace).copied()
     }
 
-    /// The copies of each namespace, in order.
+    /// Iterates over the replication factors of all namespaces in name order.
     pub fn copies_of_each(&self) -> impl Iterator<Item = (&Namespace, Copies)> {
         self.copies.iter().map(|(namespace, copies)| (namespace, *copies))
     }
 
-    /// All that there are of copies, each once.
+    /// Iterates over the distinct replication factors in use.
     pub fn all_copies(&self) -> impl Iterator<Item = Copies> {
         self.all_copies.iter().copied()
     }
 
-    /// Namespaces that are configured with another number of copies than the layout gives them, with both.
+    /// Iterates over the namespaces whose configured replication factor is overridden by the layout. Yields the name,
+    /// the configured factor and the layout's factor.
     pub fn overruled(&self) -> impl Iterator<Item = (&Namespace, u8, u8)> {
         self.info.namespaces.iter().filter_map(|(name, policy)| {
             let next = self.copies(name)?.next;
@@ -212,10 +215,11 @@ impl ClusterView {
         })
     }
 
-    /// Whether the namespaces, as they are configured, allow a change.
+    /// Checks that a change is compatible with the configured namespaces.
     ///
     /// # Errors
-    /// [`ChangeError`] says why they do not.
+    /// Returns [`ChangeError`] if the change sets the replication factor of an unknown namespace, or sets it below the
+    /// namespace's R or W.
     pub fn check_change(&self, change: &Change) -> Result<(), ChangeError> {
         let Change::Copies { namespace, n } = change else { return Ok(()) };
         let configured = self.info.namespaces.iter().find(|(name, _)| name == namespace);
@@ -229,14 +233,14 @@ impl ClusterView {
         Ok(())
     }
 
-    /// The ring for keys of which there are so many copies: whom reads ask, and who coordinates. `None` when no
-    /// namespace has so many.
+    /// Returns the ring that selects coordinators and serves reads for the given replication factors, or `None` if no
+    /// namespace uses them.
     pub fn ring(&self, copies: Copies) -> Option<&Ring> {
         self.of(&self.rings, copies, read_number)
     }
 
-    /// While ownership changes, the ring by which writes go as well: that of the next owners, and then that of those
-    /// before.
+    /// During an ownership change, returns the second ring that receives writes: first that of the new owners, and
+    /// after reads have switched over, that of the old owners.
     pub fn other_ring(&self, copies: Copies) -> Option<&Ring> {
         self.of(&self.other, copies, other_number)
     }
@@ -250,52 +254,53 @@ impl ClusterView {
         if self.all_copies.contains(&copies) { rings.get(&number(self.layout(), copies)) } else { None }
     }
 
-    /// The ring of the present owners, which that of [`ClusterView::ring`] is no more once reads ask the next ones.
+    /// Returns the ring of the current placement. It differs from [`ClusterView::ring`] once an ownership change has
+    /// switched reads to the new owners.
     pub fn ring_before(&self, copies: Copies) -> Option<&Ring> {
         if self.layout().reads_next() { self.other_ring(copies) } else { self.ring(copies) }
     }
 
-    /// The rings that reads go by, one for each number of copies.
+    /// Iterates over the rings that serve reads, one per replication factor.
     pub fn rings(&self) -> impl Iterator<Item = &Ring> {
         self.rings.values()
     }
 
-    /// The owners of a partition that are written to beside those of [`ClusterView::ring`], which a write has to reach
-    /// a quorum of, too. Empty where there are no others.
+    /// Returns a partition's owners in the other placement. A write needs a quorum of these nodes as well as of the
+    /// owners in [`ClusterView::ring`]. The slice is empty if the partition's owners are not changing.
     pub fn other_owners(&self, copies: Copies, partition: PartitionId) -> &[NodeId] {
         let Some(other) = self.other_ring(copies).map(|ring| ring.preference_list(partition)) else { return &[] };
         let same = self.ring(copies).is_some_and(|ring| same_set(ring.preference_list(partition), other));
         if same { &[] } else { other }
     }
 
-    /// The version of the layout that this view is of.
+    /// Returns the version of the layout.
     pub fn version(&self) -> u64 {
         self.info.layout.version
     }
 
-    /// Who owns data, and who will.
+    /// Returns the layout, which holds the current and the next placement.
     pub fn layout(&self) -> &Layout {
         &self.info.layout
     }
 
-    /// How many partitions there are; both rings have so many.
+    /// Returns the partition count, which is the same for both rings.
     pub fn partitions(&self) -> Partitions {
         self.info.layout.partitions()
     }
 
-    /// A key's position in the hash space and its partition.
+    /// Returns a key's position in the hash space and its partition.
     pub fn place(&self, namespace: &Namespace, key: &[u8]) -> (u64, PartitionId) {
         let position = self.hash.position(namespace, key);
         (position, self.partitions().of(position))
     }
 }
 
-/// How many copies reads go by.
+/// Returns the replication factor that reads use.
 fn read_number(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.next } else { copies.now }
 }
 
-/// How many copies the other placement has, which writes go by as well.
+/// Returns the replication factor of the other placement, which also receives writes.
 fn other_number(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.now } else { copies.next }
 }
@@ -304,7 +309,7 @@ fn same_set(one: &[NodeId], other: &[NodeId]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
-/// How a member with this role is placed.
+/// Converts a member's name and role into the input for ring placement.
 pub fn ring_member((name, role): (&NodeName, &Role)) -> RingMember {
     RingMember {
         id: ClusterHash::node_id(name),
@@ -314,7 +319,7 @@ pub fn ring_member((name, role): (&NodeName, &Role)) -> RingMember {
     }
 }
 
-/// Who answers is left out, so that all nodes that know the same have the same digest.
+/// Hashes a description. `info.node` is excluded, so that all nodes with the same view get the same digest.
 fn digest(
     hash: &ClusterHash,
     info: &ClusterInfo,
@@ -359,7 +364,7 @@ mod tests {
         assert_ne!(first, digest(moved));
     }
 
-    /// A cluster of four that becomes one of four others, but for one.
+    /// Builds a view of a four-node cluster in which three nodes are being replaced.
     fn changing(stage: Option<Stage>) -> ClusterView {
         let named = |names: [&str; 4]| info(&names, "a").layout.current;
         let mut info = info(&["a", "b", "c", "d"], "a");
@@ -404,7 +409,7 @@ mod tests {
         assert!(reading.ring(none).is_none() && reading.other_owners(none, first).is_empty());
     }
 
-    /// The rings of a view, both of each number of copies.
+    /// Returns all rings of a view, for both placements.
     fn rings(view: &ClusterView) -> Vec<(u8, Ring)> {
         view.rings.iter().chain(&view.other).map(|(n, ring)| (*n, ring.clone())).collect()
     }
@@ -456,7 +461,7 @@ mod tests {
         assert_eq!(ClusterView::new(info).unwrap_err(), ViewError::Layout(0));
     }
 
-    /// A cluster of so many nodes, whose namespace has `now` copies and is to have `next`.
+    /// Builds a view of `nodes` nodes whose namespace is changing its replication factor from `now` to `next`.
     fn copying(nodes: usize, now: u8, next: u8, stage: Option<Stage>) -> ClusterView {
         let names: Vec<String> = (0..nodes).map(|number| format!("n{number}")).collect();
         let mut info = info(&names.iter().map(String::as_str).collect::<Vec<_>>(), "n0");
@@ -482,7 +487,7 @@ mod tests {
         assert_eq!(sides(Stage::Reading), ((5, 3), (2, 2), [5, 2]));
         let view = copying(6, 2, 5, Some(Stage::Copying));
         assert!(view.ring(Copies::settled(2)).is_none(), "no namespace has that");
-        // The configuration of this node says three.
+        // The node's configuration has N = 3.
         assert_eq!(view.overruled().collect::<Vec<_>>(), [(&namespace, 3, 5)]);
         assert_eq!(copying(6, 3, 3, None).overruled().count(), 0);
     }
@@ -498,7 +503,7 @@ mod tests {
         assert_eq!(copies("default", 4), Ok(()));
     }
 
-    /// By how many of whom a write is acknowledged, and a read answered.
+    /// A quorum: the number of responses required, and the nodes that may respond.
     type Quorum<'a> = (usize, &'a [NodeId]);
 
     fn quorums(view: &ClusterView, partition: PartitionId) -> (Quorum<'_>, Vec<Quorum<'_>>) {
@@ -512,7 +517,7 @@ mod tests {
         (of(policy.r, policy.n, owners), [of(policy.w, policy.n, owners)].into_iter().chain(others).collect())
     }
 
-    /// Coordinators work by one stage or the one after it: whatever either of them writes, the other one reads.
+    /// Coordinators are at most one stage apart, so the write and read quorums of adjacent stages must overlap.
     #[test]
     fn quorums_of_neighbouring_stages_overlap_whatever_the_numbers_of_copies() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {

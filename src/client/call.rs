@@ -1,5 +1,5 @@
-//! One request on its way: a node is asked, another beside it when it is slow, others in its place when it fails, until
-//! one answers or the deadline passes.
+//! Drives one operation through attempts at several nodes until it completes or its deadline passes.
+//!
 //! 1. The operation acquires a concurrency permit and is sent to the best node.
 //! 2. Halfway through the hedging delay, the driver samples how many packets the node has sent.
 //! 3. At the end of the delay, another node is tried in parallel: as a *failover* if the first node has sent nothing

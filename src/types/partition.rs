@@ -1,5 +1,5 @@
-//! Parts of the hash space: partitions, which are owned, compared and moved, and can be cut in two; and the buckets of
-//! a storage, which stay as they are. Who owns them is not said here.
+//! Divisions of the hash space. Partitions are the unit of ownership and can be split. Buckets are the unit of storage
+//! and never change. Ownership itself is computed in `ring`.
 
 use std::fmt;
 
@@ -10,60 +10,60 @@ use serde::Serialize;
 use crate::limits;
 use crate::types::Invalid;
 
-/// One of the equal parts of the hash space: the unit of ownership, of comparison and of transfers.
+/// One of the equal ranges of the hash space: the unit of ownership, anti-entropy and transfers.
 ///
-/// Parts are numbered as the nodes of a binary tree are: 1 is the whole hash space, and the halves of `i` are `2i` and
-/// `2i + 1`. So a partition says by itself of how many it is one, and what was said of it stays true when it is cut.
+/// Partitions are numbered like the nodes of a binary tree: 1 is the whole hash space, and the halves of `i` are `2i`
+/// and `2i + 1`. An ID therefore encodes the partition count, and denotes the same range after a split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PartitionId(pub u32);
 
 impl PartitionId {
-    /// No part at all: where keys belong that are none.
+    /// A placeholder that covers no position, for entries that are not user keys.
     pub const NONE: Self = Self(0);
 
-    /// Of how many it is one, as a power of two.
+    /// Returns the base-2 logarithm of the partition count.
     fn bits(self) -> u32 {
         self.0.checked_ilog2().unwrap_or(0)
     }
 
-    /// Its place among its equals, from 0: what people call it by.
+    /// Returns the zero-based index of the partition, which is the number shown to users.
     pub fn number(self) -> u32 {
         self.0 ^ (1 << self.bits())
     }
 
-    /// Whether a position of the 64-bit hash space lies in it.
+    /// Returns whether the partition contains a position of the 64-bit hash space.
     pub fn holds(self, position: u64) -> bool {
         let leading = position.checked_shr(u64::BITS - self.bits()).unwrap_or(0);
         leading | 1 << self.bits() == u64::from(self.0)
     }
 
-    /// Whether it is one of more than there can be.
+    /// Returns whether the ID implies a partition count above the limit.
     pub fn is_finer_than_any(self) -> bool {
         self.bits() > limits::PARTITIONS_MAX.trailing_zeros()
     }
 
-    /// The partition that it was cut from.
+    /// Returns the partition of which this partition is one half.
     pub fn parent(self) -> Self {
         Self(self.0 >> 1)
     }
 }
 
-/// As one of how many.
+/// Formats the partition as `index/count`.
 impl fmt::Display for PartitionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.number(), 1_u32 << self.bits())
     }
 }
 
-/// One of the parts into which a storage sorts records by their positions: as many as there were partitions when the
-/// cluster was founded. Partitions may be cut later; buckets never change.
+/// A range of the hash space by which a store groups its records. The number of buckets is the cluster's initial
+/// partition count, and does not change when partitions are split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Bucket(pub u32);
 
 impl Bucket {
-    /// Not a part of the hash space: what a node keeps for itself, hints among it.
+    /// The bucket for a node's internal data, including hints. It is not part of the hash space.
     pub const SYSTEM: Self = Self(u32::MAX);
 
     /// The former name of [`Bucket::SYSTEM`].
@@ -77,16 +77,16 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// How many partitions the hash space has: a power of two within the limits.
+/// The number of partitions in the hash space: a power of two within the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct Partitions(u32);
 
 impl Partitions {
-    /// Checks the count.
+    /// Validates a partition count.
     ///
     /// # Errors
-    /// When it is not a power of two between [`limits::PARTITIONS_MIN`] and [`limits::PARTITIONS_MAX`].
+    /// Fails unless `count` is a power of two between [`limits::PARTITIONS_MIN`] and [`limits::PARTITIONS_MAX`].
     pub fn new(count: u32) -> Result<Self, Invalid> {
         if count.is_power_of_two() && (limits::PARTITIONS_MIN..=limits::PARTITIONS_MAX).contains(&count) {
             Ok(Self(count))
@@ -96,32 +96,33 @@ impl Partitions {
         }
     }
 
-    /// The count.
+    /// Returns the number of partitions.
     pub fn count(self) -> u32 {
         self.0
     }
 
-    /// Up to how many equal nodes this count suits: there a join or leave moves little more than it must, while the
-    /// load stays balanced (measured: see [`crate::ring`]). More nodes work, and move more.
+    /// Returns the largest recommended number of equally weighted nodes for this count. Up to that size, load stays
+    /// balanced and a join or leave moves little more data than necessary (see [`crate::ring`] for measurements).
+    /// Larger clusters work, but move more data.
     pub fn suits_nodes(self) -> usize {
-        // Q >= 4 n^1.5, in whole numbers.
+        // Q >= 4 n^1.5, squared to stay in integer arithmetic.
         let enough = |nodes: &usize| 16 * (*nodes as u64).pow(3) <= u64::from(self.0).pow(2);
         (1..).take_while(enough).count()
     }
 
-    /// The least count that suits so many nodes, and the largest there is for more than that.
+    /// Returns the smallest count recommended for `nodes` nodes, or the maximum count if none is large enough.
     pub fn for_nodes(nodes: usize) -> Self {
         let counts =
             (limits::PARTITIONS_MIN.trailing_zeros()..limits::PARTITIONS_MAX.trailing_zeros()).map(|bit| 1 << bit);
         counts.map(Self).find(|count| count.suits_nodes() >= nodes).unwrap_or(Self(limits::PARTITIONS_MAX))
     }
 
-    /// The partition that holds a position of the 64-bit hash space: its leading bits.
+    /// Returns the partition that contains a position, as given by the position's leading bits.
     pub fn of(self, position: u64) -> PartitionId {
         self.nth(self.leading(position))
     }
 
-    /// Where a storage with so many buckets keeps what has this position.
+    /// Returns the bucket that contains a position, in a store with this number of buckets.
     pub fn bucket_of(self, position: u64) -> Bucket {
         Bucket(self.leading(position))
     }
@@ -130,40 +131,39 @@ impl Partitions {
         u32::try_from(position >> (u64::BITS - self.bits())).expect("a count has fewer than 32 bits")
     }
 
-    /// The partition of this count with this place, which is below it.
+    /// Returns the partition with index `number`, which must be less than the count.
     pub fn nth(self, number: u32) -> PartitionId {
         PartitionId(self.0 | number)
     }
 
-    /// All partitions in order.
+    /// Iterates over all partitions in order.
     pub fn iter(self) -> impl Iterator<Item = PartitionId> {
         (0..self.0).map(move |number| self.nth(number))
     }
 
-    /// All buckets of a storage that has so many, in order.
+    /// Iterates over all buckets of a store with this number of buckets, in order.
     pub fn buckets(self) -> impl Iterator<Item = Bucket> {
         (0..self.0).map(Bucket)
     }
 
-    /// The partitions of this count, which is no less than that of the buckets, that lie in a bucket.
+    /// Iterates over the partitions within `bucket`. This count must be at least the bucket count `buckets`.
     pub fn within(self, bucket: Bucket, buckets: Self) -> impl Iterator<Item = PartitionId> {
         let finer = self.bits().saturating_sub(buckets.bits());
         ((bucket.0 << finer)..((bucket.0 + 1) << finer)).map(move |number| self.nth(number))
     }
 
-    /// The one of so many that is this partition, or that this one was cut from. `None` for a larger part of the hash
-    /// space.
+    /// Returns the partition at this count that equals or contains `partition`, or `None` if `partition` is coarser.
     pub fn around(self, partition: PartitionId) -> Option<PartitionId> {
         let finer = partition.bits().checked_sub(self.bits())?;
         Some(PartitionId(partition.0 >> finer))
     }
 
-    /// The place of a partition among these. `None` when it is one of more or fewer.
+    /// Returns the index of `partition`, or `None` if it belongs to a different partition count.
     pub fn place(self, partition: PartitionId) -> Option<usize> {
         (partition.bits() == self.bits()).then(|| usize::try_from(partition.number()).ok())?
     }
 
-    /// As many of half the size. `None` when that is more than the limit.
+    /// Returns the count after splitting every partition in half, or `None` if that exceeds the limit.
     pub fn halved(self) -> Option<Self> {
         Self::new(self.0 * 2).ok()
     }

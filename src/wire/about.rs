@@ -1,4 +1,5 @@
-//! What is to be known of messages by those who must not know them: a row for each request.
+//! A table of per-request properties (protocol version, permissions, cost), so that other layers can handle requests
+//! without matching on their variants.
 
 use crate::meter::labels;
 use crate::types::{Namespace, TraceId};
@@ -7,11 +8,11 @@ use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};
 use crate::wire::tasks::TaskOrder;
 
-/// Keys that a page of records counts as: reading neighbours is cheaper than reading each.
+/// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
 const PAGE: usize = 32;
 
 labels! {
-    /// What was asked, as metrics, logs and traces name it.
+    /// The request type, as it is labelled in metrics, logs and traces.
     pub Kind {
         Put => "put",
         Get => "get",
@@ -46,47 +47,47 @@ labels! {
     }
 }
 
-/// Who waits for a request to end, beside its asker.
+/// The background operations that must wait for an in-flight request to finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Awaited {
-    /// Nobody: it may itself wait for others, and holds no record.
+    /// Nothing waits for the request. It holds no record, and may itself wait for other requests.
     ByNobody,
-    /// Whoever drops dead records: it may hold one.
+    /// Tombstone reaping waits for the request, because it may hold a record.
     ByReaping,
-    /// Whoever changes owners, too: it goes by the layout that the node had when it came.
+    /// Reaping and ownership changes both wait for the request, because it uses the layout that was current on arrival.
     ByChanges,
 }
 
-/// Who may ask for something. Members of the cluster may, too, but not change the log.
+/// The clients that may send a request. Cluster members may send every request except a change of the log filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Askers {
-    /// Everybody with a certificate.
+    /// Any client with a valid certificate.
     All,
-    /// Administrators, and whoever was granted the keys.
+    /// Administrators, and clients whose certificate grants access to the keys.
     Granted,
     /// Administrators.
     Admins,
-    /// Nobody else.
+    /// No clients, only cluster members.
     Members,
 }
 
-/// What is to be known of a request.
+/// The properties of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct About {
-    /// The earliest protocol whose nodes understand it. Nobody else is sent it.
+    /// The earliest protocol version that supports the request. It is never sent to older nodes.
     pub protocol: u8,
     pub kind: Kind,
-    /// Who waits for its end.
+    /// The background operations that wait for the request to finish.
     pub awaited: Awaited,
-    /// Who may ask for it.
+    /// The clients that may send the request.
     pub askers: Askers,
-    /// How much work it is, in keys that are read or written; 0 for what is bounded elsewhere and must be answered by a
-    /// node with too much to do, too: what it is, how it is, who is there.
+    /// The cost for admission control, in keys read or written. It is 0 for requests that are bounded elsewhere or that
+    /// an overloaded node must still serve, such as view, status and membership requests.
     pub work: usize,
 }
 
 impl Request {
-    /// What is to be known of it.
+    /// Returns the properties of this request.
     pub fn about(&self) -> About {
         use Askers::{Admins, All, Granted, Members};
         use Awaited::{ByChanges, ByNobody, ByReaping};
@@ -140,17 +141,17 @@ impl Request {
         About { protocol, kind, awaited, askers, work }
     }
 
-    /// The earliest protocol whose nodes understand it.
+    /// Returns the earliest protocol version that supports this request.
     pub fn protocol(&self) -> u8 {
         self.about().protocol
     }
 
-    /// What it is, for traces.
+    /// Returns the label of the request type, for tracing.
     pub fn verb(&self) -> &'static str {
         self.about().kind.label()
     }
 
-    /// Where its keys live, if it says so.
+    /// Returns the namespace of the request's keys, if the request names one.
     pub fn namespace(&self) -> Option<&Namespace> {
         match self {
             Self::Put(put) | Self::Set(put) | Self::Until(UntilRequest { put, .. }) => Some(&put.namespace),
@@ -165,8 +166,8 @@ impl Request {
 }
 
 impl Traced {
-    /// What it counts as. What nodes bring each other, or ask for, without a request of a client's is upkeep: nobody
-    /// waits for it.
+    /// Returns the request type for metrics. Replica reads and writes without a trace ID count as upkeep, because no
+    /// client is waiting for them.
     pub fn kind(&self) -> Kind {
         match self.request {
             Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => Kind::Upkeep,
@@ -176,7 +177,7 @@ impl Traced {
 }
 
 impl Reply {
-    /// Why the request failed: of one with several keys, the first failure.
+    /// Returns the error of the request as a whole, or the first per-key error.
     pub fn error(&self) -> Option<&ServeError> {
         fn first<T>(outcomes: &[Result<T, ServeError>]) -> Option<&ServeError> {
             outcomes.iter().find_map(|outcome| outcome.as_ref().err())
@@ -190,7 +191,7 @@ impl Reply {
             Self::Fetch(outcomes) => first(outcomes),
             Self::Replaced(outcomes) => first(outcomes),
             Self::Votes(votes) => first(votes),
-            // Named, so that a new reply with an outcome for each key is not taken for a success.
+            // No wildcard, so that a new reply with per-key outcomes is not silently treated as a success.
             Self::Scan(_)
             | Self::View(_)
             | Self::Status(_)

@@ -1,5 +1,5 @@
-//! The messages of backups: whole records, as a quorum of their owners holds them, read page by page and brought back.
-//! Only administrators send them.
+//! Backup and restore messages, which carry whole records as a quorum of their owners holds them. Only administrators
+//! may send them.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,37 +7,37 @@ use crate::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ScanCursor};
 
-/// What is asked for a backup.
+/// A backup or restore request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum BackupRequest {
-    /// The number by which the node's storage knows its cluster. Where it knows none, it keeps this one, if any is
-    /// given.
+    /// Return the lineage, the ID by which the node's store identifies its cluster. A store without a lineage adopts
+    /// the given one, if any.
     Lineage(Option<u128>),
-    /// A page of a namespace, tombstones and expired values included.
+    /// Read a page of a namespace, including tombstones and expired values.
     Page(RecordsPageRequest),
-    /// The records of some keys.
+    /// Read the records of specific keys.
     Read(ReadRequest),
     /// Merge records into the cluster.
     Merge(MergeRequest),
 }
 
-/// Asks for a page of whole records.
+/// A request for a page of whole records.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RecordsPageRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
-    /// Where the previous page ended; `None` for the first.
+    /// The cursor returned with the previous page, or `None` for the first page.
     pub cursor: Option<ScanCursor>,
-    /// Replicas that must answer for each partition; a majority at least when absent.
+    /// The number of replicas that must respond for each partition. Defaults to at least a majority.
     pub r: Option<Consistency>,
-    /// Whether only the digests are wanted.
+    /// Whether to return digests instead of records.
     pub digest_only: bool,
 }
 
-/// Asks for the records of some keys.
+/// A request for the records of specific keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReadRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
     /// The keys, at most [`crate::limits::BATCH_KEYS_MAX`].
     pub keys: Vec<Blob>,
@@ -45,37 +45,37 @@ pub struct ReadRequest {
     pub r: Option<Consistency>,
 }
 
-/// Asks to merge records into the cluster.
+/// A request to merge records into the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MergeRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
     /// Keys with their records, encoded for this cluster; at most [`crate::limits::RESTORED_RECORDS_MAX`].
     pub items: Vec<(Blob, Blob)>,
-    /// Replicas that must hold each record; the namespace's W when absent.
+    /// The number of replicas that must store each record. Defaults to the namespace's W.
     pub w: Option<Consistency>,
-    /// Whether the records were read from this cluster: what it has deleted since, and forgotten, is left out then.
+    /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and reaped
+    /// are skipped.
     pub returns: bool,
 }
 
-/// What is answered.
+/// The reply to a backup request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum BackupReply {
-    /// The number by which the storage knows its cluster.
+    /// The lineage of the node's store.
     Lineage(Option<u128>),
-    /// A page: keys with what is held of them, in the order of buckets, then keys; and where to go on, `None` at the
-    /// end.
+    /// A page of records, ordered by bucket and then by key.
     Page {
-        /// The keys.
+        /// The keys with their records or digests.
         items: Vec<(Blob, Fetched)>,
-        /// Where the next page begins.
+        /// The cursor for the next page, or `None` at the end.
         next: Option<ScanCursor>,
     },
-    /// What is held of the first of the keys: as many as fit an answer, at least one.
+    /// The records for a prefix of the requested keys: as many as fit in one reply, and at least one.
     Read(Vec<Fetched>),
-    /// All records are merged, but for so many that were left out.
+    /// All records were merged, except for those that were skipped.
     Merged {
-        /// Records of which nothing was left after what had been deleted.
+        /// The number of records that were skipped because all their versions had been deleted.
         left_out: u32,
     },
 }

@@ -1,7 +1,7 @@
-//! [`Blob`]: bytes inside messages that are sliced out of the received frame instead of copied.
+//! [`Blob`]: a byte string in a message, which is sliced from the received frame without copying.
 //!
-//! Postcard hands a deserializer borrowed bytes. [`decode`] remembers the frame they come from for the length of the
-//! call, so that each `Blob` in the message becomes a reference-counted slice of it.
+//! Postcard passes borrowed bytes to the deserializer. [`decode`] keeps the source frame in a thread-local for the
+//! duration of the call, so that each `Blob` can become a reference-counted slice of that frame.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -16,14 +16,14 @@ thread_local! {
     static FRAME: RefCell<Option<Bytes>> = const { RefCell::new(None) };
 }
 
-/// Bytes in a message.
+/// A byte string in a message.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Blob(pub Bytes);
 
-/// Decodes a message that fills `frame` to its end; its blobs are slices of the frame.
+/// Decodes a message that occupies all of `frame`. Its blobs are slices of the frame.
 ///
 /// # Errors
-/// When the frame is not exactly one message of this type.
+/// Fails unless the frame contains exactly one message of this type.
 pub fn decode<T: DeserializeOwned>(frame: &Bytes) -> Result<T, postcard::Error> {
     let (message, rest) = decode_prefix(frame)?;
     if rest.is_empty() { Ok(message) } else { Err(postcard::Error::SerdeDeCustom) }
@@ -32,7 +32,7 @@ pub fn decode<T: DeserializeOwned>(frame: &Bytes) -> Result<T, postcard::Error> 
 /// Decodes a message at the beginning of `frame` and returns it with the bytes that follow.
 ///
 /// # Errors
-/// When the frame does not begin with a message of this type.
+/// Fails unless the frame starts with a message of this type.
 pub fn decode_prefix<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes), postcard::Error> {
     let before = FRAME.replace(Some(frame.clone()));
     let result = postcard::take_from_bytes::<T>(frame);
@@ -42,7 +42,7 @@ pub fn decode_prefix<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes), p
 }
 
 impl Blob {
-    /// Copies bytes into a blob of their own.
+    /// Copies `bytes` into a new blob.
     pub fn copy(bytes: &[u8]) -> Self {
         Self(Bytes::copy_from_slice(bytes))
     }

@@ -1,9 +1,8 @@
-//! The messages of watching keys: a client asks each node in turn what has changed there, and says what it knows
-//! already.
+//! Watch messages. A client long-polls every node for changes, and includes its current position in each request.
 //!
-//! What it knows is a [`Moment`]: for each node, up to which of its own writes everything was told. That is enough to
-//! tell any record from one that is known, whoever holds it, whenever it came there, and however long ago the moment
-//! was.
+//! The position is a [`Moment`]: for each node, a watermark up to which all writes coordinated by that node have been
+//! delivered. That is enough to decide whether any record is new to the client, regardless of which replica holds the
+//! record, when it arrived there, or how old the position is.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,74 +12,76 @@ use crate::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{GetDone, ScanCursor};
 
-/// A point among the writes that one node has coordinated, which are in this order: by the epoch of its storage, by the
-/// start of its process, by its clock. So a clock that is set back while a node is down puts nothing before what is
-/// known.
+/// A watermark in the sequence of writes that one node has coordinated. Writes are ordered by storage epoch, then by
+/// process start, then by timestamp, so new writes sort after the watermark even if the clock is set back while the
+/// node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Reach {
     pub epoch: Epoch,
-    /// The number of the start, as counts of versions have it.
+    /// The number of the process start, as stored in the high bits of dot counters.
     pub start: u64,
-    /// The clock.
+    /// The timestamp on the node's clock.
     pub stamp: Stamp,
 }
 
 impl Reach {
-    /// Where a write with this name and stamp lies.
+    /// Returns the position of the write with this dot and timestamp.
     pub fn of(dot: Dot, stamp: Stamp) -> Self {
         Self { epoch: dot.actor.epoch, start: dot.counter >> limits::COUNTS_PER_START_BITS, stamp }
     }
 }
 
-/// A place in what a node remembers of its latest changes.
+/// An offset in a node's journal of recent changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalOffset {
-    /// Tells one memory from another, which is begun whenever something may be missing.
+    /// The ID of the journal. A node starts a new journal whenever entries may be missing.
     pub journal_id: u64,
-    /// The number of the change that comes next.
+    /// The sequence number of the next change.
     pub number: u64,
 }
 
-/// How much one node has told.
+/// A watch's progress on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCursor {
     pub node: NodeId,
-    /// All that it coordinated until then was told, or what has replaced it. `None` while it has not told anything.
+    /// All writes that the node coordinated up to this watermark, or their replacements, have been delivered. `None`
+    /// until the node has reported a watermark.
     pub reach: Option<Reach>,
-    /// Where it goes on, while it remembers that.
+    /// The offset at which to continue, if the node's journal still contains it.
     pub place: JournalOffset,
-    /// Whether its records are to be read first: it had not remembered enough, and had not come to their end.
+    /// Whether the node must scan its records first, because its journal did not go back far enough and the scan has
+    /// not finished.
     pub unread: bool,
 }
 
-/// Of a node that has not told anything, what it wrote so long before a watch began is told, too: its clock may be
-/// behind.
+/// Allowance for clock skew. For a node without a watermark, writes up to this long before the start of the watch are
+/// also delivered.
 const SLACK_MS: u64 = 10_000;
 
-/// What somebody who watches knows.
+/// The position of a watch: its start time and a cursor for each node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moment {
-    /// When it began: what was coordinated before is no news.
+    /// The start time of the watch. Writes coordinated earlier are not reported.
     pub since: Stamp,
     /// Sorted by node.
     node_cursors: Vec<NodeCursor>,
 }
 
 impl Moment {
-    /// The beginning, at which these nodes have told where they are.
+    /// Creates the starting position from the nodes' current cursors.
     pub fn new(since: Stamp, node_cursors: impl IntoIterator<Item = NodeCursor>) -> Self {
         let mut moment = Self { since, node_cursors: Vec::new() };
         node_cursors.into_iter().for_each(|node_cursor| moment.note(node_cursor));
         moment
     }
 
-    /// Whether one that came from outside has the one form.
+    /// Returns whether a decoded value is within the size limit and strictly sorted by node.
     pub fn is_valid(&self) -> bool {
         self.node_cursors.len() <= limits::MEMBERS_REMEMBERED_MAX
             && self.node_cursors.is_sorted_by(|a, b| a.node < b.node)
     }
 
-    /// The cursor of a node.
+    /// Returns the cursor of a node.
     pub fn of(&self, node: NodeId) -> Option<&NodeCursor> {
         self.node_cursors
             .binary_search_by_key(&node, |node_cursor| node_cursor.node)
@@ -92,8 +93,8 @@ impl Moment {
         &self.node_cursors
     }
 
-    /// Takes what a node has told since. With more nodes than are remembered, further ones count as those without a
-    /// cursor.
+    /// Updates a node's cursor; its watermark never moves backwards. Once the limit on cursors is reached, further
+    /// nodes are treated as having no cursor.
     pub fn note(&mut self, node_cursor: NodeCursor) {
         match self.node_cursors.binary_search_by_key(&node_cursor.node, |node_cursor| node_cursor.node) {
             Ok(at) => {
@@ -107,7 +108,7 @@ impl Moment {
         }
     }
 
-    /// Whether a write was told, or what has replaced it.
+    /// Returns whether a write, or its replacement, has already been delivered.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
         match self.of(dot.actor.node).and_then(|node_cursor| node_cursor.reach) {
             Some(reach) => Reach::of(dot, stamp) <= reach,
@@ -116,47 +117,48 @@ impl Moment {
     }
 }
 
-/// Asks for what has changed; answered once there is something, or shortly before the deadline.
+/// A long poll for changes. The node replies when there are changes, or shortly before the deadline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChangesRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
-    /// Keys that begin with this.
+    /// The prefix that keys must have.
     pub prefix: Blob,
-    /// What the asker knows; `None` begins now, and is answered at once.
+    /// The caller's position. With `None`, the node immediately returns its current cursor.
     pub known: Option<Moment>,
-    /// Where the node goes on with its records, if it was reading them.
+    /// The state of the node's record scan, if one is in progress.
     pub reading: Option<Reading>,
-    /// Whether values are left out.
+    /// Whether to omit values.
     pub keys_only: bool,
 }
 
-/// A node does not remember all that has changed since, and reads its records instead.
+/// The state of a record scan, which a node falls back to when its journal does not reach back to the caller's
+/// position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
-    /// What is known once all are read.
+    /// The node's cursor once the scan is complete.
     pub then: NodeCursor,
-    /// Where it goes on.
+    /// The position at which the scan continues.
     pub cursor: ScanCursor,
 }
 
-/// Where the next request goes on.
+/// The point at which the next request continues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Onward {
-    /// Behind this.
+    /// Continue in the journal after this cursor.
     Told(NodeCursor),
-    /// Among the records.
+    /// Continue the record scan.
     Read(Reading),
 }
 
-/// What has changed.
+/// The reply to a poll for changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChangesDone {
-    /// Keys with what is found under them now; no siblings where the key is gone.
+    /// The changed keys with their current state. A deleted key has no siblings.
     pub items: Vec<(Blob, GetDone)>,
-    /// Where to go on.
+    /// The point at which the next request continues.
     pub onward: Onward,
-    /// Whether traces of deleted keys may have been dropped since the moment that the asker knows.
+    /// Whether tombstones written after the caller's position may already have been dropped.
     pub lacks_deletes: bool,
 }
 

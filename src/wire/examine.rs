@@ -1,7 +1,8 @@
-//! What nodes say to whoever looks for what is wrong: of themselves, of the others, of the last hour, of one key, and
-//! of how a request went.
+//! Diagnostic messages: a node's own state, its view of its peers, the last hour's traffic, the state of one key, and
+//! the execution of one request.
 //!
-//! See [`crate::wire::rpc`] for the rules of messages. Judging any of it is not done here.
+//! The compatibility rules in [`crate::wire::rpc`] apply. These messages carry observations only; callers interpret
+//! them.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,24 +14,24 @@ use crate::wire::gossip::MemberState;
 use crate::wire::rpc::{GetDone, GetRequest, PutDone, PutRequest, Reply, Request, ServeError};
 use crate::wire::tasks::Task;
 
-/// What is to be told.
+/// A request for diagnostics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ExamineRequest {
-    /// How the node is, and how it sees the others.
+    /// Report the node's state and its view of its peers.
     Node,
-    /// What clients had it do in the last hour.
+    /// Report the client traffic of the last hour.
     Hour,
-    /// What it holds of a key, and for whom it keeps hints about it.
+    /// Report the node's record for a key, and the owners for which it holds hints about the key.
     Key {
-        /// Where the key lives.
+        /// The namespace of the key.
         namespace: Namespace,
         key: Blob,
     },
-    /// Do this, and tell who was asked for it.
+    /// Execute a request and report which nodes took part.
     Explain(Work),
 }
 
-/// What can be explained. No request holds another one, however deep somebody would nest them.
+/// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Work {
     /// As [`Request::Get`].
@@ -51,158 +52,157 @@ impl From<Work> for Request {
     }
 }
 
-/// The answers, in the same order.
+/// The replies, in the same order as the variants of `ExamineRequest`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Examined {
-    /// To the first.
+    /// The node's state and its view of its peers.
     Node(Box<Checkup>),
-    /// Oldest first.
+    /// The traffic in consecutive intervals, oldest first.
     Hour(Vec<Spell>),
     Key(KeyState),
-    /// Of the request.
+    /// The outcome and explanation of the request.
     Explained(Box<Explained>),
 }
 
-/// How a node is, and how it sees the others.
+/// A node's state and its view of its peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Checkup {
     pub node: NodeName,
-    /// Its program's version.
+    /// The node's software version.
     pub version: String,
-    /// Where it says that others reach its data plane.
+    /// The advertised address of the data plane.
     pub quic: String,
-    /// Where it says that gossip goes.
+    /// The advertised gossip address.
     pub gossip: String,
-    /// Seconds since it began to serve.
+    /// Seconds since the node started serving.
     pub uptime_s: u64,
-    /// Its wall clock, in milliseconds since the Unix epoch.
+    /// The node's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// Why it is not ready to serve; empty when it is.
+    /// The reasons why the node is not ready. Empty if it is ready.
     pub not_ready: Vec<String>,
     pub storage: StorageState,
-    /// The disk with its data directory, where the system says.
+    /// The space on the disk that holds the data directory, if the operating system reports it.
     pub disk: Option<DiskSpace>,
-    /// Files that its process may have open, where the system says.
+    /// The process's file descriptor usage, if the operating system reports it.
     pub files: Option<OpenFiles>,
     /// The settings that must be the same on all nodes, by name.
     pub settings: Vec<(String, String)>,
-    /// Settings of its own that the cluster does not go by.
+    /// Local settings that the cluster's layout overrides.
     pub overruled: Vec<String>,
-    /// Its certificate and those above it, up to the authority, as far as they should have been renewed.
+    /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
     pub certificates: Vec<CertificateEnd>,
-    /// The other members that are not simply well, as it sees them.
+    /// The peers that the node considers not fully healthy.
     pub peers: Vec<PeerSight>,
-    /// How its replicas compare with those of other owners.
+    /// The node's anti-entropy state.
     pub repair: RepairState,
-    /// The key with the most siblings that was written here of late, if it had many.
+    /// The recently written key with the most siblings, if that key had many.
     pub siblings: Option<Crowd>,
-    /// Hints that it keeps for others.
+    /// The number of hints that the node holds for other nodes.
     pub hints: u64,
-    /// What it works on for a while.
+    /// The node's long-running tasks.
     pub tasks: Vec<Task>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageState {
-    /// The kind of engine.
+    /// The name of the storage engine.
     pub engine: String,
-    /// Its health in a word.
+    /// The store's health as a single word.
     pub health: String,
-    /// The reason, when it is not `ok`.
+    /// The reason, if the health is not `ok`.
     pub why: String,
-    /// Keys in it, tombstones among them.
+    /// The number of keys, including tombstones.
     pub keys: u64,
-    /// Bytes in it, as the engine counts them.
+    /// The size in bytes, as reported by the engine.
     pub bytes: u64,
     /// Records that failed their checksum in the last hour.
     pub damaged: u64,
-    /// Ways in which its own server may lose data, each with what to do about it.
+    /// Ways in which the engine's external server may lose data, each with a remedy.
     pub risks: Vec<(String, String)>,
 }
 
-/// Room on a disk, in bytes.
+/// The space on a disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpace {
-    /// That the node can still use.
+    /// The space available to the node.
     pub free: u64,
-    /// All there is.
+    /// The total capacity.
     pub total: u64,
 }
 
-/// Files of a process, sockets among them.
+/// The file descriptor usage of a process, including sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFiles {
     pub open: u64,
-    /// That may be.
+    /// The limit on open file descriptors.
     pub most: u64,
 }
 
-/// When a certificate ends.
+/// The expiry of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CertificateEnd {
-    /// Whose it is, as it says itself.
+    /// The certificate's subject.
     pub subject: String,
-    /// Whether it is the node's own; the others stand for it.
+    /// Whether this is the node's own certificate rather than that of an issuing CA.
     pub own: bool,
-    /// The last second in which it counts, since the Unix epoch.
+    /// The last second of validity, counted from the Unix epoch.
     pub ends_s: i64,
 }
 
-/// Another member that is not simply well, as a node sees it.
+/// A node's view of a peer that is not fully healthy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSight {
     pub name: NodeName,
-    /// How gossip has it.
+    /// The peer's state according to gossip.
     pub state: MemberState,
-    /// For how many milliseconds it has been in that state.
+    /// The time spent in that state, in milliseconds.
     pub since_ms: u64,
-    /// Why there is no connection to its data plane; `None` while there is one or the first attempt is under way.
+    /// The failure to connect to the peer's data plane. `None` if connected or during the first attempt.
     pub unreached: Option<Unreached>,
-    /// How often it was lost of late.
+    /// The number of times the peer was recently lost.
     pub losses: u32,
-    /// How many probes in turn it answered by detours only, since datagrams of gossip did not get through.
+    /// The number of consecutive probes that succeeded only indirectly, because gossip datagrams did not get through.
     pub detours: u32,
-    /// Milliseconds since a datagram of gossip came from it.
+    /// Milliseconds since the last gossip datagram from the peer.
     pub silent_ms: u64,
 }
 
-/// An address at which nobody answers.
+/// An address that cannot be reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unreached {
     pub address: String,
-    /// Why the last attempt failed.
+    /// The error of the last attempt.
     pub why: String,
-    /// For how long, in milliseconds.
+    /// The time for which the address has been unreachable, in milliseconds.
     pub for_ms: u64,
 }
 
-/// How the replicas of a node compare with those of other owners.
+/// The state of anti-entropy between a node and the other owners of its partitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairState {
-    /// Milliseconds since the least recent comparison; absent while some were not made yet.
+    /// Milliseconds since the least recent comparison, or `None` if some comparisons have not happened yet.
     pub verified_ms: Option<u64>,
-    /// Other owners, with how many partitions that cannot be made equal with theirs, since one side does not take over
-    /// records of the other.
+    /// For each peer, the number of partitions that cannot converge because one side rejects the other's records.
     pub refused: Vec<(NodeName, u64)>,
-    /// Other owners, with how many partitions whose comparison has failed many times in turn.
+    /// For each peer, the number of partitions whose comparison has failed many times in a row.
     pub stuck: Vec<(NodeName, u64)>,
 }
 
 /// A key with many siblings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Crowd {
-    /// Where it lives. The key itself is its owner's business.
+    /// The key's namespace. The key itself is user data and is not reported.
     pub namespace: String,
-    /// How many there were.
+    /// The number of siblings.
     pub siblings: u64,
-    /// Milliseconds since it was written.
+    /// Milliseconds since the key was written.
     pub ago_ms: u64,
 }
 
-/// What clients had a node do in a while.
+/// A node's client traffic during one interval.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spell {
-    /// Milliseconds since its end: clocks may differ.
+    /// Milliseconds since the interval ended. The time is relative because clocks may differ.
     pub ago_ms: u64,
     pub length_ms: u64,
     /// Keys written.
@@ -211,35 +211,35 @@ pub struct Spell {
     pub gets: u64,
     /// Pages scanned.
     pub scans: u64,
-    /// Reads and writes whose quorum was not met.
+    /// Reads and writes that failed to reach a quorum.
     pub failures: u64,
-    /// How long writes took.
+    /// Write latency.
     pub put: Distribution,
-    /// How long reads took.
+    /// Read latency.
     pub get: Distribution,
 }
 
-/// What a node holds of one key.
+/// A node's local state for one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The record.
     pub held: KeyContent,
-    /// The owners that lack it, as far as this node knows, and to whom it will bring it.
+    /// The owners for which this node holds a hint about the key.
     pub hints: Vec<NodeName>,
-    /// Its wall clock, in milliseconds since the Unix epoch, by which values expire.
+    /// The node's wall clock, which determines expiry, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
-/// What is stored under a key.
+/// The data stored under a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyContent {
     Nothing,
-    /// Something that cannot be read, with the reason; another replica repairs it.
+    /// The record is unreadable for the given reason. It will be repaired from another replica.
     Unreadable(String),
     Record {
-        /// Equal for equal states.
+        /// The record's digest, which is equal on replicas with the same state.
         digest: u64,
-        /// Its versions, tombstones and expired ones among them.
+        /// The record's versions, including tombstones and expired values.
         versions: Vec<HeldVersion>,
     },
 }
@@ -247,24 +247,24 @@ pub enum KeyContent {
 /// One version of a key as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldVersion {
-    /// The name of the write.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// When it was coordinated.
+    /// The timestamp that the coordinator assigned to the write.
     pub stamp: Stamp,
-    /// Milliseconds since the Unix epoch from which on it counts as deleted.
+    /// The expiry time in milliseconds since the Unix epoch, if any.
     pub expires_at: Option<u64>,
-    /// Bytes of the value; `None` for a tombstone.
+    /// The size of the value in bytes, or `None` for a tombstone.
     pub bytes: Option<u64>,
 }
 
-/// What came of work that is explained.
+/// The outcome of an explained request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
     /// As [`Reply::Get`].
     Get(Vec<Result<GetDone, ServeError>>),
     /// As [`Reply::Put`].
     Put(Vec<Result<PutDone, ServeError>>),
-    /// It was refused or failed as a whole.
+    /// The request as a whole was rejected or failed.
     Failed(ServeError),
 }
 
@@ -279,32 +279,32 @@ impl From<Reply> for Outcome {
     }
 }
 
-/// How a request went.
+/// A report on the execution of a request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Explained {
-    /// What it came to.
+    /// The outcome of the request.
     pub outcome: Outcome,
-    /// The node that coordinated it.
+    /// The node that coordinated the request.
     pub coordinator: NodeName,
-    /// Microseconds from its arrival to this answer.
+    /// Microseconds from the request's arrival to this reply.
     pub took_us: u64,
-    /// How long the coordinator's stages took, in words.
+    /// A human-readable summary of the time spent in each stage on the coordinator.
     pub stages: String,
-    /// The other nodes that were asked, in order.
+    /// The requests that the coordinator sent to peers, in order.
     pub asked: Vec<AskedPeer>,
 }
 
-/// A node that a coordinator asked.
+/// A request from a coordinator to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskedPeer {
     pub node: NodeName,
-    /// For what, in a word.
+    /// The request type.
     pub verb: String,
-    /// Microseconds after the request had come.
+    /// The send time, in microseconds after the client's request arrived.
     pub asked_us: u64,
-    /// Microseconds after the request had come; `None` when it had not answered by the end.
+    /// The response time on the same scale, or `None` if the peer had not responded when the request finished.
     pub answered_us: Option<u64>,
-    /// Why its answer was of no use.
+    /// The error, if the request to the peer failed.
     pub error: Option<String>,
 }
 

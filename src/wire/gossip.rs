@@ -1,6 +1,6 @@
-//! What members say to each other about membership over QUIC, and what is asked about it from outside.
+//! Membership messages that are sent over QUIC, and the membership and keyring reports for clients.
 //!
-//! What the membership protocol itself says travels as bytes that only it understands. Positional like all messages.
+//! SWIM messages are carried as opaque bytes. Like all messages, these are encoded positionally.
 
 use std::fmt;
 
@@ -9,29 +9,29 @@ use serde::{Deserialize, Serialize};
 use crate::types::{ClusterName, NodeName};
 use crate::wire::blob::Blob;
 
-/// From member to member.
+/// A gossip request from one member to another.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GossipRequest {
-    /// A ping of the membership protocol, to be answered by it.
+    /// A SWIM ping.
     Ping(Blob),
-    /// A synchronisation of the membership protocol, to be answered by it.
+    /// A SWIM state synchronisation.
     Sync(Blob),
-    /// What must be known of each other before datagrams are understood.
+    /// The handshake, which exchanges the keys and credentials needed to read gossip datagrams.
     Hello(Box<Hello>),
 }
 
-/// The answers, in the same order.
+/// The replies, in the same order as the variants of `GossipRequest`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GossipReply {
-    /// To a ping.
+    /// The reply to a ping.
     Pong(Blob),
-    /// To a synchronisation.
+    /// The reply to a state synchronisation.
     Sync(Blob),
-    /// To a greeting.
+    /// The reply to a handshake.
     Hello(Box<Hello>),
 }
 
-/// Bytes that do not show in logs.
+/// Bytes that are redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretBlob(pub Blob);
 
@@ -41,91 +41,91 @@ impl fmt::Debug for SecretBlob {
     }
 }
 
-/// What a member tells another one it is connected to, and is told in return.
+/// The handshake message, which two connected members send to each other.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The cluster; members of another are refused.
+    /// The cluster's name. Members of another cluster are rejected.
     pub cluster: ClusterName,
-    /// This life of the sender's process.
+    /// The ID of the current run of the sender's process.
     pub boot: u64,
-    /// Where its gossip datagrams go: address and port.
+    /// The address and port at which the sender receives gossip datagrams.
     pub gossip: String,
-    /// Its wall clock, in milliseconds since the Unix epoch.
+    /// The sender's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The keyring it has, encoded. Keys travel only here, between nodes.
+    /// The sender's encoded keyring. Keys are transmitted only in this message, and only between nodes.
     pub keyring: SecretBlob,
-    /// Credentials of members, encoded, its own first.
+    /// The encoded credentials of members, starting with the sender's own.
     pub credentials: Vec<Blob>,
-    /// Fingerprints of certificates that it lacks.
+    /// The fingerprints of the certificates that the sender is missing.
     pub want: Vec<[u8; 32]>,
-    /// Whether it wants all credentials there are.
+    /// Whether the sender requests all credentials.
     pub want_all: bool,
 }
 
-/// An order to the keyring; administrators only.
+/// An operation on the gossip keyring. Requires an administrator certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOrder {
-    /// Tell the keys.
+    /// List the keys.
     List,
-    /// Make a key and give it to all members, without using it.
+    /// Generate a key and distribute it to all members, without using it yet.
     Add,
-    /// Seal with this key from now on.
+    /// Encrypt gossip with this key from now on.
     Use {
-        /// The identifier of the key, as [`KeyStatus`] tells it.
+        /// The ID of the key, as reported in [`KeyStatus`].
         id: [u8; 8],
-        /// Also when members that are up could not be given it.
+        /// Whether to proceed even if some live members have not received the key.
         force: bool,
     },
-    /// Open nothing with this key any more.
+    /// Stop accepting gossip that is encrypted with this key.
     Remove {
-        /// The identifier of the key, as [`KeyStatus`] tells it.
+        /// The ID of the key, as reported in [`KeyStatus`].
         id: [u8; 8],
     },
 }
 
-/// The keyring, without the keys.
+/// The state of the gossip keyring, without the key material.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysReport {
-    /// The keys, in the order of their making.
+    /// The keys, in order of creation.
     pub keys: Vec<KeyStatus>,
-    /// The key that was made, used or removed.
+    /// The ID of the key that was added, activated or removed.
     pub subject: Option<[u8; 8]>,
-    /// Members that hold the same keyring.
+    /// The members that have the same keyring.
     pub agree: Vec<NodeName>,
-    /// Members that are up and could not be told.
+    /// The live members that could not be updated.
     pub missed: Vec<NodeName>,
 }
 
-/// One key.
+/// The status of one gossip key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyStatus {
-    /// Its identifier.
+    /// The key's ID.
     pub id: [u8; 8],
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// The creation time, in milliseconds since the Unix epoch.
     pub made_ms: u64,
-    /// Whether everybody should seal with it.
+    /// Whether all members should encrypt with this key.
     pub preferred: bool,
-    /// Whether the node that answers does.
+    /// Whether the responding node encrypts with this key.
     pub seals: bool,
-    /// Whether it was removed.
+    /// Whether the key has been removed.
     pub removed: bool,
 }
 
-/// How a member is, in the view of the one that answers.
+/// The liveness of a member, as seen by the responding node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It answers.
+    /// The member is responding.
     Alive,
-    /// It did not answer some.
+    /// The member has missed probes and is suspected to have failed.
     Suspect,
-    /// It is held dead.
+    /// The member has been declared failed.
     Failed,
-    /// It left.
+    /// The member has announced that it left.
     Left,
 }
 
 impl MemberState {
-    /// The state in a word, as in logs and output.
+    /// Returns the name of the state, as used in logs and command output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -136,58 +136,58 @@ impl MemberState {
     }
 }
 
-/// The members, as one of them sees them.
+/// The membership as seen by one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MembersReport {
-    /// Who answers.
+    /// The responding node.
     pub node: NodeName,
-    /// Whether it takes part in gossip; without, members are those of the configuration, and their state what the
-    /// connections say.
+    /// Whether the node runs gossip. Without gossip, the members come from the configuration, and their states from the
+    /// node's connections.
     pub gossip: bool,
-    /// By how much it stretches its own time-outs because its probes go badly; 1 in health.
+    /// The factor by which the node lengthens its timeouts because its own probes are failing. 1 on a healthy node.
     pub health_factor: u32,
-    /// All members, itself among them, by name.
+    /// All members, including the responding node, sorted by name.
     pub members: Vec<MemberStatus>,
-    /// Counts of gossip since the start, by name.
+    /// Named gossip counters since the node started.
     pub counters: Vec<(String, u64)>,
 }
 
-/// One member.
+/// The status of one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its name.
+    /// The member's name.
     pub name: NodeName,
-    /// Whether it answers.
+    /// The member's liveness.
     pub state: MemberState,
-    /// For how many milliseconds it has been in that state.
+    /// The time spent in that state, in milliseconds.
     pub since_ms: u64,
-    /// `joining`, `active`, `leaving` or `removed`: its part in owning data.
+    /// The member's ownership state: `joining`, `active`, `leaving` or `removed`.
     pub ownership: String,
-    /// Where its data plane is.
+    /// The address of the member's data plane.
     pub quic: String,
-    /// Where its gossip goes.
+    /// The member's gossip address.
     pub gossip: String,
-    /// Its failure zone.
+    /// The member's failure zone.
     pub zone: String,
-    /// Its share of the data against others.
+    /// The member's relative share of the data.
     pub weight: u32,
-    /// Its storage's health in a word.
+    /// The health of the member's store, as a single word.
     pub storage: String,
-    /// Its program's version.
+    /// The member's software version.
     pub software: String,
-    /// The newest protocol it speaks.
+    /// The newest protocol version that the member supports.
     pub protocol: u16,
-    /// The round trip of gossip, in microseconds.
+    /// The gossip round-trip time, in microseconds.
     pub rtt_us: Option<u64>,
-    /// How far its clock is ahead of the others', in milliseconds.
+    /// The offset of the member's clock from the other members' clocks, in milliseconds. Positive means ahead.
     pub clock_offset_ms: Option<i32>,
-    /// When its certificate expires, in seconds since the Unix epoch.
+    /// The expiry time of the member's certificate, in seconds since the Unix epoch.
     pub certificate_expires_s: u64,
-    /// A hash of the settings that must agree.
+    /// A hash of the settings that must be the same on all nodes.
     pub config: u64,
-    /// How often its record changed.
+    /// The incarnation number, which increases whenever the member's gossip record changes.
     pub incarnation: u64,
-    /// Where its admin listener is, if others can reach it.
+    /// The address of the member's admin listener, if other hosts can reach it.
     pub admin: Option<String>,
 }
 

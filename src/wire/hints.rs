@@ -1,21 +1,21 @@
-//! What a node tells of the hints that it keeps for others. Hints themselves travel as records.
+//! Statistics about the hints that a node holds. Hinted writes themselves are sent as ordinary records.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::NodeName;
 
-/// The hints that a node keeps for another one.
+/// The hints that a node holds for one other node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsFor {
-    /// Whom they are for.
+    /// The node for which the hints are held.
     pub name: NodeName,
-    /// How many there are.
+    /// The number of hints.
     pub count: u64,
-    /// Bytes that they take; the records lie beside the node's own.
+    /// The size of the hints in bytes, excluding the records, which are stored with the node's own data.
     pub bytes: u64,
-    /// Age of the oldest, or of the oldest mark, in milliseconds.
+    /// The age of the oldest hint or mark, in milliseconds.
     pub oldest_ms: u64,
-    /// Partitions, as many as the founding had, that are marked: hints beyond the budget collapsed to "all that is kept
-    /// of it".
+    /// The number of marked partitions, at the cluster's initial partition count. Hints that exceed the budget are
+    /// collapsed into a mark, which stands for all records that the node holds in the partition.
     pub marked: u64,
 }

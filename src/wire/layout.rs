@@ -1,4 +1,4 @@
-//! What nodes say to each other about who owns data, and what administrators ask for.
+//! Messages with which nodes agree on the layout, and with which administrators inspect and change it.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -12,76 +12,76 @@ use crate::layout::Prepared;
 use crate::layout::Refusal;
 use crate::layout::Report;
 
-/// A question or order about the layout.
+/// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutRequest {
-    /// Anybody: the layout as the node knows it, and what it is waiting for.
+    /// Any caller: return the node's layout and what the current change is waiting for.
     Show,
-    /// Nodes only: this is decided. Answered with a report.
+    /// Nodes only: announce a decided layout. The reply is a report.
     Tell(Box<Layout>),
-    /// Nodes only: answered with a report once all work of an earlier version than this has ended; the requests of
-    /// coordinators that work by an earlier one are refused from then on.
+    /// Nodes only: reply with a report once all work under layouts older than this version has finished. From then on,
+    /// the node rejects requests from coordinators with an older layout.
     Confirm(u64),
-    /// Voters only: a promise for a ballot on this version.
+    /// Voters only: Paxos phase 1, which requests a promise for a ballot on this layout version.
     Prepare { version: u64, ballot: Ballot },
-    /// Voters only: a vote for a layout.
+    /// Voters only: Paxos phase 2, which requests a vote for a layout.
     Accept {
         ballot: Ballot,
-        /// What is proposed.
+        /// The proposed layout.
         layout: Box<Layout>,
     },
-    /// Administrators: have the layout changed.
+    /// Administrators only: change the layout.
     Change(ChangeOrder),
 }
 
-/// A change that is asked for.
+/// A requested layout change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeOrder {
     pub change: Change,
-    /// Despite what it is asked for.
+    /// The safety checks to override.
     pub despite: Despite,
 }
 
-/// Despite what a change is asked for.
+/// The safety checks that a layout change overrides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Despite {
-    /// Nothing: only if it is safe.
+    /// Override nothing: apply the change only if it is safe.
     Nothing,
-    /// Although it is not safe.
+    /// Apply the change even if it is unsafe.
     Danger,
-    /// Although no majority of those who own data can agree on it, nor ever will, since they are gone for good. Only a
-    /// member that is gone can be removed or replaced like this. Should the others be alive after all, they are
-    /// removed, too, once they are heard from: what only they hold they hand over, but what they acknowledged meanwhile
-    /// was not seen here.
+    /// Apply the change without a majority of the data owners, because those nodes are permanently lost. This can only
+    /// remove or replace a member that is down. If the missing nodes turn out to be alive, they are removed too as soon
+    /// as they make contact. They then hand over the data that only they hold, but writes that they acknowledged in the
+    /// meantime were not visible to the rest of the cluster.
     NoMajority,
 }
 
-/// The answers.
+/// The reply to a layout request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum LayoutReply {
-    /// The layout, and what the change under way is waiting for as far as this node knows.
+    /// The layout, and what the current change is waiting for as far as this node knows.
     Show(Box<Shown>),
-    /// How far the node has come.
+    /// The node's progress in applying the layout.
     Report(Report),
-    /// A promise.
+    /// The Paxos promise.
     Prepared(Prepared),
-    /// A vote.
+    /// The voter accepted the proposal.
     Accepted,
-    /// No promise and no vote.
+    /// The voter rejected the prepare or the proposal.
     Refused(Refusal),
-    /// The layout that was agreed on because of the change.
+    /// The layout that was decided for the requested change.
     Changed(Box<Layout>),
-    /// Why it cannot be changed like that.
+    /// The reason why the change is not possible.
     Impossible(ChangeError),
 }
 
-/// The layout as one node knows it.
+/// One node's view of the layout and of the change in progress.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Shown {
     pub layout: Layout,
-    /// How far this node itself has come with it.
+    /// The node's own progress in applying the layout.
     pub report: Report,
-    /// What the change under way is waiting for; only the node that leads it knows.
+    /// The conditions that the current change is waiting for. Only the node that leads the change reports them.
     pub obstacles: Vec<Obstacle>,
 }
 

@@ -1,4 +1,5 @@
-//! The messages by which nodes agree to drop a dead record: one whose versions are all deleted or expired.
+//! Messages for reaping dead records, whose versions are all deleted or expired. Reaping has two phases: all members
+//! first agree that a record can go, and then its owners drop it.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,50 +8,51 @@ use crate::version::Context;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::StorageKeyRef;
 
-/// A step towards dropping dead records.
+/// A request for one phase of reaping.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReapOrder {
-    /// The digest of the cluster that the asker knows; the answerer must know the same.
+    /// The digest of the caller's cluster view, which must match the responder's.
     pub view: u64,
-    /// Absent to ask whether the owner holds just this record, on disk, and anybody else nothing. Present to have it
-    /// dropped, by the life of the owner that agreed.
+    /// `None` in the first phase, in which an owner confirms that it durably holds exactly this record, and any other
+    /// node that it holds nothing. In the second phase, the process epoch in which the owner agreed; the owner drops
+    /// the record only if that epoch is still current.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
     /// The records, at most [`crate::limits::REAP_MESSAGE_KEYS_MAX`].
     pub keys: Vec<DeadRecord>,
-    /// With an order to drop: how far the members' storages had come when they agreed. Kept before anything is dropped,
-    /// so that an older copy of one of them is known for what it is.
+    /// In the second phase, the checkpoints of the members' stores when they agreed. They are persisted before anything
+    /// is dropped, so that a store that is later rolled back can be detected.
     #[serde(rename = "landmarks")]
     pub checkpoints: Vec<(NodeId, Checkpoint)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DeadRecord {
-    /// Its place.
+    /// The record's storage key.
     pub slot: StorageKeyRef,
     pub digest: u64,
-    /// What it has seen.
+    /// The record's causal context.
     pub seen: Context,
 }
 
-/// One life of a node's process and storage: what it agreed to in another means nothing.
+/// Identifies one run of a node's process on one storage epoch. An agreement is valid only within that run and epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessEpoch {
-    /// Drawn when the process started.
+    /// A random ID chosen at process start.
     pub process: u64,
-    /// The storage's epoch.
+    /// The epoch of the store.
     pub epoch: Epoch,
 }
 
-/// What became of a step.
+/// The result of one phase of reaping.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReapAnswer {
-    /// The life that answers.
+    /// The responder's process epoch.
     #[serde(rename = "life")]
     pub process_epoch: ProcessEpoch,
-    /// For each record, in order, whether it is so, or was dropped.
+    /// For each record, in order, whether the responder agreed (first phase) or dropped the record (second phase).
     pub agreed: Vec<bool>,
-    /// How far the answerer's storage has come, on its disk.
+    /// The durable checkpoint of the responder's store.
     #[serde(rename = "landmark")]
     pub checkpoint: Checkpoint,
 }

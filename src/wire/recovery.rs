@@ -1,4 +1,5 @@
-//! The messages by which nodes tell each other how far their storages have come, and what has been dropped since.
+//! Recovery messages. Nodes exchange checkpoints to detect a rolled-back store, and ask which versions have been
+//! dropped.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,74 +9,76 @@ use crate::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::StorageKeyRef;
 
-/// How far a node's storage had come when it was seen. It only grows, so a storage that is behind what somebody saw of
-/// it was put back to an older copy.
+/// The progress of a node's store. Checkpoints only advance, so a store that is behind a checkpoint observed by a peer
+/// has been rolled back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// How often a node was started on it.
+    /// The number of times a node has started on this store.
     pub starts: u64,
-    /// Drawn at that start: two starts from one and the same copy are told apart by it.
+    /// A random ID chosen at the latest start. It distinguishes two starts from the same copy of a store.
     #[serde(rename = "life")]
     pub start_id: u64,
-    /// Raised now and then while it is written to, and before anything is dropped.
+    /// A counter that is incremented periodically while the store is written to, and before any record is dropped.
     #[serde(rename = "mark")]
     pub sequence: u64,
 }
 
 impl Checkpoint {
-    /// Whether a storage that is here now has seen less than this one had, or something else.
+    /// Returns whether the store's current checkpoint `now` is behind this checkpoint or has diverged from it.
     pub fn is_beyond(&self, now: &Self) -> bool {
         let other_start = self.starts == now.starts && self.start_id != now.start_id;
         other_start || (self.starts, self.sequence) > (now.starts, now.sequence)
     }
 }
 
-/// What a node last saw of another one's storage.
+/// A node's last observation of a peer's store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sight {
-    /// How far it had come, if that was ever told.
+    /// The last checkpoint that the peer reported, if any.
     #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
-    /// Records that were in it since, as far as this life of the node remembers: at most two.
+    /// Up to two records that the peer's store has held since that checkpoint. They are not remembered across restarts.
     pub held: Vec<SeenWrite>,
 }
 
-/// A record that a storage was seen to hold.
+/// A record that a store was observed to hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenWrite {
-    /// Its place.
+    /// The record's storage key.
     pub slot: StorageKeyRef,
-    /// Writes that it had seen.
+    /// The dots that the record covered.
     pub dots: Vec<Dot>,
 }
 
-/// A key with the names and stamps of versions that it has, or had.
+/// A key with the dots and timestamps of its current or former versions.
 pub type KeyVersions = (Blob, Vec<(Dot, Stamp)>);
 
 /// Asks another owner which versions have been dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedRequest {
     pub partition: PartitionId,
-    /// The copies of the keys' namespaces, which decide who owns them.
+    /// The replication factors of the keys' namespaces, which determine the owners.
     pub copies: Copies,
-    /// The versions that the asker has; at most [`crate::limits::DROPPED_KEYS_MAX`] keys.
+    /// The versions that the caller holds, for at most [`crate::limits::DROPPED_KEYS_MAX`] keys.
     pub keys: Vec<KeyVersions>,
 }
 
 impl DroppedRequest {
-    /// What is to be asked of a record where something was dropped up to this stamp; `None` where all of it is later.
+    /// Returns the versions of a record that are no later than `frontier` and so may have been dropped, or `None` if
+    /// there are none.
     pub fn about(key: Bytes, state: &Siblings, frontier: Stamp) -> Option<KeyVersions> {
         let versions = state.until(frontier);
         (!versions.is_empty()).then(|| (Blob(key), versions))
     }
 }
 
-/// What has been dropped.
+/// The versions that an owner has dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedAnswer {
-    /// The latest stamp of anything that the answerer dropped of these namespaces; zero where it has dropped nothing.
+    /// The latest timestamp of any version that the responder has dropped in these namespaces, or zero if there is
+    /// none.
     pub frontier: Stamp,
-    /// For each key, in order, those of the versions that were dropped.
+    /// For each key, in order, the queried versions that were dropped.
     pub dropped: Vec<Vec<Dot>>,
 }
 

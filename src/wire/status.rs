@@ -1,6 +1,6 @@
-//! How a node is, as it tells clients.
+//! The status report that a node returns to clients.
 //!
-//! See [`crate::wire::rpc`] for the rules of messages.
+//! The compatibility rules in [`crate::wire::rpc`] apply.
 
 use std::time::Duration;
 
@@ -12,106 +12,106 @@ use crate::types::{Epoch, NodeName};
 use crate::wire::hints::HintsFor;
 use crate::wire::sync::SyncStatus;
 
-/// How a node is.
+/// The status of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its name.
+    /// The node's name.
     pub node: NodeName,
-    /// The program's version.
+    /// The node's software version.
     pub version: String,
-    /// Seconds since it began to serve.
+    /// Seconds since the node started serving.
     pub uptime_s: u64,
-    /// The kind of its storage.
+    /// The name of the storage engine.
     pub engine: String,
-    /// The life of its storage.
+    /// The epoch of the store.
     pub epoch: Epoch,
-    /// The storage's health in a word, with the reason when it is not `ok`.
+    /// The store's health as a single word, followed by the reason if it is not `ok`.
     pub health: String,
-    /// Keys in the storage, tombstones and hints among them.
+    /// The number of keys in the store, including tombstones and hints.
     pub keys: u64,
-    /// Bytes in the storage, as the engine counts them.
+    /// The size of the store in bytes, as reported by the engine.
     pub bytes: u64,
-    /// Hints this node keeps for others.
+    /// The number of hints that the node holds for other nodes.
     pub hints: u64,
     /// The peers as this node sees them.
     pub peers: Vec<PeerStatus>,
-    /// Counts since the start, by name.
+    /// Named counters since the node started.
     pub counters: Vec<(String, u64)>,
-    /// The members it knows by gossip, in a few words; `off` without gossip.
+    /// A short summary of the gossip membership, or `off` if gossip is disabled.
     pub gossip: String,
-    /// What its process takes; `None` where the system does not say.
+    /// The process's resource usage, if the operating system reports it.
     pub process: Option<ProcessUsage>,
-    /// Connections it has, of both directions.
+    /// The number of open connections, inbound and outbound.
     pub connections: u64,
-    /// Requests it works on.
+    /// The number of requests in flight.
     pub in_flight: u64,
-    /// Why it is not ready to serve; empty when it is.
+    /// The reasons why the node is not ready. Empty if it is ready.
     pub not_ready: Vec<String>,
-    /// How long requests took since the start, by kind, from arrival to answer.
+    /// Request latency from arrival to reply, by request type, since the node started.
     pub requests: Vec<(String, Distribution)>,
-    /// How long calls of the storage took since the start, by kind.
+    /// Storage latency, by operation, since the node started.
     pub storage: Vec<(String, Distribution)>,
-    /// How its anti-entropy stands.
+    /// The node's anti-entropy status.
     pub sync: SyncStatus,
-    /// The hints it keeps, by whom they are for.
+    /// The hints that the node holds, by destination.
     pub hints_for: Vec<HintsFor>,
-    /// Whether all hints have been counted since it started; until then there may be more.
+    /// Whether the node has finished counting its stored hints after startup. Until then, the counts may be too low.
     pub hints_counted: bool,
-    /// Which layout it works by.
+    /// A summary of the node's layout.
     pub layout: LayoutStatus,
 }
 
-/// A node's part in who owns data, in short.
+/// A summary of a node's layout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutStatus {
     /// The version of the layout.
     pub version: u64,
-    /// The change under way; `None` when there is none.
+    /// The ownership change in progress, if any.
     pub change: Option<ChangeStatus>,
-    /// Namespaces of which the node's configuration says another number of copies than the layout, which it goes by.
+    /// The namespaces whose replication factor in the node's configuration is overridden by the layout.
     pub overruled: Vec<String>,
 }
 
-/// A change of owners, in short.
+/// A summary of an ownership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeStatus {
-    /// The version in which it began.
+    /// The layout version in which the change started.
     pub since: u64,
-    /// How far it has come.
+    /// The current stage of the change.
     pub stage: Stage,
-    /// What it does, in a few words for each member concerned.
+    /// A short description of the change for each affected member.
     pub what: Vec<String>,
-    /// Partitions that the node has still to fetch for it, counted once for each number of copies.
+    /// The number of partitions that the node still has to fetch, counted once per replication factor.
     pub copies_left: u64,
 }
 
-/// What a process takes of its machine.
+/// The resource usage of a process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessUsage {
-    /// Its number.
+    /// The process ID.
     pub pid: u32,
-    /// User and system CPU time since its start.
+    /// User and system CPU time since the process started.
     pub cpu: Duration,
-    /// Bytes of memory that are resident.
+    /// Resident memory, in bytes.
     pub resident: u64,
-    /// Bytes of its address space.
+    /// Virtual memory, in bytes.
     pub virtual_bytes: u64,
-    /// Files, sockets among them, that it has open.
+    /// The number of open file descriptors, including sockets.
     pub open_files: u64,
-    /// Most it may have open.
+    /// The limit on open file descriptors.
     pub open_files_max: u64,
-    /// Its threads.
+    /// The number of threads.
     pub threads: u64,
-    /// Seconds since the Unix epoch when it started.
+    /// The start time, in seconds since the Unix epoch.
     pub started_s: u64,
 }
 
 /// A peer as a node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Its name.
+    /// The peer's name.
     pub name: NodeName,
-    /// Its address.
+    /// The address of the peer's data plane.
     pub quic: String,
     /// `up`, `connecting`, or `down` with the last error.
     pub state: String,

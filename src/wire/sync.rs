@@ -1,139 +1,144 @@
-//! What nodes say to each other to bring replicas together, and what administrators ask about it.
+//! Anti-entropy messages, and the repair requests and reports for administrators.
 //!
-//! See [`crate::wire::rpc`] for the rules of messages. Nothing is remembered between two of these: each stands alone.
+//! Two owners compare the roots of their hash trees, descend to the leaves that differ, and exchange the differing
+//! records in those leaves. The responder keeps no state between requests. The compatibility rules in
+//! [`crate::wire::rpc`] apply.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Copies, NodeName, PartitionId};
 use crate::wire::blob::Blob;
 
-/// Names one hash tree: records of one partition, in namespaces of which there are so many copies.
+/// Identifies a hash tree, which covers the records of one partition in all namespaces with the same replication
+/// factor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TreeId {
     pub partition: PartitionId,
-    /// Copies of each record.
+    /// The replication factor of the tree's namespaces.
     pub copies: Copies,
 }
 
-/// The root of one of the asker's trees.
+/// The root of one of the caller's trees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeRoot {
     pub tree: TreeId,
-    /// The sum of all that is in it.
+    /// The root hash: the sum over all records in the tree.
     pub root: u128,
 }
 
-/// How the answerer's tree compares.
+/// The result of comparing a root with the responder's tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RootVerdict {
-    /// Both hold the same records.
+    /// Both trees cover the same records.
     Equal,
-    /// They do not.
+    /// The trees differ.
     Differs,
-    /// The answerer does not know yet what it holds, or is busy with this partition.
+    /// The responder has not built the tree yet, or is busy with this partition.
     Later,
-    /// The answerer owns no such records.
+    /// The responder does not own this tree.
     NotOwner,
 }
 
-/// A question for sums inside a tree.
+/// A request for the hashes of nodes within a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SumsRequest {
     pub tree: TreeId,
     /// The level, counted from the root.
     pub level: u32,
-    /// The nodes of that level.
+    /// The indices of the tree nodes on that level.
     pub nodes: Vec<u32>,
 }
 
-/// A question for the records in which two trees differ, within a range of keys.
+/// A request for the records in which two trees differ, within a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordsRequest {
     pub tree: TreeId,
-    /// Its leaves that differ; none stands for all.
+    /// The leaves that differ. An empty list means all leaves.
     pub leaves: Vec<u32>,
-    /// Namespaced keys after this one.
+    /// The exclusive lower bound of the namespaced keys.
     pub after: Option<Blob>,
-    /// Namespaced keys up to this one, itself included.
+    /// The inclusive upper bound of the namespaced keys.
     pub until: Option<Blob>,
-    /// What the asker holds in these leaves and this range: hash of the key within the tree, digest of the record.
+    /// The caller's records in these leaves and this range, as pairs of the key's hash in the tree and the record's
+    /// digest.
     pub held: Vec<(u64, u64)>,
 }
 
-/// What the answerer holds that the asker does not, and the other way round.
+/// The differences between the responder's records and the caller's, in both directions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordsPage {
-    /// Namespaced keys and records, in order.
+    /// The namespaced keys and records that the caller lacks, in order.
     pub records: Vec<(Blob, Blob)>,
-    /// The last key that was looked at, when that is not yet the end of the range.
+    /// The last key examined, if the page ends before the end of the range.
     pub covered: Option<Blob>,
-    /// Hashes of the keys whose records the answerer lacks, in this form or at all. Those behind `covered` mean
-    /// nothing.
+    /// The hashes of the keys whose records are missing or different on the responder. Entries for keys after `covered`
+    /// must be ignored.
     pub wanted: Vec<u64>,
 }
 
-/// Asks a node to compare its trees with the other owners' now, or how far that has come.
+/// A request to start comparing a node's trees with those of the other owners, or to report the progress of that
+/// repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairRequest {
-    /// The partition; all that the node owns when absent.
+    /// The partition to repair, or `None` for all partitions that the node owns.
     pub partition: Option<PartitionId>,
-    /// The beginning of a repair that is under way; absent to begin one.
+    /// The start time of a running repair, as returned in its progress report, or `None` to start a repair.
     pub since_ms: Option<u64>,
 }
 
-/// How far a repair has come at one node.
+/// The progress of a repair on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// When it began, by the node's own count.
+    /// The start time of the repair, on the node's own clock.
     pub since_ms: u64,
-    /// The trees concerned.
+    /// The trees that the repair covers.
     pub trees: Vec<TreeAge>,
-    /// All that the node knows of its anti-entropy.
+    /// The node's overall anti-entropy status.
     pub sync: SyncStatus,
 }
 
-/// When a tree was last found equal, or made so.
+/// The repair progress of one tree, and the time since it was last in sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeAge {
     pub tree: TreeId,
-    /// Other owners.
+    /// The number of other owners.
     pub peers: u32,
-    /// Those among them with which it was compared since the repair began.
+    /// The number of other owners with which the tree has been compared since the repair started.
     pub done: u32,
-    /// Milliseconds since the least recent comparison; absent when there was none with one of them.
+    /// Milliseconds since the least recent comparison, or `None` if some owner has not been compared yet.
     pub age_ms: Option<u64>,
-    /// Those among the others with which it cannot be made equal, since one of the two did not take over records.
+    /// The number of other owners with which the tree cannot converge, because one side rejected records.
     pub refused: u32,
 }
 
-/// How a node's anti-entropy stands.
+/// The anti-entropy status of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncStatus {
-    /// Partitions that the node owns, for any number of copies.
+    /// The number of partitions that the node owns under any replication factor.
     pub partitions: u64,
-    /// Those whose trees are known; the others are being read.
+    /// The number of those partitions whose trees are built. The rest are still being read.
     pub known: u64,
-    /// The other owners.
+    /// The status for each other owner.
     pub peers: Vec<PeerSync>,
 }
 
-/// The same with one other owner.
+/// The anti-entropy status between a node and one other owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSync {
     pub name: NodeName,
-    /// Trees both own.
+    /// The number of trees that both nodes own.
     pub trees: u64,
-    /// Those found equal, or made so, since this node started.
+    /// The number of those trees that were found or brought in sync since this node started.
     pub verified: u64,
-    /// Milliseconds since the least recent of these comparisons; absent while some tree was not compared yet.
+    /// Milliseconds since the least recent comparison, or `None` if some tree has not been compared yet.
     pub oldest_ms: Option<u64>,
-    /// Records that came from it.
+    /// Records received from the peer.
     pub records_in: u64,
-    /// Records that went to it.
+    /// Records sent to the peer.
     pub records_out: u64,
-    /// Bytes of all answers and requests that came from it in exchanges that this node began.
+    /// Bytes received from the peer in exchanges that this node started.
     pub bytes_in: u64,
-    /// Bytes that went to it in the same.
+    /// Bytes sent to the peer in exchanges that this node started.
     pub bytes_out: u64,
 }
 

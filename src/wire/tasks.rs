@@ -1,94 +1,93 @@
-//! What nodes work on for a while, and what administrators ask about it.
+//! Messages for listing, pausing and resuming long-running tasks.
 //!
-//! See [`crate::wire::rpc`] for the rules of messages.
+//! The compatibility rules in [`crate::wire::rpc`] apply.
 
 use serde::Deserialize;
 use serde::Serialize;
 
 use crate::types::NodeName;
 
-/// A question or order about tasks.
+/// A request to list or control tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TasksRequest {
-    /// What is to be done.
+    /// The operation to perform.
     pub order: TaskOrder,
-    /// Whether the node passes it on to all others that it is connected to, members or not, and puts their answers
-    /// together.
+    /// Whether the node forwards the request to all connected nodes, including non-members, and merges their replies.
     pub everywhere: bool,
 }
 
-/// What is to be done.
+/// An operation on tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskOrder {
-    /// Anybody: tell of all tasks.
+    /// Any caller: list all tasks.
     List,
-    /// Administrators only: hold this task until it is resumed, also over restarts. Of a change as a whole that is all
-    /// its copying.
+    /// Administrators only: pause the task with this ID until it is resumed, even across restarts. Pausing a rebalance
+    /// pauses all of its copy tasks.
     Pause(String),
-    /// Administrators only: go on with it.
+    /// Administrators only: resume the task with this ID.
     Resume(String),
 }
 
-/// What nodes say of their tasks.
+/// The tasks reported by one or more nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TasksReport {
-    /// The tasks, also those that ended lately. One that several nodes have a part in comes from each of them.
+    /// The tasks, including recently finished ones. A task that involves several nodes appears once per node.
     pub tasks: Vec<Task>,
-    /// Whether the task that the order is for was found.
+    /// Whether the task to pause or resume was found.
     pub found: bool,
-    /// Members that were not heard, with the reason.
+    /// The members that did not respond, each with the reason.
     pub silent: Vec<(NodeName, String)>,
 }
 
-/// One task as one node knows it.
+/// A task as reported by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Its name, the same on all nodes that have a part in it.
+    /// The task's ID, which is the same on all nodes involved.
     pub id: String,
-    /// Its kind.
+    /// The kind of task.
     pub kind: TaskKind,
-    /// The node that tells of it.
+    /// The reporting node.
     pub node: NodeName,
-    /// Its state.
+    /// The task's state.
     pub state: TaskState,
-    /// What it does, in a few words.
+    /// A short description of the task.
     pub what: String,
-    /// The change that it is a part of, by the version of the layout in which that began; 0 for none.
+    /// The layout version in which the task's ownership change started, or 0 if the task is not part of a change.
     pub change: u64,
-    /// Partitions that are done with, counted once for each number of copies. Of a change as a whole: those that this
-    /// node fetches.
+    /// The number of completed partitions, counted once per replication factor. For a rebalance, only the partitions
+    /// that this node fetches are counted.
     pub done: u64,
-    /// All there are.
+    /// The total number of partitions, counted like `done`.
     pub total: u64,
-    /// Records that were fetched or dropped.
+    /// The number of records fetched or dropped.
     pub records: u64,
-    /// Bytes of these.
+    /// The size of those records in bytes.
     pub bytes: u64,
-    /// Milliseconds that were worked on it.
+    /// The time spent actively working on the task, in milliseconds.
     pub active_ms: u64,
-    /// When it began, in milliseconds since the Unix epoch; 0 when it has not.
+    /// The start time in milliseconds since the Unix epoch, or 0 if the task has not started.
     pub began_ms: u64,
-    /// When it ended; 0 when it has not.
+    /// The end time in milliseconds since the Unix epoch, or 0 if the task has not ended.
     pub ended_ms: u64,
-    /// What it waits for, as far as this node knows.
+    /// The conditions that the task is waiting for, as far as this node knows.
     pub waits_for: Vec<String>,
 }
 
 /// Kinds of tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaskKind {
-    /// A change of owners as a whole.
+    /// An ownership change as a whole.
     Rebalance,
-    /// One node's fetching of what it is to own.
+    /// A node fetching the data that it is about to own.
     Copy,
-    /// One node's cleanup: its dropping of what it owns no more.
+    /// A node dropping the data that it no longer owns.
     Shed,
-    /// A comparison with all other owners that an administrator asked for.
+    /// An anti-entropy repair requested by an administrator.
     Repair,
 }
 
 impl TaskKind {
-    /// The kind in a word.
+    /// Returns the name of the kind.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rebalance => "rebalance",
@@ -99,25 +98,25 @@ impl TaskKind {
     }
 }
 
-/// How a task stands.
+/// The state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaskState {
-    /// It has not begun.
+    /// The task has not started.
     Pending,
-    /// It is being worked on.
+    /// The task is running.
     Running,
-    /// An administrator holds it.
+    /// An administrator has paused the task.
     Paused,
-    /// It has succeeded.
+    /// The task has succeeded.
     Done,
-    /// It was given up by itself.
+    /// The task has failed and will not continue.
     Failed,
-    /// An administrator gave it up, or another change took its place.
+    /// An administrator cancelled the task, or another change superseded it.
     Cancelled,
 }
 
 impl TaskState {
-    /// The state in a word.
+    /// Returns the name of the state.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -129,7 +128,7 @@ impl TaskState {
         }
     }
 
-    /// Whether nothing more will come of it.
+    /// Returns whether the task is in a final state.
     pub fn has_ended(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled)
     }

@@ -1,4 +1,4 @@
-//! The cluster as nodes tell of it: members, namespaces, and the layout that says who owns data.
+//! The description of a cluster that nodes send to clients: members, namespaces and layout.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,22 @@ use crate::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions
 /// The cluster: members, placement and namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClusterInfo {
-    /// Its name.
+    /// The cluster's name.
     pub cluster: ClusterName,
-    /// Partitions of the hash space when the cluster was founded.
+    /// The partition count with which the cluster was created.
     pub partitions: Partitions,
     /// The members, sorted by name.
     pub members: Vec<MemberInfo>,
     /// The namespaces, sorted by name.
     pub namespaces: Vec<(Namespace, NamespacePolicy)>,
-    /// The node that answers.
+    /// The node that supplied this description.
     pub node: NodeName,
-    /// Who owns data, and who will.
+    /// The current and the next placement of data.
     pub layout: Layout,
 }
 
 impl ClusterInfo {
-    /// The same cluster as it is founded: every member owns its share.
+    /// Returns this description with an initial layout, in which every member owns its share of the data.
     #[must_use]
     pub fn founding(mut self) -> Self {
         let role = |member: &MemberInfo| {
@@ -41,7 +41,7 @@ impl ClusterInfo {
         self
     }
 
-    /// The same cluster by another layout. Members stay where they are known to be.
+    /// Returns this description with another layout and that layout's members. Known members keep their addresses.
     #[must_use]
     pub fn by(&self, layout: Layout) -> Self {
         let known: BTreeMap<&NodeName, &str> =
@@ -62,10 +62,10 @@ impl ClusterInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
     pub name: NodeName,
-    /// Where others and clients reach its data plane: host and port.
+    /// The `host:port` at which peers and clients reach the member's data plane.
     pub quic: String,
-    /// Its failure zone.
+    /// The member's failure zone.
     pub zone: Zone,
-    /// Its share of the data against others.
+    /// The member's relative share of the data.
     pub weight: u32,
 }

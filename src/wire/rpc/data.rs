@@ -1,4 +1,4 @@
-//! Puts, gets and scans, as clients ask for them and are answered. What becomes of them at replicas is in `replica`.
+//! Client requests and replies for puts, gets and scans. The messages to replicas are in `replica`.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use crate::wire::rpc::Request;
 /// A write of one or more keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
     /// The writes, at most [`limits::BATCH_KEYS_MAX`].
     pub items: Vec<PutItem>,
-    /// Replicas that must hold each write before it is acknowledged; the namespace's W when absent.
+    /// The number of replicas that must store each write before it is acknowledged. Defaults to the namespace's W.
     pub w: Option<Consistency>,
-    /// Whether stand-ins may count; the namespace's rule when absent.
+    /// Whether fallback nodes may count towards W. Defaults to the namespace's setting.
     pub sloppy: Option<bool>,
-    /// Set when the client has sent these requests before and does not know what became of them.
+    /// Set if the client has sent these writes before and does not know their outcome.
     pub retry: bool,
 }
 
-/// A write of keys whose values are gone at a moment, or never, instead of after a time: so a value that is written
-/// again and again does not live longer by what each write takes.
+/// A write with an absolute expiry time, or no expiry, instead of a TTL. This keeps the expiry from drifting by the
+/// latency of each write when a value is rewritten repeatedly.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct UntilRequest {
-    /// The write. What it says of a time is for nodes that do not understand this.
+    /// The write. Its TTLs are a fallback for nodes that do not support this request.
     pub put: PutRequest,
-    /// Whether each takes the place of all that a quorum holds.
+    /// Whether each write overwrites all versions that a quorum holds.
     pub replaces: bool,
-    /// Milliseconds since the Unix epoch from which on the values are gone; `None` is never.
+    /// The expiry time in milliseconds since the Unix epoch, or `None` for no expiry.
     pub expires_at: Option<u64>,
 }
 
@@ -46,21 +46,22 @@ pub struct RetryRequest {
     pub replaces: bool,
     /// The expiry as in [`WriteMode::until`].
     pub until: Option<Option<u64>>,
-    /// The time since the first copy was sent. Owners must remember that far back to rule out that it was applied.
+    /// The time since the first attempt was sent. Owners must remember that far back to rule out that it was applied.
     pub age_ms: u64,
 }
 
-/// In which way keys are written: which of three requests it takes.
+/// The semantics of a write, which select among `Request::Put`, `Request::Set` and `Request::Until`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteMode {
-    /// Whether in place of all that a quorum of their owners holds.
+    /// Whether the write overwrites all versions that a quorum of the owners holds.
     pub replaces: bool,
-    /// From when on the values are gone, if that is told as a moment: in milliseconds since the Unix epoch, or never.
+    /// The absolute expiry: `Some(Some(t))` in milliseconds since the Unix epoch, `Some(None)` for no expiry, or `None`
+    /// to use the TTL.
     pub until: Option<Option<u64>>,
 }
 
 impl WriteMode {
-    /// The request for this.
+    /// Wraps `put` in the request variant for this mode.
     pub fn request(self, put: PutRequest) -> Request {
         match self {
             Self { replaces, until: Some(expires_at) } => Request::Until(UntilRequest { put, replaces, expires_at }),
@@ -71,7 +72,7 @@ impl WriteMode {
 }
 
 impl Request {
-    /// Adds the time since its first copy was sent to a write. Other requests are returned unchanged.
+    /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.
     #[must_use]
     pub fn into_retry(self, age_ms: u64) -> Self {
         let (put, replaces, until) = match self {
@@ -90,60 +91,60 @@ pub struct PutItem {
     pub key: Blob,
     /// The value; `None` deletes.
     pub value: Option<Blob>,
-    /// What the writer has read; empty for a blind write.
+    /// The versions that the writer has seen. Empty for a blind write.
     pub context: KeyContext,
-    /// The client's name for this write, the same in every retry.
+    /// The request ID, which is the same in every retry of this write.
     pub request: RequestId,
-    /// Life of the value from now on; the namespace's when absent.
+    /// The TTL of the value. Defaults to the namespace's TTL.
     pub ttl: Option<Duration>,
-    /// What must hold for the write to happen.
+    /// A precondition for the write.
     pub condition: Option<Condition>,
 }
 
-/// A write that was acknowledged.
+/// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PutDone {
-    /// The context after the write: carrying it makes the next write supersede this one and what it had seen.
+    /// The context after the write. A later write with this context replaces this write and the versions that it
+    /// covered.
     pub context: KeyContext,
-    /// The name of the write.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// Replicas that had it when it was acknowledged.
+    /// The number of replicas that had stored the write when it was acknowledged.
     pub acks: u8,
 }
 
-/// A causal context, bound to the key it was read from: under another key it would supersede what nobody has read.
+/// A causal context bound to its key. Used with another key, it would replace versions that nobody has read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyContext {
     /// The key's position in the hash space.
     pub position: u64,
-    /// What has been seen.
+    /// The dots that have been seen.
     pub context: Context,
-    /// The writes whose values were read, and the reader's own, the latest last: at most [`limits::SUPERSEDED_MAX`]. A
-    /// write that was coordinated twice has two names, of which the context may cover one; by these the other is
-    /// superseded too, wherever it is.
+    /// The request IDs of the writes that were read and of the reader's own writes, latest last; at most
+    /// [`limits::SUPERSEDED_MAX`]. A write that was coordinated twice has two dots, and the context may cover only one.
+    /// The request ID supersedes the other too, on whichever replica it is stored.
     pub wrote: Vec<RequestId>,
 }
 
 impl KeyContext {
-    /// Whether it keeps the limits of a context.
+    /// Returns whether the context is within the size limits.
     pub fn is_valid(&self) -> bool {
         self.context.is_valid() && self.wrote.len() <= limits::SUPERSEDED_MAX
     }
 
-    /// Adds the latest write that was read or made, as [`names::note`] does.
+    /// Records the request ID of the latest write that was read or made, using [`names::note`].
     pub fn note(&mut self, write: RequestId) {
         names::note(&mut self.wrote, write);
     }
 
-    /// The same without the notes of what was sent twice: nodes that speak the first protocol only take such a name for
-    /// another.
+    /// Clears the "sent twice" flag of each request ID. Protocol 1 nodes would treat a flagged ID as a different ID.
     #[must_use]
     pub fn in_plain_names(mut self) -> Self {
         self.wrote.iter_mut().for_each(|name| *name = name.plain());
         self
     }
 
-    /// Whether it names nothing.
+    /// Returns whether the context contains no dots and no request IDs.
     pub fn is_empty(&self) -> bool {
         self.context.is_empty() && self.wrote.is_empty()
     }
@@ -152,22 +153,23 @@ impl KeyContext {
 /// A read of one or more keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GetRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
     /// The keys, at most [`limits::BATCH_KEYS_MAX`].
     pub keys: Vec<Blob>,
-    /// Replicas that must answer; the namespace's R when absent.
+    /// The number of replicas that must respond. Defaults to the namespace's R.
     pub r: Option<Consistency>,
-    /// Whether so many must hold what is returned before it is: those of them that are behind are repaired first.
+    /// Whether the read is strict: R replicas must hold the result before it is returned, so stale replicas are
+    /// repaired first.
     pub strict: bool,
 }
 
-/// What a read found.
+/// The result of reading one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GetDone {
-    /// The concurrent values, none when the key does not exist.
+    /// The concurrent values. Empty if the key does not exist.
     pub siblings: Vec<SiblingInfo>,
-    /// What was seen; carry it into the next write of this key.
+    /// The causal context for the next write of this key.
     pub context: KeyContext,
 }
 
@@ -175,45 +177,46 @@ pub struct GetDone {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SiblingInfo {
     pub value: Blob,
-    /// Milliseconds since the Unix epoch from which on it is gone.
+    /// The expiry time in milliseconds since the Unix epoch, if any.
     pub expires_at: Option<u64>,
-    /// The name of the write.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// When it was coordinated.
+    /// The timestamp that the coordinator assigned to the write.
     pub stamp: Stamp,
 }
 
 /// A request for one page of a scan.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ScanRequest {
-    /// Where the keys live.
+    /// The namespace of the keys.
     pub namespace: Namespace,
-    /// Keys that begin with this.
+    /// The prefix that keys must have.
     pub prefix: Blob,
-    /// Where the previous page ended; `None` for the first.
+    /// The cursor returned with the previous page, or `None` for the first page.
     pub cursor: Option<ScanCursor>,
-    /// Most keys wanted.
+    /// The maximum number of keys to return.
     pub limit: u32,
-    /// Replicas that must answer for each partition; the namespace's R when absent.
+    /// The number of replicas that must respond for each partition. Defaults to the namespace's R.
     pub r: Option<Consistency>,
-    /// Whether values are left out.
+    /// Whether to omit values.
     pub keys_only: bool,
 }
 
-/// A place in a scan: it stays valid when owners change and when partitions are cut, since neither moves a key in it.
+/// A position in a scan. It survives ownership changes and partition splits, because neither moves a key to another
+/// bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanCursor {
-    /// The part of the hash space to go on with.
+    /// The bucket in which to continue.
     pub bucket: Bucket,
-    /// The last key that was returned from it, if any.
+    /// The last key returned from that bucket, if any.
     pub after: Option<Blob>,
 }
 
 /// A page of a scan.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ScanDone {
-    /// Keys with what was found under them.
+    /// The keys with their values and contexts.
     pub items: Vec<(Blob, GetDone)>,
-    /// Where to go on; `None` at the end.
+    /// The cursor for the next page, or `None` at the end of the scan.
     pub next: Option<ScanCursor>,
 }

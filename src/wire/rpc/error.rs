@@ -1,50 +1,50 @@
-//! Why a request, or a key of it, failed, and the limits that every key and value keeps.
+//! Errors that nodes return, and validation of key and value sizes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
 use crate::types::{NodeName, TraceId};
 
-/// Why a request, or one key of it, failed. The kinds differ by what the client can do.
+/// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 pub enum ServeError {
-    /// The request breaks a rule; it will never succeed as it is.
+    /// The request is invalid and will never succeed unchanged.
     #[error("{0}")]
     Invalid(String),
-    /// A limit was met; the text names it.
+    /// A limit was exceeded. The message names the limit.
     #[error("{0}")]
     Limit(String),
-    /// The certificate does not allow this.
+    /// The certificate does not permit the request.
     #[error("not permitted: {0}")]
     Forbidden(String),
-    /// Too few replicas answered.
+    /// Too few replicas responded.
     #[error(transparent)]
     Quorum(#[from] Box<QuorumError>),
-    /// The node cannot serve this now; another may.
+    /// The node cannot serve the request now, but another node may.
     #[error("{0}; try another node")]
     Unavailable(String),
     /// The deadline passed; a write may have been applied.
     #[error("the deadline passed before an answer: {0}")]
     Deadline(String),
-    /// A defect of the store.
+    /// An internal error, which indicates a bug in the server.
     #[error("internal error, please report: {0}")]
     Internal(String),
-    /// Something failed in the middle of a write, which may have been applied.
+    /// A write failed partway and may have been applied.
     #[error("{0}; the write may still appear")]
     Uncertain(String),
-    /// The condition of a write does not hold: nothing was written.
+    /// The condition of a write did not hold, and nothing was written.
     #[error("{0}")]
     Condition(String),
-    /// The node has more to do than it can and did nothing of this; another may do it, or this one later.
+    /// The node is overloaded and did not execute the request. Retry later or on another node.
     #[error("overloaded: {0}; try another node, or later")]
     Overloaded(String),
-    /// The asker works by a layout before this version, which is not served any more: nothing was done.
+    /// The sender uses a layout older than the given version, so the request was not executed.
     #[error("the coordinator works by an old layout of the cluster, the present one is version {0}; try again")]
     OldLayout(u64),
 }
 
 impl ServeError {
-    /// Whether the same request may succeed at another time or node.
+    /// Returns whether the same request may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Quorum(_)
@@ -58,10 +58,11 @@ impl ServeError {
     }
 }
 
-/// Refuses a key that cannot be one.
+/// Validates the length of a key.
 ///
 /// # Errors
-/// [`ServeError::Invalid`] when it is empty, [`ServeError::Limit`] when it is longer than [`limits::KEY_MAX`].
+/// Returns [`ServeError::Invalid`] if the key is empty, and [`ServeError::Limit`] if it is longer than
+/// [`limits::KEY_MAX`].
 pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
     match key.len() {
         0 => Err(ServeError::Invalid("the key is empty: keys have 1 byte or more".to_owned())),
@@ -72,10 +73,10 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
     }
 }
 
-/// Refuses a value of more than [`limits::VALUE_MAX`] bytes.
+/// Checks that a value has at most [`limits::VALUE_MAX`] bytes.
 ///
 /// # Errors
-/// [`ServeError::Limit`] says how long it is and may be.
+/// Returns [`ServeError::Limit`] with the actual and the maximum length.
 pub fn check_value(len: usize) -> Result<(), ServeError> {
     if len > limits::VALUE_MAX {
         return Err(ServeError::Limit(format!("the value has {len} bytes, the limit is {}", limits::VALUE_MAX)));
@@ -83,25 +84,25 @@ pub fn check_value(len: usize) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// A quorum that was not met: who answered, who did not and why.
+/// Details of a failure to reach a quorum.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct QuorumError {
-    /// `read` or `write`.
+    /// Whether the operation was a read or a write.
     pub verb: Verb,
-    /// Answers needed.
+    /// The number of responses required.
     pub needed: u8,
-    /// Nodes that answered.
+    /// The nodes that responded successfully.
     pub got: Vec<NodeName>,
-    /// Nodes that did not, with the reason.
+    /// The nodes that failed or did not respond, each with the reason.
     pub missing: Vec<(NodeName, String)>,
-    /// Whether a write may still appear, since some replica took it or may have.
+    /// Whether a write may still become visible, because some replica has or may have stored it.
     pub may_appear: bool,
-    /// The request that failed, where its client knows it; it is not sent back.
+    /// The trace ID of the failed request. The client fills it in; it is not sent on the wire.
     #[serde(skip)]
     pub trace: Option<TraceId>,
 }
 
-/// Reading or writing.
+/// The kind of operation: a read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verb {
     /// A read.

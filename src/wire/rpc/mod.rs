@@ -1,8 +1,8 @@
-//! Requests and replies, whoever sends them: what may be asked of a node, and what it may answer.
+//! All requests that a node serves, from clients and from peers, and their replies.
 //!
-//! Messages are postcard, which is positional: variants and fields are only ever added at the end, and the golden bytes
-//! in the tests hold that. The lanes carry the deadline, so it is not repeated here. What only some part of a node
-//! understands is in a module of that name beside this one.
+//! Messages are encoded with postcard, which is positional. Variants and fields may therefore only be appended, and the
+//! golden-byte tests enforce that. Deadlines are carried by the lanes, not by the messages. Payloads that belong to one
+//! subsystem are defined in the sibling module named after it.
 
 mod cluster;
 mod data;
@@ -39,117 +39,118 @@ pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKey
 #[deprecated(note = "use `StorageKeyRef`")]
 pub type SlotRef = StorageKeyRef;
 
-/// A request as it travels: with the number under which every node concerned logs it.
+/// The envelope in which a request is sent, with its trace ID and the sender's layout version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Traced<R = Request> {
-    /// The number of the client's request that this is done for; [`TraceId::NONE`] for what nodes do by themselves.
+    /// The trace ID of the originating client request, or [`TraceId::NONE`] for background work.
     pub trace: TraceId,
-    /// The version of the layout that the asker works by; none where that does not matter.
+    /// The sender's layout version, or `None` if the request does not depend on the layout.
     pub layout: Option<u64>,
-    /// What is asked.
+    /// The request itself.
     pub request: R,
 }
 
 impl<R> Traced<R> {
-    /// A request that belongs to nothing that was asked for.
+    /// Wraps a request that does not belong to any client operation.
     pub fn untraced(request: R) -> Self {
         Self { trace: TraceId::NONE, layout: None, request }
     }
 }
 
-/// What may be asked of a node.
+/// A request to a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// Write keys of one namespace; each stands and fails alone.
+    /// Write keys of one namespace. Each write succeeds or fails independently.
     Put(PutRequest),
     /// Read keys of one namespace.
     Get(GetRequest),
-    /// Read a page of a namespace in the order of partitions, then keys.
+    /// Read a page of a namespace, ordered by partition and then by key.
     Scan(ScanRequest),
-    /// The cluster as this node knows it: what a client needs for routing.
+    /// Return the node's description of the cluster, which clients need for routing.
     View,
-    /// How this node is.
+    /// Return the node's status.
     Status,
     /// Peers only: merge records into this replica.
     Apply(Vec<ReplicaWrite>),
-    /// Peers only: the records of these keys as this replica holds them.
+    /// Peers only: return this replica's records for the given keys.
     Fetch {
         /// The keys.
         slots: Vec<StorageKeyRef>,
-        /// Whether only the digests are wanted.
+        /// Whether to return digests instead of records.
         digest_only: bool,
     },
-    /// Peers only: a page of one partition as this replica holds it.
+    /// Peers only: return a page of this replica's records in one partition.
     FetchPage(PageRequest),
-    /// Peers only: how releases before protocol 3 began a conditional write. It is always refused.
+    /// Peers only: reserve a key for a conditional write. Sent by releases before protocol 3, and always rejected.
     Reserve(ReserveRequest),
-    /// Peers only: how those releases cancelled a reservation. It is ignored.
+    /// Peers only: cancel a reservation. Sent by releases before protocol 3, and ignored.
     Release {
         /// The key.
         slot: StorageKeyRef,
-        /// Whose reservation.
+        /// The ID of the reservation.
         token: u64,
     },
-    /// Nodes only, members or not: what gossip says over a connection.
+    /// Nodes only, including non-members: a gossip message sent over QUIC.
     Gossip(GossipRequest),
-    /// The members as this node sees them.
+    /// Return the membership as this node sees it.
     Members,
-    /// Administrators only: the keys of gossip.
+    /// Administrators only: list or change the gossip keys.
     Keys(KeyOrder),
-    /// Administrators only: what the node logs, after it was set to these filters if there are any; at most
-    /// [`crate::limits::LOG_FILTER_MAX`] bytes.
+    /// Administrators only: return the node's log filters, after setting them if new ones are given. Filters have at
+    /// most [`crate::limits::LOG_FILTER_MAX`] bytes.
     Log(Option<String>),
-    /// The cluster, once it is another than the one with this digest; [`Reply::Unchanged`] shortly before the deadline.
+    /// Long-poll for a cluster view with a different digest. If there is none, the node replies with
+    /// [`Reply::Unchanged`] shortly before the deadline.
     Watch {
-        /// The digest of what the asker knows.
+        /// The digest of the caller's view.
         known: u64,
     },
     /// Peers only: compare the roots of hash trees.
     SyncRoots(Vec<TreeRoot>),
-    /// Peers only: sums inside a hash tree.
+    /// Peers only: return the hashes of nodes within a hash tree.
     SyncSums(SumsRequest),
-    /// Peers only: the records in which two hash trees differ.
+    /// Peers only: return the records in which two hash trees differ.
     SyncRecords(RecordsRequest),
-    /// Administrators only: compare with the other owners now, or tell how far that has come.
+    /// Administrators only: start an anti-entropy repair, or report its progress.
     Repair(RepairRequest),
-    /// Peers only: a step towards dropping dead records.
+    /// Peers only: one phase of dropping tombstones and expired records.
     Reap(ReapOrder),
-    /// Peers only: answered when all work has ended that the node had begun when this came.
+    /// Peers only: reply once all work that was in progress when this request arrived has finished.
     #[serde(rename = "Settle")]
     Drain,
-    /// Peers only: what was last seen of the asker's storage, before this is kept.
+    /// Peers only: return the last known checkpoint of the caller's store, then record the given checkpoint, if any.
     #[serde(rename = "Landmark")]
     Checkpoint(Option<Checkpoint>),
-    /// Peers only: which versions the answerer has dropped.
+    /// Peers only: report which of the given versions this node has dropped.
     Dropped(DroppedRequest),
-    /// Who owns data: between nodes, and orders of administrators.
+    /// Layout consensus between nodes, and layout queries and changes.
     Layout(LayoutRequest),
-    /// What the node works on for a while, and orders of administrators about it.
+    /// List, pause or resume long-running tasks.
     Tasks(TasksRequest),
-    /// Protocol 2: write keys of one namespace, each in place of all that a quorum of its owners holds.
+    /// Protocol 2: write keys of one namespace, overwriting all versions that a quorum of each key's owners holds.
     Set(PutRequest),
-    /// Protocol 2, peers only: merge records into this replica, and say what it holds beside them.
+    /// Protocol 2, peers only: merge records into this replica, and report the versions that they do not cover.
     Replace(Vec<ReplicaWrite>),
-    /// Protocol 2, peers only: whether this write of a key was replaced here of late.
+    /// Protocol 2, peers only: report whether a write was recently replaced on this replica.
     WasReplaced {
         /// The key.
         slot: StorageKeyRef,
-        /// The write.
+        /// The request ID of the write.
         request: RequestId,
     },
-    /// Protocol 2: write keys whose values are gone at a moment.
+    /// Protocol 2: write keys with an absolute expiry time.
     Until(UntilRequest),
-    /// Protocol 2: say how you are, or how something went, in more detail than [`Request::Status`].
+    /// Protocol 2: return diagnostics beyond [`Request::Status`], or execute and explain a request.
     Examine(ExamineRequest),
-    /// Protocol 2, administrators only: whole records, for backups.
+    /// Protocol 2, administrators only: read or restore whole records for a backup.
     Backup(BackupRequest),
-    /// Protocol 2, peers only: [`Request::Replace`] for records that are sent at the same time for several requests,
-    /// each with the number of its own. [`Reply::Replaced`] answers it.
+    /// Protocol 2, peers only: [`Request::Replace`] batched across several client requests, each record with the trace
+    /// ID of its request. The reply is [`Reply::Replaced`].
     Together(Vec<(TraceId, ReplicaWrite)>),
-    /// Protocol 2: what has changed of the keys with a prefix.
+    /// Protocol 2: long-poll for changes to the keys with a prefix.
     Changes(ChangesRequest),
-    /// Protocol 2, peers only: digests of records that are asked for at the same time for several requests, each with
-    /// the number of its own. [`Reply::Fetch`] answers it.
+    /// Protocol 2, peers only: return record digests, batched across several client requests, each key with the trace
+    /// ID of its request. The reply is [`Reply::Fetch`].
     Digests(Vec<(TraceId, StorageKeyRef)>),
     /// Protocol 3, peers only: phase 1 of a consensus round.
     Prepare(Prepare),
@@ -171,72 +172,73 @@ pub enum Request {
     Retry(RetryRequest),
 }
 
-/// What a node answers.
+/// A node's reply to a request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// One outcome for each write, in order.
     Put(Vec<Result<PutDone, ServeError>>),
     /// One outcome for each key, in order.
     Get(Vec<Result<GetDone, ServeError>>),
-    /// A page.
+    /// A page of a scan.
     Scan(ScanDone),
-    /// The cluster.
+    /// The description of the cluster.
     View(ClusterInfo),
-    /// The node.
+    /// The node's status.
     Status(Box<NodeStatus>),
     /// One outcome for each record, in order.
     Apply(Vec<Result<(), ServeError>>),
     /// One outcome for each key, in order.
     Fetch(Vec<Result<Fetched, ServeError>>),
-    /// A page of a partition: namespaced keys and records in order, and whether more follow.
+    /// A page of a partition.
     FetchPage {
-        /// The records.
+        /// The namespaced keys and their records, in order.
         items: Vec<(Blob, Blob)>,
-        /// Whether the partition holds more behind them.
+        /// Whether the partition has more records after this page.
         more: bool,
     },
-    /// The request as a whole was refused or failed.
+    /// The request as a whole was rejected or failed.
     Error(ServeError),
-    /// The key is reserved, and this is what the record there has seen; `None` while another write holds it.
+    /// The reply to a reservation in releases before protocol 3: the record's context, or `None` if another write holds
+    /// the reservation.
     Reserved(Option<Context>),
-    /// Done, and there is nothing to say.
+    /// The request succeeded and has no result.
     Done,
-    /// What gossip answers.
+    /// The reply to a gossip message.
     Gossip(GossipReply),
     Members(Box<MembersReport>),
-    /// The keys of gossip.
+    /// The state of the gossip keyring.
     Keys(KeysReport),
-    /// The filters of the node's log that are in force now.
+    /// The log filters now in effect.
     Log(String),
-    /// The cluster is still the one that the asker knows.
+    /// The cluster view still matches the caller's digest.
     Unchanged,
     /// One verdict for each root, in order.
     SyncRoots(Vec<RootVerdict>),
-    /// One sum for each node, in order.
+    /// One hash for each requested tree node, in order.
     SyncSums(Vec<u128>),
-    /// What differs.
+    /// The records that differ.
     SyncRecords(RecordsPage),
-    /// How far a repair has come.
+    /// The progress of a repair.
     Repair(Box<RepairProgress>),
-    /// What became of a step towards dropping dead records.
+    /// The result of one phase of dropping dead records.
     Reap(ReapAnswer),
-    /// What was seen of the asker's storage.
+    /// The responder's last observation of the caller's store.
     #[serde(rename = "Landmark")]
     Checkpoint(Sight),
-    /// What was dropped.
+    /// The versions that the responder has dropped.
     Dropped(DroppedAnswer),
-    /// What is to be said of who owns data.
+    /// The reply to a layout request.
     Layout(LayoutReply),
     Tasks(Box<TasksReport>),
-    /// One outcome for each record, in order: the earlier versions of the replica that the record does not know.
+    /// One outcome for each record, in order: the replica's earlier versions that the record does not cover, if any.
     Replaced(Vec<Result<Option<Context>, ServeError>>),
     /// Whether the write was replaced.
     WasReplaced(bool),
-    /// What was to be told.
+    /// The requested diagnostics.
     Examined(Examined),
-    /// What is answered for a backup.
+    /// The reply to a backup request.
     Backup(BackupReply),
-    /// What has changed.
+    /// The changes for a watch.
     Changes(Box<ChangesDone>),
     /// The vote on a prepare.
     Prepared(Prepared),

@@ -1,4 +1,4 @@
-//! What coordinators ask of replicas: to store and return records. Knows nothing of what records mean.
+//! Requests from coordinators to replicas to store and return records. Records are opaque bytes at this layer.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,44 +6,44 @@ use crate::types::{Bucket, Condition, NodeId, PartitionId};
 use crate::version::{Context, RequestId};
 use crate::wire::blob::Blob;
 
-/// The place of a record.
+/// The location of a record in a store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StorageKeyRef {
-    /// The part of the storage.
+    /// The bucket that holds the record.
     pub bucket: Bucket,
-    /// The namespaced key within it.
+    /// The namespaced key within the bucket.
     pub key: Blob,
 }
 
-/// A record for a replica.
+/// A record to merge into a replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaWrite {
-    /// Its place.
+    /// The record's storage key.
     pub slot: StorageKeyRef,
     /// The encoded record (see [`crate::record`]).
     pub record: Blob,
-    /// The owners for whom the receiver stands in; it keeps a hint for each.
+    /// The owners for which the receiver is a fallback node. The receiver stores a hint for each.
     pub hints: Vec<NodeId>,
-    /// Set by releases before protocol 3 for a conditional write. Such a write is refused.
+    /// Set by releases before protocol 3 for a conditional write. Such a write is rejected.
     pub reservation: Option<u64>,
 }
 
-/// The reservation request of releases before protocol 3. It is decoded only to be refused.
+/// The reservation request of releases before protocol 3. It is decoded only to be rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReserveRequest {
     /// The key.
     pub slot: StorageKeyRef,
-    /// What must hold here.
+    /// The condition that must hold on this replica.
     pub condition: Condition,
-    /// What the writer has seen.
+    /// The writer's causal context.
     pub seen: Context,
-    /// The writer's own write before this one.
+    /// The request IDs of the writer's preceding writes.
     pub after: Vec<RequestId>,
-    /// The write itself: its own earlier attempt does not count against it.
+    /// The request ID of this write, so that its own earlier attempt does not fail the condition.
     pub request: RequestId,
-    /// What the reservation is known by.
+    /// The ID of the reservation.
     pub token: u64,
-    /// Milliseconds after which it lapses if its write has not begun.
+    /// The time in milliseconds after which the reservation expires if its write has not started.
     pub lease_ms: u64,
 }
 
@@ -51,18 +51,18 @@ pub struct ReserveRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PageRequest {
     pub partition: PartitionId,
-    /// Namespaced keys that begin with this.
+    /// The prefix that the namespaced keys must have.
     pub prefix: Blob,
-    /// Namespaced keys after this one.
+    /// The exclusive lower bound of the namespaced keys.
     pub after: Option<Blob>,
-    /// Most records wanted.
+    /// The maximum number of records to return.
     pub limit: u32,
 }
 
-/// What a replica holds of one key.
+/// A replica's response for one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Fetched {
-    /// Nothing.
+    /// The replica has no record for the key.
     Missing,
     Record(Blob),
     /// The record's digest.
