@@ -1,4 +1,4 @@
-//! Measures of rings: how evenly partitions are spread, and what a change of ring moves.
+//! Ring statistics: the balance of a ring, and the data movement between two rings.
 
 use std::collections::BTreeMap;
 
@@ -7,29 +7,30 @@ use crate::ring::RingMember;
 use crate::ring::share::Shares;
 use crate::types::NodeId;
 
-/// What one node holds, against what it ought to hold.
+/// The actual and ideal load of one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeLoad {
     pub node: NodeId,
     pub weight: u32,
-    /// Partitions it owns, in any position.
+    /// The number of partitions that the node owns, at any position in the preference list.
     pub owned: u32,
-    /// Partitions in whose list it is first.
+    /// The number of partitions for which the node is the first owner.
     pub first: u32,
-    /// Partitions it ought to own: by weight, as far as zones and one copy per node allow.
+    /// The node's ideal number of partitions: proportional to its weight, subject to the zone constraints and to one
+    /// replica per node.
     pub ideal: f64,
-    /// `owned` as a part of `ideal`; 1.0 for a node that ought to own nothing and does not.
+    /// `owned` divided by `ideal`, or 1.0 if `ideal` is zero.
     pub ratio: f64,
 }
 
-/// How evenly partitions are spread over the members.
+/// The distribution of partitions over the members.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Balance {
     /// Every member, ordered by seat.
     pub nodes: Vec<NodeLoad>,
-    /// The largest ratio of what a node owns to its ideal: the weighted maximum over the mean. 1.0 for an empty ring.
+    /// The largest ratio of a node's load to its ideal load, or 1.0 for an empty ring.
     pub max_over_mean: f64,
-    /// The same of first positions.
+    /// Like `max_over_mean`, but counts only the partitions for which a node is the first owner.
     pub first_max_over_mean: f64,
 }
 
@@ -72,20 +73,20 @@ fn count<'a>(nodes: impl Iterator<Item = &'a NodeId>) -> BTreeMap<NodeId, u32> {
     counts
 }
 
-/// What has to be copied for one ring to become another. Changes of order alone cost nothing.
+/// The data movement from one ring to another. Reordering a preference list moves no data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Moves {
-    /// Partitions that each node has to receive; nodes that receive none are left out.
+    /// The number of partitions that each node must receive. Nodes that receive none are omitted.
     pub gained: BTreeMap<NodeId, u32>,
-    /// Copies of partitions to make in all.
+    /// The total number of partition replicas to copy.
     pub total: u64,
-    /// The copies that no ring with the next one's loads could avoid: what nodes own in the next ring beyond what they
-    /// own in this one.
+    /// A lower bound on `total` for any ring with the same loads as the next ring: the sum of the increases in each
+    /// node's partition count.
     pub least: u64,
 }
 
 impl Moves {
-    /// Rings with different partition counts share nothing: all copies of the next one count as gained.
+    /// Compares two rings. If their partition counts differ, every replica of `to` counts as gained.
     pub(super) fn between(from: &Ring, to: &Ring) -> Self {
         let comparable = from.partitions == to.partitions;
         let mut gained = BTreeMap::new();

@@ -1,43 +1,43 @@
-//! Placement: which nodes own which partition, and in which order.
+//! Placement: assigns each partition an ordered list of owners.
 //!
-//! The hash space is cut into Q equal partitions ([`Partitions`]). A [`Ring`] gives each of them an ordered list of
-//! distinct owners. It is a pure function of the cluster's hash key, Q, the replica count and the *set* of members:
-//! every node that knows the same members computes the same ring, in whatever order it heard of them, so concurrent
-//! joins commute and nothing has to be agreed on.
+//! The hash space is divided into Q equal partitions ([`Partitions`]). A [`Ring`] gives each partition a preference
+//! list of distinct owners. The ring is a pure function of the cluster's hash key, Q, the replica count and the *set*
+//! of members. Nodes that know the same members therefore compute the same ring without coordination, regardless of the
+//! order in which the members joined.
 //!
-//! How it is computed:
+//! The ring is computed in four steps:
 //!
-//! 1. `share` works out how many partitions each node ought to own, by weight and within what zones allow, and from
-//!    that a capacity: 5 % above the ideal, or one partition where that is more.
-//! 2. `score` gives every (partition, node) pair a number, as weighted rendezvous hashing does.
-//! 3. `place` lets partitions propose to nodes by score, and a full node keep its best (deferred acceptance). The
-//!    outcome does not depend on the order of proposals, and a join or leave disturbs little beyond what must move.
-//! 4. `order` orders each list so that first positions are spread as evenly as copies are.
+//! 1. `share` computes each node's ideal number of partitions from the weights and zone constraints. A node's capacity
+//!    is 5% or one partition above its ideal, whichever is more.
+//! 2. `score` scores every (partition, node) pair, as in weighted rendezvous hashing.
+//! 3. `place` matches partitions to nodes by deferred acceptance: partitions propose to nodes in score order, and a
+//!    full node keeps its best-scoring partitions. The result is independent of the order of proposals, and a join or
+//!    leave moves little more than necessary.
+//! 4. `order` sorts each list so that first owners are distributed as evenly as replicas.
 //!
-//! # What holds
+//! # Guarantees
 //!
-//! - Lists are `min(replicas, members with weight)` long. Copies are spread over zones as evenly as the sizes of the
-//!   zones allow: distinct zones whenever there are enough.
-//! - No node owns more than 5 % above its ideal, or one partition above it where that is more.
-//! - A join or leave moves on average at most 1.3 times the least possible while Q is at least 4 times the number of
-//!   nodes to the power of 1.5 ([`Partitions::suits_nodes`]; three replicas: 1024 for 40 nodes, 2048 for 64, 4096 for
-//!   101, 8192 for 161, 16384 for 256). With fewer partitions the tight capacity costs movement: at Q = 1024 about
-//!   twice the least at 100 nodes, and 1.5 to 5 times at 200, most where the ideal passes a whole number. A function of
-//!   the set alone cannot remember where slack was used, so balance has the precedence; more partitions give both.
-//!   Somewhat more, up to 1.4, is moved where there are a few more zones than replicas.
-//! - Lists for different replica counts are computed apart: the one for three need not be a prefix of the one for five,
-//!   because capacities kept rank by rank would leave each rank less slack.
+//! - Each list has `min(replicas, members with nonzero weight)` entries. Replicas are distributed over zones as evenly
+//!   as the zone sizes allow, so they are in distinct zones whenever there are enough zones.
+//! - No node exceeds its ideal load by more than 5% or one partition, whichever is more.
+//! - On average, a join or leave moves at most 1.3 times the minimum, provided that Q is at least `4 * nodes^1.5`
+//!   ([`Partitions::suits_nodes`]). With three replicas, 1024 partitions suffice for 40 nodes, 2048 for 64, 4096 for
+//!   101, 8192 for 161 and 16384 for 256. The factor rises to 1.4 if there are slightly more zones than replicas.
+//! - With fewer partitions, the tight capacities cause more movement. At Q = 1024, the factor is about 2 for 100 nodes
+//!   and 1.5 to 5 for 200 nodes, peaking when the ideal load crosses an integer. A function of the member set cannot
+//!   remember which nodes used their slack, so balance takes precedence over movement. More partitions give both.
+//! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five,
+//!   because separate capacities for each list position would leave less slack.
 //!
-//! An empty ring, or one whose members all have weight 0, is valid: its lists are empty.
+//! A ring with no members, or with only members of weight 0, is valid and has empty lists.
 //!
-//! # Partitions that were cut
+//! # Splitting partitions
 //!
-//! Q may be doubled ([`Counts`]). The ring for 2Q leaves half of the data where the one for Q has it, and keeps what
-//! holds above as if there had been 2Q from the beginning; a function that kept all of it would keep its unevenness,
-//! too. Until owners are placed by the new count, both halves of a partition go where the whole went
-//! ([`Ring::cut_into`]).
+//! Q can be doubled ([`Counts`]). The ring for 2Q leaves half of the data in place, and gives the same guarantees as a
+//! ring that started with 2Q. Leaving all data in place would also preserve the old imbalance. Until placement uses the
+//! new count, both halves of a partition keep the owners of their parent ([`Ring::cut_into`]).
 //!
-//! It deliberately knows nothing of who is alive, of transfers, or of how members are learnt.
+//! This module is deliberately independent of liveness, data transfer and member discovery.
 
 mod balance;
 mod order;
@@ -62,26 +62,26 @@ use crate::types::PartitionId;
 use crate::types::Partitions;
 use crate::types::Zone;
 
-/// A member as far as placement is concerned.
+/// The properties of a member that affect placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingMember {
     pub id: NodeId,
-    /// Whom it is placed like: itself, or the node whose place it has taken. With another node in the same seat, a ring
-    /// is the same but for that node.
+    /// The identity used for placement: the member's own ID, or that of the node it replaced. A node that takes over a
+    /// seat gets exactly the partitions of the previous holder, and the rest of the ring is unchanged.
     pub seat: NodeId,
-    /// Its failure zone.
+    /// The member's failure zone.
     pub zone: Zone,
-    /// Its capacity relative to the others, up to [`limits::WEIGHT_MAX`]; with 0 it owns nothing.
+    /// The member's relative capacity, up to [`limits::WEIGHT_MAX`]. A member of weight 0 owns nothing.
     pub weight: u32,
 }
 
-/// Why no ring can be made of these members. An existing ring is never changed.
+/// An error from building a ring. A failed operation never modifies an existing ring.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
     /// Two members have the same identifier.
     #[error("node {0} is a member twice: give each node a name of its own")]
     DuplicateNode(NodeId),
-    /// Two members are placed like the same node.
+    /// Two members have the same seat.
     #[error("nodes {0} and {1} have the same place in the ring")]
     DuplicateSeat(NodeId, NodeId),
     /// The node to remove is not in the ring.
@@ -91,31 +91,31 @@ pub enum RingError {
     #[error("node {node} has weight {weight}: choose 0 to {}", limits::WEIGHT_MAX)]
     Weight {
         node: NodeId,
-        /// The weight that was refused.
+        /// The rejected weight.
         weight: u32,
     },
-    /// There are more members than a cluster may have.
+    /// The number of members is above the limit.
     #[error("there are too many members: a cluster has at most {}", limits::MEMBERS_MAX)]
     TooManyMembers,
     /// The replica count is 0 or above the limit.
     #[error("{given} replicas are not possible: choose 1 to {}", limits::REPLICAS_MAX)]
     Replicas {
-        /// The count that was refused.
+        /// The rejected replica count.
         given: u8,
     },
 }
 
-/// How many partitions owners are placed by, and how many there were when the cluster was founded.
+/// The initial partition count of the cluster, and the count that placement currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
-    /// At the founding.
+    /// The count when the cluster was created.
     pub founded: Partitions,
-    /// Now; no fewer.
+    /// The count that placement uses. It is at least `founded`.
     pub placed: Partitions,
 }
 
 impl Counts {
-    /// Of a cluster whose partitions were never cut.
+    /// Returns the counts of a cluster whose partitions have never been split.
     pub fn new(partitions: Partitions) -> Self {
         Self { founded: partitions, placed: partitions }
     }
@@ -126,29 +126,30 @@ impl Counts {
 pub struct Ring {
     hash: ClusterHash,
     counts: Counts,
-    /// How many there are: those that owners are placed by, or parts of them.
+    /// The partition count. It exceeds `counts.placed` if partitions were split but still have their parents' owners.
     partitions: Partitions,
     replicas: u8,
     members: Vec<RingMember>,
     /// Length of every preference list.
     width: usize,
-    /// The lists, one after the other.
+    /// All preference lists, concatenated in partition order.
     owners: Vec<NodeId>,
 }
 
 impl Ring {
-    /// Computes the ring of these members, whose order does not matter.
+    /// Computes the ring for a set of members, given in any order.
     ///
     /// # Errors
-    /// When a node occurs twice, a weight or the number of members is above its limit, or `replicas` is not between 1
-    /// and [`limits::REPLICAS_MAX`]. Fewer nodes or zones than replicas are no error: see the module's documentation.
+    /// Fails if a node or seat occurs twice, a weight or the number of members is above its limit, or `replicas` is not
+    /// between 1 and [`limits::REPLICAS_MAX`]. Having fewer nodes or zones than replicas is not an error; see the
+    /// module documentation.
     pub fn new(
         hash: ClusterHash,
         counts: Counts,
         replicas: u8,
         members: impl IntoIterator<Item = RingMember>,
     ) -> Result<Self, RingError> {
-        // One more than the limit is enough to see that there are too many.
+        // Taking one member more than the limit is enough to detect an excess.
         let mut members: Vec<RingMember> = members.into_iter().take(limits::MEMBERS_MAX + 1).collect();
         members.sort_by_key(|member| member.seat);
         check(replicas, &members)?;
@@ -162,14 +163,14 @@ impl Ring {
         Ok(Self { hash, counts, partitions: counts.placed, replicas, members, width, owners })
     }
 
-    /// Whether this is the ring of these arguments, but for how often it was cut since.
+    /// Checks whether this ring was computed from these arguments, ignoring later calls to `cut_into`.
     pub(crate) fn is_of(&self, hash: &ClusterHash, counts: Counts, replicas: u8, members: &[RingMember]) -> bool {
         (self.hash, self.counts, self.replicas) == (*hash, counts, replicas)
             && self.members.len() == members.len()
             && members.iter().all(|member| self.members.contains(member))
     }
 
-    /// The same owners for so many partitions, where those were cut: each part goes where the whole went.
+    /// Splits the ring into `partitions` partitions, each of which keeps the owners of its parent.
     #[must_use]
     pub fn cut_into(mut self, partitions: Partitions) -> Self {
         let owners = partitions.iter().flat_map(|partition| self.preference_list(partition).to_vec()).collect();
@@ -178,19 +179,19 @@ impl Ring {
         self
     }
 
-    /// The ring with one more member.
+    /// Returns a ring with `member` added.
     ///
     /// # Errors
-    /// As [`Ring::new`]; [`RingError::DuplicateNode`] when the node is a member already.
+    /// Fails like [`Ring::new`], and with [`RingError::DuplicateNode`] if the node is already a member.
     pub fn add(&self, member: RingMember) -> Result<Self, RingError> {
         let members = self.members.iter().cloned().chain([member]);
         self.of(members)
     }
 
-    /// The ring without one member; without its last member a ring is empty.
+    /// Returns a ring with `node` removed. Removing the last member yields an empty ring.
     ///
     /// # Errors
-    /// [`RingError::NotAMember`] when there is no such member.
+    /// Returns [`RingError::NotAMember`] if the node is not a member.
     pub fn remove(&self, node: NodeId) -> Result<Self, RingError> {
         if self.members.iter().all(|member| member.id != node) {
             return Err(RingError::NotAMember(node));
@@ -203,17 +204,17 @@ impl Ring {
         Ok(Self::new(self.hash, self.counts, self.replicas, members)?.cut_into(self.partitions))
     }
 
-    /// How many partitions the hash space has.
+    /// Returns the partition count.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }
 
-    /// How many copies of each key are wanted; lists are shorter where there are fewer members with weight.
+    /// Returns the requested replica count. Preference lists are shorter if fewer members have a nonzero weight.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }
 
-    /// All members, ordered by seat.
+    /// Returns all members, ordered by seat.
     pub fn members(&self) -> &[RingMember] {
         &self.members
     }
@@ -222,9 +223,10 @@ impl Ring {
         self.partitions.of(self.hash.position(namespace, key))
     }
 
-    /// The owners of a partition, or of the one that it was cut from: distinct, the first being the preferred
-    /// coordinator. Empty when the ring has no member with weight, and for a partition that is more than one of this
-    /// ring's.
+    /// Returns the distinct owners of a partition, starting with the preferred coordinator.
+    ///
+    /// A partition that is finer than this ring's partitions has the owners of the partition that contains it. The list
+    /// is empty for a coarser partition, or if no member has a nonzero weight.
     pub fn preference_list(&self, partition: PartitionId) -> &[NodeId] {
         let around = self.partitions.around(partition);
         let Some(index) = around.and_then(|partition| self.partitions.place(partition)) else { return &[] };
@@ -232,9 +234,11 @@ impl Ring {
         self.owners.get(start..start.saturating_add(self.width)).unwrap_or(&[])
     }
 
-    /// All members with weight that do not own the partition, in the order in which they stand in for owners that do
-    /// not answer: zones that have no owner first, and spread by partition and weight, so that the load of a failed
-    /// node is shared by all.
+    /// Returns the fallback nodes for a partition in order of preference: all members with a nonzero weight that do not
+    /// own it.
+    ///
+    /// Members of zones without an owner come first. Otherwise the order is pseudorandom per partition and respects
+    /// weights, so that all members share the load of a failed node.
     pub fn stand_ins(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.around(partition) else { return Vec::new() };
@@ -250,23 +254,23 @@ impl Ring {
         others.into_iter().map(|(.., id)| id).collect()
     }
 
-    /// The partitions whose preference list has the node, in order.
+    /// Returns the partitions that `node` owns, in ascending order.
     pub fn owned(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
         self.partitions.iter().filter(move |&partition| self.preference_list(partition).contains(&node))
     }
 
-    /// How evenly partitions are spread.
+    /// Measures how evenly the partitions are distributed.
     pub fn balance(&self) -> Balance {
         Balance::of(self)
     }
 
-    /// What has to be copied when this ring becomes `next`.
+    /// Computes the data movement from this ring to `next`.
     pub fn moves_to(&self, next: &Self) -> Moves {
         Moves::between(self, next)
     }
 }
 
-/// Checks what is asked for; `members` are sorted by seat.
+/// Validates the arguments of a ring. `members` must be sorted by seat.
 fn check(replicas: u8, members: &[RingMember]) -> Result<(), RingError> {
     if replicas == 0 || usize::from(replicas) > limits::REPLICAS_MAX {
         return Err(RingError::Replicas { given: replicas });

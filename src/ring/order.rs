@@ -1,6 +1,6 @@
-//! The order of each partition's owners: first positions are spread evenly, the rest is shuffled by partition.
+//! Orders each partition's owners. First owners are balanced across nodes, and the rest are shuffled per partition.
 //!
-//! Order costs no data: a change of it moves requests, not copies.
+//! The order only affects request routing, so changing it moves no data.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::ring::score::Use;
 use crate::ring::share;
 use crate::ring::share::Shares;
 
-/// Orders the owners of each partition, which are indices of `members`.
+/// Turns each partition's set of owners, given as indices into `members`, into a preference list.
 pub(super) fn order(
     hash: &ClusterHash,
     counts: Counts,
@@ -26,7 +26,7 @@ pub(super) fn order(
         return sets;
     }
 
-    // Weights have had their say in who owns how much; among owners of a partition all are equal.
+    // Weights already determined how many partitions each node owns, so all owners of a partition rank equally here.
     let scores: Vec<Scores> =
         members.iter().map(|member| Scores::new(hash, counts, member.seat, 1, Use::Order)).collect();
     for (partition, owners) in (0..).zip(&mut sets) {
@@ -47,12 +47,12 @@ pub(super) fn order(
     sets
 }
 
-/// The first owners, and how many each node may be.
+/// The state of the matching that assigns a first owner to each partition.
 struct Firsts {
     capacity: Vec<usize>,
-    /// Partitions each node is first of, by score: the last is the first to be turned down.
+    /// For each node, the partitions that it is first owner of, ordered by score. The last entry is evicted first.
     held: Vec<BTreeSet<(u64, u32)>>,
-    /// How many of its owners have turned a partition down.
+    /// For each partition, the number of owners that have rejected it.
     asked: Vec<usize>,
     of: Vec<Option<usize>>,
 }
@@ -63,8 +63,7 @@ impl Firsts {
         let mut owned = vec![0_usize; shares.ideal.len()];
         sets.iter().flatten().for_each(|&node| owned[node] += 1);
 
-        // A node that is first of every `width`th partition it owns is never asked too much, so a spread within these
-        // capacities exists.
+        // Each capacity is at least `owned / width`, rounded up, which guarantees that a complete assignment exists.
         let capacity = shares
             .ideal
             .iter()
@@ -80,7 +79,7 @@ impl Firsts {
         }
     }
 
-    /// Finds a first owner for a partition and for those that it displaces, by deferred acceptance.
+    /// Assigns a first owner to a partition, and to any partition that it displaces, by deferred acceptance.
     fn settle(&mut self, partition: u32, sets: &[Vec<usize>], scores: &[Scores]) {
         let mut waiting = Some(partition);
         while let Some(partition) = waiting.take() {
@@ -103,7 +102,7 @@ impl Firsts {
         }
     }
 
-    /// Gives the partitions that all their owners turned down a first owner, along shortest chains of exchanges.
+    /// Assigns a first owner to each partition that all of its owners rejected, using shortest augmenting paths.
     fn complete(&mut self, sets: &[Vec<usize>]) {
         let mut firsts: Vec<Vec<usize>> =
             self.held.iter().map(|held| held.iter().map(|&(_, partition)| partition as usize).collect()).collect();
@@ -117,7 +116,8 @@ impl Firsts {
         }
     }
 
-    /// Makes room for one partition; returns the node that is first of one more partition than before.
+    /// Searches breadth-first for an augmenting path for `partition` and applies it. Returns the node at the end of the
+    /// path, which becomes first owner of one more partition.
     fn exchange(
         &mut self,
         partition: usize,
@@ -125,7 +125,7 @@ impl Firsts {
         firsts: &mut [Vec<usize>],
         count: &[usize],
     ) -> Option<usize> {
-        // The partition that would go to each node reached.
+        // Maps each visited node to the partition that would move to it.
         let mut reached: BTreeMap<usize, usize> = BTreeMap::new();
         let mut queue = VecDeque::from([partition]);
 

@@ -1,12 +1,11 @@
-//! Which nodes own which partition: deferred acceptance between partitions and nodes with capacities.
+//! Assigns owners to partitions by deferred acceptance (stable matching with node capacities).
 //!
-//! Each partition takes the nodes that score best for it and do not turn it down; a node that is full turns down the
-//! partitions that score worst for it, and these look further. Both sides rank by the same score, so there is exactly
-//! one outcome in which no partition and node would rather have each other, and it does not depend on who proposed
-//! first. Zones are respected throughout: which sets of owners are allowed has the structure of a matroid, so a
-//! partition that is turned down replaces that one owner and keeps the others.
+//! Each partition proposes to nodes in score order. A full node rejects its worst-scoring partition, which then
+//! proposes to the next node. Both sides rank by the same score, so the stable matching is unique and independent of
+//! the order of proposals. The zone constraints hold at every step: the permitted owner sets form a matroid, so a
+//! rejected partition replaces only the owner that it lost.
 //!
-//! The order of owners is not decided here.
+//! The `order` module sorts the owners afterwards.
 
 use std::collections::BTreeMap;
 use std::collections::BinaryHeap;
@@ -21,7 +20,7 @@ use crate::ring::score::Use;
 use crate::ring::share::Shares;
 use crate::types::Partitions;
 
-/// The owners (indices of `members`) of each partition, in no particular order.
+/// Returns the unordered owners of each partition, as indices into `members`.
 pub(super) fn place(hash: &ClusterHash, counts: Counts, members: &[&RingMember], shares: &Shares) -> Vec<Vec<usize>> {
     let partitions = counts.placed;
     let scores = members.iter().map(|m| Scores::new(hash, counts, m.seat, m.weight, Use::Own)).collect();
@@ -40,7 +39,7 @@ pub(super) fn place(hash: &ClusterHash, counts: Counts, members: &[&RingMember],
     placement.owners
 }
 
-/// A partition's place among those that a node holds: the greatest is the first to be turned down.
+/// A `(score, partition)` pair that a node holds. The greatest pair is evicted first.
 type Held = (u64, u32);
 
 struct Placement<'a> {
@@ -48,9 +47,9 @@ struct Placement<'a> {
     scores: Vec<Scores>,
     owners: Vec<Vec<usize>>,
     held: Vec<BinaryHeap<Held>>,
-    /// Scores of all nodes for the partition at hand.
+    /// The score of each node for the current partition.
     row: Vec<u64>,
-    /// Owners of the partition at hand in each zone.
+    /// The number of the current partition's owners in each zone.
     in_zone: Vec<usize>,
 }
 
@@ -67,14 +66,15 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Finds owners for a partition and for those that it displaces. Those that every node turns down are reported.
+    /// Assigns owners to a partition and to any partitions that it displaces. Partitions that every eligible node
+    /// rejects are appended to `unplaced`.
     fn settle(&mut self, partition: u32, unplaced: &mut Vec<u32>) {
         let mut waiting = vec![partition];
         while let Some(partition) = waiting.pop() {
             self.look_at(partition);
             while self.owners_of(partition).len() < self.shares.width {
                 let Some(node) = self.best(partition, |this, node| this.accepts(node, partition)) else {
-                    // It may come by here more than once, so what is missing is filled in once at the end.
+                    // A partition can get here more than once, so its missing owners are assigned at the end.
                     unplaced.push(partition);
                     break;
                 };
@@ -87,7 +87,7 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Completes a partition that every node turned down, beyond capacities if need be.
+    /// Assigns the missing owners of a partition that every node rejected, exceeding capacities if necessary.
     fn force(&mut self, partition: u32) {
         self.look_at(partition);
         while self.owners_of(partition).len() < self.shares.width {
@@ -97,7 +97,7 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Makes the partition the one at hand.
+    /// Makes `partition` the current partition by filling `row` and `in_zone`.
     fn look_at(&mut self, partition: u32) {
         for (score, scores) in self.row.iter_mut().zip(&self.scores) {
             *score = scores.of(partition);
@@ -112,7 +112,8 @@ impl<'a> Placement<'a> {
         &self.owners[index(partition)]
     }
 
-    /// The best node for the partition at hand that it does not have, that its zones allow and that is `willing`.
+    /// Returns the best-scoring node that does not own the current partition yet, satisfies the zone constraints and
+    /// passes `willing`.
     fn best(&self, partition: u32, willing: impl Fn(&Self, usize) -> bool) -> Option<usize> {
         let owners = self.owners_of(partition);
         let extras = self.shares.extras - extras_used(self.shares, &self.in_zone);
@@ -134,7 +135,7 @@ impl<'a> Placement<'a> {
         best
     }
 
-    /// Whether the node would take the partition at hand, if need be by turning down another.
+    /// Checks whether the node accepts the current partition, possibly by evicting another partition.
     fn accepts(&self, node: usize, partition: u32) -> bool {
         let held = &self.held[node];
         held.len() < self.shares.capacity[node] || held.peek().is_some_and(|&worst| (self.row[node], partition) < worst)
@@ -146,14 +147,14 @@ impl<'a> Placement<'a> {
         self.in_zone[self.shares.zone_of[node]] += 1;
     }
 
-    /// Takes from the node what scores worst for it.
+    /// Evicts and returns the node's worst-scoring partition.
     fn turn_down(&mut self, node: usize) -> Option<u32> {
         let (_, partition) = self.held[node].pop()?;
         self.owners[index(partition)].retain(|&owner| owner != node);
         Some(partition)
     }
 
-    /// Moves partitions off nodes that were forced above their limits, along chains of swaps if need be.
+    /// Moves partitions off nodes that `force` pushed above their limits, using chains of handovers if necessary.
     fn relieve(&mut self) {
         let overfull: Vec<usize> =
             (0..self.held.len()).filter(|&node| self.held[node].len() > self.shares.limit[node]).collect();
@@ -174,7 +175,7 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// How many owners lie in zones beyond what these must have.
+/// Counts the owners in excess of each zone's minimum.
 fn extras_used(shares: &Shares, in_zone: &[usize]) -> usize {
     in_zone.iter().zip(&shares.zones).map(|(&taken, zone)| taken.saturating_sub(zone.least)).sum()
 }
@@ -183,7 +184,7 @@ fn index(partition: u32) -> usize {
     partition as usize
 }
 
-/// Search for chains of handovers that end at a node with room.
+/// A breadth-first search for chains of handovers that end at a node with spare capacity.
 struct Chains<'a> {
     shares: &'a Shares,
     owners: &'a mut Vec<Vec<usize>>,
@@ -200,9 +201,9 @@ impl<'a> Chains<'a> {
         Self { shares, owners, owned }
     }
 
-    /// Takes one partition off the node by the shortest chain; false when there is none.
+    /// Moves one partition off `start` along the shortest chain. Returns `false` if no chain exists.
     fn relieve(&mut self, start: usize) -> bool {
-        // How each node was reached: by which partition, from which node.
+        // Maps each visited node to the partition and the predecessor node through which it was reached.
         let mut reached: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
         let mut queue = VecDeque::from([start]);
 
@@ -228,7 +229,7 @@ impl<'a> Chains<'a> {
         false
     }
 
-    /// Whether the partition may have `to` as an owner in place of `from`.
+    /// Checks whether `to` can replace `from` as an owner of the partition without violating the zone constraints.
     fn may_hand_over(&self, partition: usize, from: usize, to: usize) -> bool {
         let owners = &self.owners[partition];
         if owners.contains(&to) {
@@ -263,8 +264,8 @@ impl<'a> Chains<'a> {
     }
 }
 
-/// Whether the chain that reached `node` uses the partition already: two swaps of one partition are not checked
-/// together.
+/// Checks whether the chain to `node` already moves `partition`. A chain may move a partition only once, because each
+/// handover is validated in isolation.
 fn on_chain(reached: &BTreeMap<usize, (usize, usize)>, start: usize, mut node: usize, partition: usize) -> bool {
     while node != start {
         let (used, from) = reached[&node];

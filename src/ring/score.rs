@@ -1,16 +1,16 @@
-//! The score of each (partition, node) pair: weighted rendezvous hashing with less noise.
+//! Scores (partition, node) pairs by weighted rendezvous hashing with stratified sampling.
 //!
-//! In plain rendezvous hashing a score is an independent random number, and how many partitions a node wins varies
-//! accordingly. Here a node's scores are a random *permutation* of Q evenly spaced numbers (with a random rest below
-//! the spacing). Every node has equally many good scores, which takes away about two thirds of the variance of its
-//! load, and with it what capacities have to correct.
+//! In plain rendezvous hashing, scores are independent random numbers, so the number of partitions that a node wins
+//! varies widely. Here, a node's scores come from a random *permutation* of Q equal strata, with a random offset within
+//! each stratum. Every node thus has the same number of good scores. This removes about two thirds of the variance in
+//! load, and leaves less for the capacities to correct.
 //!
-//! When every partition is cut in two, one half keeps the scores of the whole and the other gets new ones, a
-//! permutation of their own ([`Counts`]). So half of the data stays where it was, and loads vary no more than where
-//! there were as many partitions from the beginning.
+//! When partitions are split, one half of each keeps its parent's scores, and the other halves get scores from a new
+//! permutation ([`Counts`]). Half of the data therefore stays in place, and the load varies no more than in a cluster
+//! that started with the larger partition count.
 //!
-//! Floating point is used with addition, multiplication and division alone, which IEEE 754 defines to the bit: all
-//! machines compute the same. Library functions such as `ln` differ between platforms, so there is one of our own.
+//! All machines must compute identical scores, so this module uses only basic floating-point arithmetic, which IEEE 754
+//! specifies exactly. It implements `ln` itself, because library versions differ between platforms.
 
 use crate::hash::ClusterHash;
 use crate::ring::Counts;
@@ -18,39 +18,39 @@ use crate::ring::RingMember;
 use crate::types::NodeId;
 use crate::types::PartitionId;
 
-/// What a score decides; each use has numbers of its own.
+/// The purpose of a score. It salts the hash, so that scores for different purposes are independent.
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub(super) enum Use {
-    /// Who owns a partition.
+    /// Choosing the owners of a partition.
     Own = 0x100,
-    /// The order of its owners.
+    /// Ordering the owners.
     Order = 0x200,
-    /// Who stands in for an owner.
+    /// Ordering the fallback nodes.
     StandIn = 0x300,
-    /// By how much a capacity is rounded.
+    /// Dithering a node's capacity.
     Round = 0x400,
 }
 
-/// Rounds of the permutation; two mix well enough already, the rest is margin.
+/// The number of permutation rounds. Two rounds mix well enough, and the rest are a safety margin.
 const ROUNDS: u32 = 4;
-/// Random numbers behind one permutation: two for each round, and one for what is below the spacing.
+/// The number of random values per permutation: two for each round, and one for the offset within a stratum.
 const DRAWS: u32 = 2 * ROUNDS + 1;
-/// Bits of a uniform number; with the odd lowest bit that is added they fill the mantissa of an `f64`.
+/// The width of a uniform random number. With the low bit that `unit` appends, it fills the mantissa of an `f64`.
 const UNIFORM_BITS: u32 = 52;
 
 /// The scores of one node for all partitions.
 pub(super) struct Scores {
-    /// By how often partitions had been cut when those were made that they are for.
+    /// One permutation for the initial partitions, followed by one for the partitions that each split added.
     generations: Vec<Permutation>,
     weight: f64,
 }
 
-/// The scores for the partitions that were made at one time.
+/// The scores for one generation of partitions.
 struct Permutation {
     rounds: [(u64, u64); ROUNDS as usize],
     rest: u64,
-    /// How many partitions there are of them, as a power of two.
+    /// The base-2 logarithm of the number of partitions in this generation.
     bits: u32,
 }
 
@@ -62,18 +62,18 @@ impl Scores {
 
         let generation = |cut: u32| {
             let draw = |n: u32| hash.placement(cut * DRAWS + n, node, purpose as u32);
-            // An odd factor can be undone modulo a power of two, so each round is a permutation.
+            // An odd factor is invertible modulo a power of two, so each round is a permutation.
             let rounds = [0, 1, 2, 3].map(|round| (draw(2 * round) | 1, draw(2 * round + 1)));
-            // Each cut makes as many new ones as there were before.
+            // Each split adds as many partitions as existed before it.
             Permutation { rounds, rest: draw(2 * ROUNDS), bits: founded + cut.saturating_sub(1) }
         };
         Self { generations: (0..=cuts).map(generation).collect(), weight: f64::from(weight) }
     }
 
-    /// The score of a partition: the lower, the better. Scores are the bits of positive floating point numbers, which
-    /// are ordered as the numbers are.
+    /// Returns the score of a partition; lower is better. A score is the bit pattern of a positive `f64`, which sorts
+    /// in the same order as the number.
     pub(super) fn of(&self, partition: u32) -> u64 {
-        // The even half of a partition counts as the partition itself, the odd one as new.
+        // The even half of a split partition inherits its parent's score. The odd half belongs to the new generation.
         let mut cut = self.generations.len() - 1;
         let mut number = partition;
         while cut > 0 && number.is_multiple_of(2) {
@@ -100,37 +100,37 @@ impl Permutation {
     }
 }
 
-/// The score by which a member stands in for an owner of the partition: the lower, the sooner.
+/// Returns a member's score as a fallback node for the partition. Lower scores are tried first.
 pub(super) fn stand_in(hash: &ClusterHash, partition: PartitionId, member: &RingMember) -> u64 {
     let uniform = hash.placement(partition.number(), member.seat, Use::StandIn as u32) >> (64 - UNIFORM_BITS);
     exponential(uniform, f64::from(member.weight)).to_bits()
 }
 
-/// A number from 0 to below 1 that belongs to the node.
+/// Returns a fixed pseudorandom number between 0 and 1 for the node.
 pub(super) fn rounding(hash: &ClusterHash, node: NodeId) -> f64 {
     unit(hash.placement(0, node, Use::Round as u32) >> (64 - UNIFORM_BITS))
 }
 
-/// The middle of the `uniform`th of 2^52 equal parts of the unit interval.
+/// Divides the unit interval into 2^52 equal parts and returns the midpoint of part number `uniform`.
 fn unit(uniform: u64) -> f64 {
     const PARTS: f64 = (1_u64 << (UNIFORM_BITS + 1)) as f64;
     (uniform * 2 + 1) as f64 / PARTS
 }
 
-/// An exponentially distributed number with the weight as its rate: of several, each is the least with a probability
-/// proportional to its weight.
+/// Maps a uniform number to an exponential distribution with rate `weight`. Among several such values, each is the
+/// minimum with a probability proportional to its weight.
 fn exponential(uniform: u64, weight: f64) -> f64 {
     -ln(unit(uniform)) / weight
 }
 
-/// One step of a 64-bit mixer (the finisher of MurmurHash3): enough for the rest below a stratum.
+/// Applies one step of the MurmurHash3 finalizer, which mixes well enough for the offset within a stratum.
 fn scramble(mut x: u64) -> u64 {
     x ^= x >> 33;
     x = x.wrapping_mul(0xff51_afd7_ed55_8ccd);
     x ^ (x >> 29)
 }
 
-/// The natural logarithm of a normal positive number, the same on all machines.
+/// Computes the natural logarithm of a positive normal number, with identical results on all machines.
 fn ln(x: f64) -> f64 {
     const MANTISSA: u64 = (1 << 52) - 1;
     let bits = x.to_bits();

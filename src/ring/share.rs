@@ -1,6 +1,7 @@
-//! How much each node ought to own: shares by weight, within what zones and distinctness allow, and capacities.
+//! Computes each node's ideal load and capacity from the weights, the zone constraints and the rule of one replica per
+//! node.
 //!
-//! Decides amounts only, not which partitions.
+//! This module only decides how many partitions a node gets. The `place` module selects the partitions.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +11,23 @@ use crate::ring::score;
 use crate::types::Partitions;
 use crate::types::Zone;
 
-/// How far above its ideal a node may be, as a fraction of it...
+/// The fraction by which a node may exceed its ideal load.
 const SLACK: f64 = 0.05;
-/// ... and in partitions, where that is more.
+/// The number of partitions by which a node may exceed its ideal load, if that is more than `SLACK` allows.
 const SLACK_PARTITIONS: f64 = 1.0;
-/// Slack that rounding capacities differently must leave: with less, displaced partitions wander on and on.
+/// The slack, in partitions, that dithering must leave. With less, evictions cascade through many nodes.
 const SLACK_KEPT: f64 = 0.75;
 
-/// How many owners of one partition may lie in a zone: as evenly as the sizes of the zones allow.
+/// Bounds on the number of a partition's owners in one zone. They spread owners as evenly as the zone sizes allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ZoneBounds {
-    /// Each partition has at least this many owners here.
+    /// The minimum number of owners in the zone.
     pub(super) least: usize,
-    /// Each partition has at most this many owners here.
+    /// The maximum number of owners in the zone.
     pub(super) most: usize,
 }
 
-/// Shares and capacities of the members with weight, by their index.
+/// The shares and capacities of the members with a nonzero weight, indexed by member.
 pub(super) struct Shares {
     /// Length of each preference list.
     pub(super) width: usize,
@@ -34,18 +35,19 @@ pub(super) struct Shares {
     pub(super) zone_of: Vec<usize>,
     /// Bounds of each zone.
     pub(super) zones: Vec<ZoneBounds>,
-    /// How many owners of a partition may lie in zones above their `least`.
+    /// The number of a partition's owners that remain after every zone has received its minimum.
     pub(super) extras: usize,
-    /// Partitions each node ought to own.
+    /// The ideal number of partitions for each node.
     pub(super) ideal: Vec<f64>,
-    /// Partitions each node may own.
+    /// The maximum number of partitions for each node.
     pub(super) limit: Vec<usize>,
-    /// Partitions each node accepts at first; at most its limit.
+    /// The number of partitions that each node accepts during matching. It never exceeds `limit`.
     pub(super) capacity: Vec<usize>,
 }
 
 impl Shares {
-    /// Computes the shares of `members`, all with weight above 0, for lists of `width`, which is at most their number.
+    /// Computes the shares for preference lists of length `width`. All members must have a nonzero weight, and `width`
+    /// must not exceed their number.
     pub(super) fn new(hash: &ClusterHash, partitions: Partitions, width: usize, members: &[&RingMember]) -> Self {
         let (zone_of, sizes) = number_zones(members);
         let zones = zone_bounds(&sizes, width);
@@ -67,27 +69,27 @@ impl Shares {
     }
 }
 
-/// The most a node with this ideal may own, before rounding down.
+/// Returns the maximum load of a node with this ideal load, before rounding down.
 pub(super) fn allowed(ideal: f64) -> f64 {
     (ideal * (1.0 + SLACK)).max(ideal + SLACK_PARTITIONS)
 }
 
-/// What is taken off a node's capacity before it is rounded down. Without it the capacities of equal nodes would all
-/// drop by one at the same join, and every full node would hand over a partition at once.
+/// Returns a per-node amount to subtract from the capacity before rounding down. Without it, the capacities of equal
+/// nodes would all drop by one at the same join, and every full node would hand over a partition at once.
 fn dither(hash: &ClusterHash, member: &RingMember, ideal: f64) -> f64 {
     score::rounding(hash, member.seat) * (allowed(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
 }
 
-/// Rounds down; `x` is between 0 and the partition count.
+/// Rounds down. `x` must be between 0 and the partition count.
 pub(super) fn floor(x: f64) -> usize {
-    // Sums of shares that are whole numbers may come out a little below them.
+    // Floating-point error can leave a sum of shares slightly below an integer that it should equal.
     const TOLERANCE: f64 = 1e-6;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to the partition count")]
     let whole = (x + TOLERANCE) as usize;
     whole
 }
 
-/// The capacities with dither, or the limits in zones where dither took too much.
+/// Returns the dithered capacities, but uses the limits in zones whose dithered capacity is below their ideal load.
 fn with_room(zone_of: &[usize], zones: usize, ideal: &[f64], limit: &[usize], dithered: Vec<usize>) -> Vec<usize> {
     let mut missing = vec![0.0; zones];
     for (node, &zone) in zone_of.iter().enumerate() {
@@ -97,7 +99,7 @@ fn with_room(zone_of: &[usize], zones: usize, ideal: &[f64], limit: &[usize], di
     chosen.map(|(node, capacity)| if missing[zone_of[node]] > 0.0 { limit[node] } else { capacity }).collect()
 }
 
-/// Numbers the zones by name: the zone of each member, and the members in each zone.
+/// Numbers the zones in name order. Returns the zone index of each member and the size of each zone.
 fn number_zones(members: &[&RingMember]) -> (Vec<usize>, Vec<usize>) {
     let mut numbers: BTreeMap<&Zone, usize> = members.iter().map(|member| (&member.zone, 0)).collect();
     for (number, value) in numbers.values_mut().enumerate() {
@@ -112,15 +114,15 @@ fn number_zones(members: &[&RingMember]) -> (Vec<usize>, Vec<usize>) {
     (zone_of, sizes)
 }
 
-/// Spreads `width` owners over zones of these sizes: every zone gets one, as long as there are enough, then a second...
+/// Distributes `width` owners over the zones in rounds. Each round gives one owner to every zone with an unused node.
 fn zone_bounds(sizes: &[usize], width: usize) -> Vec<ZoneBounds> {
     let filled = |level: usize| sizes.iter().map(|&size| size.min(level)).sum::<usize>();
     let level = (0..width).take_while(|&level| filled(level + 1) <= width).count();
     sizes.iter().map(|&size| ZoneBounds { least: size.min(level), most: size.min(level + 1) }).collect()
 }
 
-/// The part of all partitions that each node ought to own: proportional to its weight, but at most 1 (a node holds one
-/// copy of a partition), and within the bounds of its zone.
+/// Returns the fraction of all partitions that each node should own. The fraction is proportional to the node's weight,
+/// subject to the bounds of its zone, and at most 1 because a node holds only one replica of a partition.
 fn fractions(weights: &[f64], zone_of: &[usize], zones: &[ZoneBounds], width: usize) -> Vec<f64> {
     let mut by_zone: Vec<Vec<f64>> = vec![Vec::new(); zones.len()];
     for (&weight, &zone) in weights.iter().zip(zone_of) {
@@ -144,8 +146,8 @@ fn capped_sum(weights: &[f64], factor: f64) -> f64 {
     weights.iter().map(|weight| (weight * factor).min(1.0)).sum()
 }
 
-/// The factor from 0 to 1 at which a rising function reaches `goal`. At 1 every node, whose weight is at least 1, has
-/// the largest share there is, so the goal is always reached.
+/// Bisects for the factor between 0 and 1 at which the nondecreasing function `at` reaches `goal`. A solution always
+/// exists: weights are at least 1, so a factor of 1 gives every node the maximum share.
 fn solve(goal: f64, at: impl Fn(f64) -> f64) -> f64 {
     let (mut below, mut above) = (0.0, 1.0);
     for _ in 0..60 {
@@ -181,11 +183,11 @@ mod tests {
         type Case<'a> = (&'a [f64], &'a [usize], usize, &'a [f64]);
         let cases: [Case<'_>; 5] = [
             (&[1.0, 1.0, 2.0], &[0, 0, 0], 1, &[0.25, 0.25, 0.5]),
-            // One copy of each partition is all that a node can hold.
+            // A node holds at most one replica of each partition.
             (&[1.0, 1.0, 1000.0], &[0, 0, 0], 2, &[0.5, 0.5, 1.0]),
-            // Two zones, two owners: each zone holds one copy.
+            // With two zones and two owners, each zone holds one replica.
             (&[1.0, 1.0, 1.0], &[0, 0, 1], 2, &[0.5, 0.5, 1.0]),
-            // The third zone's only node holds a copy of all, though its weight is small.
+            // The only node of the third zone holds every partition despite its low weight.
             (&[9.0, 9.0, 1.0], &[0, 1, 2], 3, &[1.0, 1.0, 1.0]),
             (&[1.0, 3.0, 2.0, 2.0], &[0, 0, 1, 1], 2, &[0.25, 0.75, 0.5, 0.5]),
         ];

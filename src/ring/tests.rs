@@ -1,4 +1,4 @@
-//! Properties of rings as their users rely on them, over sizes, weights, zones and replica counts.
+//! Tests the ring's guarantees across cluster sizes, weights, zones and replica counts.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -27,16 +27,16 @@ fn ring(partitions: u32, replicas: u8, members: &[RingMember]) -> Ring {
     cut_ring(partitions, partitions, replicas, members)
 }
 
-/// The ring of a cluster that was founded with fewer partitions.
+/// Builds the ring of a cluster whose partitions were split from `founded` to `placed`.
 fn cut_ring(founded: u32, placed: u32, replicas: u8, members: &[RingMember]) -> Ring {
     let counts = Counts { founded: Partitions::new(founded).unwrap(), placed: Partitions::new(placed).unwrap() };
     Ring::new(hash(), counts, replicas, members.iter().cloned()).unwrap()
 }
 
-/// How the nth node of a cluster is given a zone and a weight.
+/// Maps a node's index to its zone and weight.
 type Shape = fn(u32) -> (u32, u32);
 
-/// Shapes of clusters: how zones and weights are given to the nth node.
+/// The cluster shapes under test, with their names.
 const SHAPES: [(&str, Shape); 5] = [
     ("equal", |_| (0, 1)),
     ("weighted", |n| (0, 1 + n * 7 % 4)),
@@ -54,7 +54,7 @@ fn cluster(shape: Shape, nodes: Range<u32>) -> Vec<RingMember> {
         .collect()
 }
 
-/// Panics when lists are not as the module's documentation promises.
+/// Asserts that the preference lists satisfy the guarantees in the module documentation.
 fn check_lists(ring: &Ring) {
     let zone_of: BTreeMap<NodeId, &Zone> =
         ring.members().iter().filter(|m| m.weight > 0).map(|m| (m.id, &m.zone)).collect();
@@ -70,21 +70,21 @@ fn check_lists(ring: &Ring) {
         );
         let mut used: BTreeMap<&Zone, usize> = sizes.keys().map(|zone| (*zone, 0)).collect();
         list.iter().for_each(|node| *used.get_mut(zone_of[node]).unwrap() += 1);
-        // No owner may lie in a zone that has two more than another zone with a node to spare.
+        // A zone may not have two more owners than another zone that has an unused node.
         let fewest = used.iter().filter(|(zone, used)| **used < sizes[*zone]).map(|(_, used)| *used).min();
         let most = used.values().max().copied().unwrap_or(0);
         assert!(fewest.is_none_or(|fewest| most <= fewest + 1), "{partition} is unevenly spread over zones: {used:?}");
     }
 }
 
-/// Panics when a node holds more than 5 % above its ideal and more than one partition above it.
+/// Asserts that no node exceeds its ideal load by more than 5% or one partition, whichever is more.
 fn check_balance(ring: &Ring, what: &str) {
-    // Without any owner nothing is divided by this.
+    // A ring without owners has width 0, so avoid dividing by zero.
     let width = ring.preference_list(ring.partitions().nth(0)).len().max(1);
     for load in ring.balance().nodes {
         let owned = f64::from(load.owned);
         assert!(owned <= (load.ideal * 1.05).max(load.ideal + 1.0) + 1e-6, "{what}: {load:?} owns too much");
-        // First positions follow what is owned, which may itself be 5 % above the ideal.
+        // The first-owner count depends on the actual load, which may itself be 5% above the ideal.
         let first = f64::from(load.first);
         let ideal = load.ideal.max(owned) / width as f64;
         assert!(first <= (ideal * 1.05).max(ideal + 1.0) + 1e-6, "{what}: {load:?} is first too often");
@@ -104,7 +104,7 @@ fn lists_are_distinct_spread_over_zones_and_balanced_at_every_size() {
     }
 }
 
-/// Copies moved by joins and leaves of single nodes, as a multiple of what the node owns or ought to own.
+/// Returns the mean number of replicas that a join or leave moves, relative to the node's actual or ideal load.
 fn movement(shape: Shape, partitions: u32, nodes: u32) -> f64 {
     movement_of(&ring(partitions, 3, &cluster(shape, 0..nodes + 1)), nodes)
 }
@@ -208,7 +208,7 @@ fn moves_count_copies_and_know_the_least() {
     }
     assert_eq!(moves.total, u64::from(gained.values().sum::<u32>()));
     assert_eq!(moves.gained, gained);
-    // The newcomer cannot have what it has with fewer copies.
+    // Every partition of the new node must be copied.
     assert!(moves.least >= large.owned(all[3].id).count() as u64 && moves.least <= moves.total);
     let none = large.moves_to(&large);
     assert_eq!((none.total, none.least, none.gained.len()), (0, 0, 0));
