@@ -1,8 +1,9 @@
-//! The one place where SipHash keys live: positions in the hash space, record checksums, node identifiers, hash trees.
+//! Keyed SipHash functions for key positions, record checksums, node IDs and hash trees. No other module holds hash
+//! keys.
 //!
-//! All hashes of a cluster are keyed by its name, so that a client can compute positions from the start and nobody who
-//! does not know the name can prepare colliding keys. Each use has a domain of its own, so that equal bytes in two uses
-//! give unrelated hashes.
+//! The hash key is derived from the cluster name. A client can therefore compute positions before it connects, while
+//! someone who does not know the name cannot craft colliding keys. Each use has a separate domain, so the same input
+//! gives unrelated hashes in different uses.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -11,7 +12,7 @@ use siphasher::sip128::{Hasher128, SipHasher13 as SipHasher13x128};
 
 use crate::types::{ClusterName, Namespace, NodeId, NodeName};
 
-/// SipHash key for turning a cluster's name into its own key; any fixed value serves.
+/// The SipHash key that derives a cluster's key from its name. The value is arbitrary but must never change.
 const ROOT_KEY: (u64, u64) = (0x6479_6e61_6d6f_6d69, 0x6e69_2d72_6f6f_7431);
 
 #[derive(Clone, Copy)]
@@ -42,30 +43,30 @@ impl ClusterHash {
         Self { key: (hash.h1, hash.h2) }
     }
 
-    /// The identifier of the node with this name. It does not depend on the cluster: tools may compute it alone.
+    /// Returns the ID of the node with this name. The ID is independent of the cluster, so tools need only the name.
     pub fn node_id(name: &NodeName) -> NodeId {
         let mut hasher = SipHasher13::new_with_keys(ROOT_KEY.0, ROOT_KEY.1);
         hasher.write(name.as_str().as_bytes());
         NodeId(hasher.finish())
     }
 
-    /// Where a key lies in the hash space.
+    /// Returns the position of a key in the hash space.
     pub fn position(&self, namespace: &Namespace, key: &[u8]) -> u64 {
         self.position_in(namespace.as_str(), key)
     }
 
-    /// The same for the namespace with this name.
+    /// Like `position`, but takes the namespace as a string.
     pub fn position_in(&self, namespace: &str, key: &[u8]) -> u64 {
         self.parts(Domain::Position, &[namespace.as_bytes(), key])
     }
 
-    /// The checksum of a record's body, bound to the namespaced key that it belongs to, so that a record that was
-    /// misplaced is as damaged as one with a flipped bit.
+    /// Returns the checksum of a record body. It also covers the namespaced key, so that a record stored under the
+    /// wrong key is detected as corrupt.
     pub fn checksum(&self, namespaced_key: &[u8], body: &[u8]) -> u64 {
         self.parts(Domain::Checksum, &[namespaced_key, body])
     }
 
-    /// A score for placement decisions: unrelated numbers for each (partition, node, salt).
+    /// Returns an independent pseudorandom number for each (partition, node, salt), for use in placement.
     pub fn placement(&self, partition: u32, node: NodeId, salt: u32) -> u64 {
         let mut hasher = self.hasher(Domain::Placement);
         hasher.write(&partition.to_le_bytes());
@@ -74,23 +75,23 @@ impl ClusterHash {
         hasher.finish()
     }
 
-    /// A number that stands for the cluster where its name would be too long: members of others are told by it.
+    /// Returns a compact identifier of the cluster, which is used to recognize members of other clusters.
     pub fn cluster_id(&self) -> u64 {
         self.hasher(Domain::Cluster).finish()
     }
 
-    /// The digest of a cluster's description, by which two sides find out whether they hold the same.
+    /// Returns the digest of a cluster description, which two peers compare to detect differing views.
     pub fn view(&self, description: &[u8]) -> u64 {
         self.parts(Domain::View, &[description])
     }
 
-    /// Where a stored key lies among the leaves of a hash tree; unrelated to its position.
+    /// Returns the hash that selects a stored key's leaf in a hash tree. It is independent of the key's position.
     pub fn tree_key(&self, namespaced_key: &[u8]) -> u64 {
         self.parts(Domain::TreeKey, &[namespaced_key])
     }
 
-    /// What a record with this digest, under the key with this [`ClusterHash::tree_key`], adds to its leaf. Sums of
-    /// such numbers are equal, but for an accident of 1 in 2^128, only for equal sets of records.
+    /// Returns the value that a record adds to its leaf, given its key's [`ClusterHash::tree_key`] and its digest. The
+    /// sums for two different sets of records collide with probability 2^-128.
     pub fn tree_item(&self, tree_key: u64, digest: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::TreeItem as u64), self.key.1);
         write_number(&mut hasher, tree_key);
@@ -98,7 +99,7 @@ impl ClusterHash {
         hasher.finish128().as_u128()
     }
 
-    /// A number for one client's write of one key; two have the same but for an accident of 1 in 2^128.
+    /// Returns an identifier for one client's write to one key. Two identifiers collide with probability 2^-128.
     pub fn write(&self, namespaced_key: &[u8], client: u64, sequence: u64) -> u128 {
         let mut hasher = SipHasher13x128::new_with_keys(self.key.0 ^ (Domain::Write as u64), self.key.1);
         write_number(&mut hasher, client);
@@ -111,7 +112,7 @@ impl ClusterHash {
         SipHasher13::new_with_keys(self.key.0 ^ (domain as u64), self.key.1)
     }
 
-    /// Hashes the parts with their lengths, so that bytes cannot wander from one part to the next.
+    /// Hashes each part with a length prefix, so that the boundaries between parts affect the result.
     fn parts(&self, domain: Domain, parts: &[&[u8]]) -> u64 {
         let mut hasher = self.hasher(domain);
         for part in parts {
@@ -122,10 +123,10 @@ impl ClusterHash {
     }
 }
 
-/// For hash tables whose keys are hashes themselves.
+/// A hasher builder for hash tables whose keys are already hashes.
 pub type AlreadyHashed = BuildHasherDefault<Unchanged>;
 
-/// Takes a number, or half of it, for its hash.
+/// An identity hasher: it uses a `u64`, or the high half of a `u128`, directly as the hash.
 #[derive(Debug, Default)]
 pub struct Unchanged(u64);
 
@@ -147,7 +148,7 @@ impl Hasher for Unchanged {
     }
 }
 
-/// Hashes a number by its bytes, the lowest first, which is quicker than to hash these as a slice.
+/// Hashes the little-endian bytes of a number. This is faster than hashing them as a slice.
 fn write_number(hasher: &mut impl Hasher, number: u64) {
     hasher.write_u64(number.to_le());
 }
