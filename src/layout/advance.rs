@@ -1,4 +1,4 @@
-//! When a change goes on to its next stage.
+//! Decides when an ownership change can advance to its next stage.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -11,71 +11,73 @@ use crate::layout::Next;
 use crate::layout::Stage;
 use crate::types::NodeName;
 
-/// How far one member has come with a layout.
+/// A member's progress, expressed as layout versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The version it works by.
+    /// The version that the member uses.
     pub adopted: u64,
-    /// The version by which all its work goes: what began under an earlier one has ended, and it refuses the requests
-    /// of coordinators that work by an earlier one.
+    /// The version that all of the member's work uses. Operations started under earlier versions have finished, and the
+    /// member rejects requests from coordinators that use an earlier version.
     pub confirmed: u64,
-    /// The version for which it holds all that it is to own, compared tree by tree with those who owned it.
+    /// The version for which the member holds all data that it will own, as verified by comparing hash trees with the
+    /// previous owners.
     pub copied: u64,
 }
 
-/// What the members say, and who is taken to be down.
+/// The leader's view of the members: their reports and their liveness.
 #[derive(Debug, Clone, Default)]
 pub struct Watch {
-    /// The last report of each member that answered.
+    /// The latest report of each member that responded.
     pub reports: BTreeMap<NodeName, Report>,
-    /// Members that failure detection holds failed. A member that is neither here nor answers is waited for.
+    /// The members that the failure detector considers failed. Any other member that does not respond blocks the
+    /// change.
     pub failed: Vec<NodeName>,
-    /// Those of the failed that have to fetch something before they may be read from.
+    /// The failed members that must fetch data before they can serve reads.
     pub gaining: BTreeSet<NodeName>,
 }
 
-/// What is waited for.
+/// A condition that blocks an ownership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Obstacle {
-    /// A member does not work by the layout yet, or has not ended what it began before.
+    /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
     #[error("{0} has not taken over the layout yet; if that lasts, see `dynamomini members`")]
     Behind(NodeName),
-    /// Too many of those who own something are down: they might answer requests by the old layout among themselves, and
-    /// may hold what no other owner has.
+    /// Too many owners are down. They could still form a quorum under the old layout, and may hold data that no other
+    /// owner has.
     #[error(
         "{0} is down, and with the others that are, too many owners of a partition: they might go on by the old layout, and hold what nobody else has; start it again, or, if it is gone for good, `dynamomini cluster remove {0}`"
     )]
     Down(NodeName),
-    /// A next owner that has to fetch something is down.
+    /// A next owner that must fetch data is down.
     #[error(
         "{0} is to fetch data and is down: start it again; if it is gone for good, the change goes on without it after `dynamomini cluster remove {0}` or `dynamomini cluster replace {0} NEW`, and is given up by `dynamomini cluster cancel`"
     )]
     OwnerDown(NodeName),
-    /// A next owner has not fetched all that it is to own.
+    /// A next owner has not finished fetching its data.
     #[error("{0} is copying")]
     Copying(NodeName),
-    /// There is no majority for the next stage; why.
+    /// No majority agreed on the next stage. The string gives the reason.
     #[error("{0}; start those again that are down")]
     NoMajority(String),
 }
 
-/// What to do about a layout.
+/// The leader's next action for a layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Progress {
-    /// No change is under way, and everybody that is up works by this layout.
+    /// No change is in progress, and all live members use this layout.
     Settled,
-    /// Everybody that is up has adopted the layout: tell these members to confirm it.
+    /// All live members have adopted the layout. Ask these members to confirm it.
     Confirm(Vec<NodeName>),
-    /// Not yet.
+    /// Wait until these obstacles clear.
     Wait(Vec<Obstacle>),
-    /// Agree on this layout now.
+    /// Propose this layout as the next version.
     Advance(Box<Layout>),
 }
 
-/// Decides what is next.
+/// Decides the next action for `layout`.
 ///
-/// `is_crowd` says whether these members, left to themselves, could answer requests by the layout before: among the
-/// owners of some partition there are so many of them that they make a quorum of reads or of writes.
+/// `is_crowd` returns whether the given members could serve requests on their own under the previous layout, that is,
+/// whether they form a read or write quorum for some partition.
 pub fn advance(layout: &Layout, watch: &Watch, is_crowd: impl Fn(&[&NodeName]) -> bool) -> Progress {
     let expected: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
     let (down, up): (Vec<&NodeName>, Vec<&NodeName>) =
@@ -93,12 +95,13 @@ pub fn advance(layout: &Layout, watch: &Watch, is_crowd: impl Fn(&[&NodeName]) -
         return Progress::Confirm(unconfirmed);
     }
     let Some(next) = &layout.next else { return Progress::Settled };
+    // Members that appear to be down may only be partitioned away, and they have not confirmed this layout.
     if is_crowd(&down) {
         return Progress::Wait(down.into_iter().cloned().map(Obstacle::Down).collect());
     }
     if next.stage == Stage::Copying {
         let owns = |name: &&NodeName| next.placement.roles.get(*name).is_some_and(|role| role.weight > 0);
-        // One that fetches nothing need not be there: what it is to own it has, as far as it ever had it.
+        // A failed member that has nothing to fetch does not block the change, because it already owns its partitions.
         let gone = down.iter().filter(|name| watch.gaining.contains(**name));
         let gone = gone.map(|name| Obstacle::OwnerDown((*name).clone()));
         let copies = |name: &&&NodeName| report(name).copied < layout.version;

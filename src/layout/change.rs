@@ -1,4 +1,4 @@
-//! What may be asked for, and the layout that comes of it.
+//! The ownership changes that can be requested, and the layouts that they produce.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,102 +18,102 @@ use crate::types::NodeName;
 use crate::types::Partitions;
 use crate::types::Zone;
 
-/// A change of who owns data.
+/// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A node that owned nothing gets its share.
+    /// Adds a node and assigns it a share of the data.
     Join {
-        /// The node.
+        /// The joining node.
         name: NodeName,
-        /// Where its data plane is: host and port.
+        /// The host and port of the node's data plane.
         quic: String,
-        /// Its failure zone.
+        /// The node's failure zone.
         zone: Zone,
-        /// Its share against others.
+        /// The node's relative weight.
         weight: u32,
     },
-    /// A member gives its share to the others. It serves until they have it.
+    /// Decommissions a live member, which keeps serving until the other members have copied its data.
     Leave {
-        /// The member.
+        /// The leaving member.
         name: NodeName,
     },
-    /// The same for a member that will not come back: the others make the copies among themselves.
+    /// Removes a permanently failed member. The other members restore its replicas from their own copies.
     Remove {
-        /// The member.
+        /// The failed member.
         name: NodeName,
     },
-    /// A node takes the place of a member that will not come back: just the same partitions, and nothing else moves.
+    /// Replaces a permanently failed member. The new node gets exactly its partitions, and no other data moves.
     Replace {
-        /// The member that is gone.
+        /// The failed member.
         old: NodeName,
-        /// The node that takes its place.
+        /// The replacement node.
         new: NodeName,
-        /// Where that one's data plane is: host and port.
+        /// The host and port of the replacement's data plane.
         quic: String,
     },
-    /// A member gets another share.
+    /// Changes a member's weight.
     Weight {
         /// The member.
         name: NodeName,
-        /// Its new share against others; with 0 it owns nothing.
+        /// The new relative weight. A member of weight 0 owns nothing.
         weight: u32,
     },
-    /// A member is in another failure zone.
+    /// Moves a member to another failure zone.
     Zone {
         /// The member.
         name: NodeName,
-        /// Its zone from now on.
+        /// The new zone.
         zone: Zone,
     },
-    /// The change under way is given up: owners stay who they are.
+    /// Cancels the change in progress and keeps the current owners.
     Cancel,
-    /// The keys of a namespace get another number of copies.
+    /// Changes the replica count of a namespace.
     Copies {
         /// The namespace.
         namespace: Namespace,
-        /// Copies of each key from now on.
+        /// The new replica count.
         n: u8,
     },
-    /// Every partition is cut in two, and owners are chosen for each half.
+    /// Splits every partition in two and assigns owners to each half.
     Split {
-        /// How many there are afterwards: twice as many as before.
+        /// The new partition count, which must be twice the current count.
         partitions: Partitions,
     },
 }
 
-/// Why a change cannot be.
+/// The reason why a change is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
-    /// It would change nothing.
+    /// The change would have no effect.
     #[error("there is nothing to change: {0}")]
     Nothing(String),
-    /// Somebody it names is not a member.
+    /// The named node is not a member.
     #[error("{0} owns no share of this cluster: see `dynamomini ring`")]
     NotAMember(NodeName),
-    /// Somebody it names is a member.
+    /// The named node is already a member.
     #[error("{0} has a share already")]
     Member(NodeName),
-    /// A limit.
+    /// The change would violate a limit.
     #[error("{0}")]
     Limit(String),
-    /// Nobody would own data.
+    /// The change would leave no member that owns data.
     #[error("{0} is the last member that owns data: without it nobody would")]
     Last(NodeName),
-    /// The change before it is nearly done.
+    /// The previous change is in its final stage and must complete first.
     #[error(
         "the change before it is being completed: ask again in a few seconds (`dynamomini cluster show` says what it waits for)"
     )]
     Busy,
-    /// It is to be done without a majority, and that is not for this change, or not now; why.
+    /// The change cannot be imposed without a majority. The string gives the reason.
     #[error("--without-majority is not possible: {0}")]
     NotWithoutMajority(String),
-    /// It would put data or its own end at risk; why.
+    /// The change would endanger data or might never complete. The strings give the reasons.
     #[error("refused, since it is not safe: {}; --force does it all the same", .0.join("; "))]
     Unsafe(Vec<String>),
-    /// It names a namespace that there is not.
+    /// The named namespace does not exist.
     #[error("there is no namespace {0}: a new one is added in every node's configuration")]
     NotANamespace(Namespace),
-    /// A namespace's configuration asks for more replicas than there would be copies.
+    /// A namespace's configured read or write quorum would exceed its replica count.
     #[error(
         "namespace {namespace} is configured with {letter} = {level}, which is above {n} copies: change namespaces.{namespace} in every node's configuration first, to `quorum` for example"
     )]
@@ -122,9 +122,9 @@ pub enum ChangeError {
         namespace: Namespace,
         /// `R` or `W`.
         letter: char,
-        /// What is asked for.
+        /// The configured consistency level.
         level: Consistency,
-        /// The copies there would be.
+        /// The requested replica count.
         n: u8,
     },
 }
@@ -140,7 +140,7 @@ impl ChangeError {
     }
 }
 
-/// Refuses a node whose seat another one has.
+/// Rejects a node name that another member uses as its seat.
 fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), ChangeError> {
     let holder = roles.iter().find(|(of, role)| role.seat == *name && *of != name);
     let taken =
@@ -155,7 +155,7 @@ fn check_copies(n: u8) -> Result<(), ChangeError> {
     Err(ChangeError::Limit(format!("{n} copies of each key are not possible: choose 1 to {}", limits::REPLICAS_MAX)))
 }
 
-/// Chooses owners for twice as many partitions; does nothing where there are that many already.
+/// Doubles the partition count. Does nothing if there are already at least `partitions` partitions.
 fn cut(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeError> {
     let before = placement.partitions;
     if partitions > before && before.halved() != Some(partitions) {
@@ -169,10 +169,12 @@ fn cut(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeEr
 }
 
 impl Change {
-    /// The layout that is next when this is asked for.
+    /// Returns the next layout version, with this change applied.
+    ///
+    /// A change in progress is merged with this change and restarts from the first stage.
     ///
     /// # Errors
-    /// [`ChangeError`] says why it cannot be.
+    /// Returns a [`ChangeError`] if the change is not possible in `layout`.
     pub fn apply(&self, layout: &Layout) -> Result<Layout, ChangeError> {
         if layout.stage() == Some(Stage::Reading) {
             return Err(ChangeError::Busy);
@@ -193,7 +195,7 @@ impl Change {
                 }
                 dead.remove(name);
             }
-            // One that was leaving and died on its way.
+            // The member was already leaving and failed before it finished.
             Self::Remove { name } if !roles.contains_key(name) && layout.current.has(name) => {
                 dead.insert(name.clone());
             }
@@ -242,11 +244,12 @@ impl Change {
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
     }
 
-    /// The layout by which nothing more is expected of the member that this removes or replaces, while the change
-    /// before it is nearly done: a member that is gone must not keep that from its end.
+    /// Returns a layout that marks the member removed or replaced by this change as dead, while the previous change is
+    /// in its final stage. Otherwise the failed member could block that change forever.
     ///
     /// # Errors
-    /// [`ChangeError::Nothing`] where nothing is expected of it anyhow, or reads have not moved yet.
+    /// Returns [`ChangeError::Nothing`] if the layout does not wait for the member, or is not in the `Reading` stage.
+    /// Also fails if no voter would remain.
     pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
         let (Some(name), Some(next)) = (self.gives_up(), &layout.next) else {
             return Err(ChangeError::Nothing("nobody is given up by this".to_owned()));
@@ -262,7 +265,7 @@ impl Change {
         Ok(given_up)
     }
 
-    /// The member that this gives up, if it does.
+    /// Returns the member that this change declares dead, if any.
     pub fn gives_up(&self) -> Option<&NodeName> {
         match self {
             Self::Remove { name } | Self::Replace { old: name, .. } => Some(name),
@@ -270,7 +273,7 @@ impl Change {
         }
     }
 
-    /// The change in a few words, for tasks and logs.
+    /// Returns a short description for task lists and logs.
     pub fn describe(&self) -> String {
         match self {
             Self::Join { name, weight, zone, .. } => format!("{name} joins with weight {weight} in zone {zone}"),

@@ -1,4 +1,5 @@
-//! What a change does, told by the placements before and after it: several that were asked for may have become one.
+//! Derives a list of changes by comparing two placements, because several requests may have been merged into one
+//! change.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use crate::types::Namespace;
 use crate::types::NodeName;
 
 impl Layout {
-    /// What the change under way does, in the order of the members concerned, then of namespaces. Empty when none is.
+    /// Returns the parts of the change in progress: a split, then member changes, then replica counts. The list is
+    /// empty if no change is in progress.
     pub fn differences(&self) -> Vec<Change> {
         self.next.as_ref().map_or_else(Vec::new, |next| differences(&self.current, &next.placement, &next.dead))
     }

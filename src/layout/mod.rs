@@ -1,26 +1,26 @@
-//! Who is to own data: the placement in force, the change that is under way, and how it gets on.
+//! The cluster layout: the current placement of data and the ownership change in progress.
 //!
-//! A [`Layout`] is a value with a version. Version n+1 is made from version n by a [`Change`] that somebody asked for,
-//! or by `advance` once all that must have happened has. Each version is agreed on by a majority of the members that
-//! own data in the one before it and are not given up there ([`Vote`]), so there is one sequence of layouts, however
-//! many changes are asked for at once.
+//! A [`Layout`] is a versioned value. Version n+1 is derived from version n either by a requested [`Change`], or by
+//! `advance` once the current stage is complete. A majority of the voters of version n must agree on it ([`Vote`]), so
+//! layouts form a single sequence even if changes are requested concurrently.
 //!
-//! A change goes through three stages, each a version of its own ([`Stage`]), and in each of them every coordinator
-//! that works by this layout is compatible with every one that works by the layout before or after it:
+//! A change passes through three stages, each with its own version ([`Stage`]). Coordinators that use adjacent versions
+//! are always compatible with each other.
 //!
-//! 1. *Spreading*: writes need their quorum among the present owners and among the next. Reads ask the present ones.
-//! 2. *Copying*, once nobody writes to the present owners alone any more: next owners fetch what they lack.
-//! 3. *Reading*, once every next owner has compared its hash trees with the present ones': reads ask the next owners.
+//! 1. *Spreading*: writes need a quorum of both the current and the next owners. Reads use the current owners.
+//! 2. *Copying* starts once no coordinator writes only to the current owners. The next owners fetch missing data.
+//! 3. *Reading* starts once every next owner has synchronized its hash trees with the current owners. Reads use the
+//!    next owners.
 //!
-//! Once nobody reads from the owners before any more, the next owners are the present ones, and nobody else is written
-//! to. When partitions are cut in two there are the finer ones as soon as the change begins ([`Layout::partitions`]);
-//! by the present placement both halves of one have the owners of the whole. So a change is always between lists of
-//! owners for the same partitions.
+//! Once no coordinator reads from the old owners, the next placement becomes current and the old owners stop receiving
+//! writes.
 //!
-//! (The idea of two quorums in a change is that of joint consensus, Raft §6; Garage's layouts are the nearest
-//! relative.)
+//! A split takes effect as soon as the change begins ([`Layout::partitions`]). In the current placement, both halves of
+//! a partition keep their parent's owners, so a change always compares owner lists for the same partitions.
 //!
-//! Pure. It knows neither rings nor who answers: both are arguments.
+//! The use of two quorums follows joint consensus (Raft, §6). The closest existing design is Garage's cluster layout.
+//!
+//! This module is pure. Callers pass in everything that depends on rings or liveness.
 
 mod advance;
 mod change;
@@ -56,29 +56,29 @@ use crate::types::NodeId;
 use crate::types::NodeName;
 use crate::types::Partitions;
 
-/// Versions between one that was imposed and the next that is ([`Layout::imposed_by`]): more than a cluster ever agrees
-/// on.
+/// The number of versions in an era. An imposed layout starts a new era ([`Layout::imposed_by`]), which is far longer
+/// than any sequence of versions that a cluster agrees on.
 const ERA: u64 = 1_000_000;
-/// How many of them each node that imposes one has for itself, so that two nodes which do so at once, cut off from each
-/// other, make different versions: the later one is what all go by in the end.
+/// The size of the version range that an imposing node gets within an era. Two partitioned nodes that impose layouts
+/// concurrently thus produce different versions, and all nodes eventually adopt the higher one.
 const ERA_SHARE: u64 = 1_000;
 
-/// How far a change has come.
+/// The stage of an ownership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Stage {
-    /// Writes go to the present and the next owners; not everybody does that yet.
+    /// Writes go to both the current and the next owners, but some coordinators may still use the previous layout.
     Spreading,
-    /// Everybody does. Next owners fetch what they lack.
+    /// All coordinators write to both sets of owners, and the next owners fetch missing data.
     Copying,
-    /// Reads go to the next owners, writes still to both.
+    /// Reads go to the next owners. Writes still go to both sets of owners.
     Reading,
 }
 
 impl Stage {
-    /// All of them, in order.
+    /// All stages, in order.
     pub const ALL: [Self; 3] = [Self::Spreading, Self::Copying, Self::Reading];
 
-    /// The stage in a word.
+    /// Returns the lowercase name of the stage.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Spreading => "spreading",
@@ -88,109 +88,111 @@ impl Stage {
     }
 }
 
-/// A change that is under way.
+/// An ownership change in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Next {
-    /// The version in which it began; a change that was asked for meanwhile joins it.
+    /// The version in which the change began. Changes that are merged into it later do not alter this version.
     pub since: u64,
-    /// The placement afterwards.
+    /// The target placement.
     pub placement: Placement,
-    /// How far it has come.
+    /// The current stage.
     pub stage: Stage,
-    /// Members that were given up: nothing is expected of them any more.
+    /// The members that were declared permanently failed. They do not vote, and the change does not wait for them.
     pub dead: BTreeSet<NodeName>,
 }
 
-/// Who owns data, and who will.
+/// The current and future ownership of data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// Counts all versions there were; 0 is what the cluster was founded with.
+    /// The version, which increases with every new layout. Version 0 is the cluster's initial layout.
     pub version: u64,
-    /// The placement of the present owners.
+    /// The placement of the current owners.
     pub current: Placement,
-    /// The change that is under way, if there is one.
+    /// The change in progress, if any.
     pub next: Option<Next>,
 }
 
 impl Layout {
-    /// What a cluster is founded with.
+    /// Returns the initial layout of a cluster.
     pub fn founding(placement: Placement) -> Self {
         Self { version: 0, current: placement, next: None }
     }
 
-    /// Whether reads go by the next placement.
+    /// Returns whether reads use the next placement.
     pub fn reads_next(&self) -> bool {
         self.stage() == Some(Stage::Reading)
     }
 
-    /// The placement that reads go by.
+    /// Returns the placement that reads use.
     pub fn read_placement(&self) -> &Placement {
         if self.reads_next() { self.last_placement() } else { &self.current }
     }
 
-    /// The placement that writes go by as well, while there are two.
+    /// Returns the additional placement that writes must reach during a change.
     pub fn other_placement(&self) -> Option<&Placement> {
         self.next.as_ref().map(|next| if self.reads_next() { &self.current } else { &next.placement })
     }
 
-    /// The placement by which data will be, or is, when no change is under way.
+    /// Returns the target placement, or the current placement if no change is in progress.
     pub fn last_placement(&self) -> &Placement {
         self.next.as_ref().map_or(&self.current, |next| &next.placement)
     }
 
-    /// How many partitions there are: as many as the finer of its placements has.
+    /// Returns the larger partition count of the two placements.
     pub fn partitions(&self) -> Partitions {
         self.current.partitions.max(self.last_placement().partitions)
     }
 
-    /// Copies of each key of a namespace; `configured` is what goes for one that the layout does not know.
+    /// Returns the current and next replica counts of a namespace. `configured` applies if a placement does not list
+    /// the namespace.
     pub fn copies(&self, namespace: &Namespace, configured: u8) -> Copies {
         let by = |placement: &Placement| placement.copies.get(namespace).copied().unwrap_or(configured);
         Copies { now: by(&self.current), next: by(self.last_placement()) }
     }
 
-    /// All members with a role, now or next.
+    /// Returns all members that have a role in the current or the next placement.
     pub fn members(&self) -> BTreeMap<&NodeName, &Role> {
         let next = self.next.iter().flat_map(|next| &next.placement.roles);
         next.chain(&self.current.roles).collect()
     }
 
-    /// The members that vote on the version after this one: all that own data now, without those that are given up.
+    /// Returns the members that vote on the next version: those in the current placement that are not declared dead.
     pub fn voters(&self) -> impl Iterator<Item = &NodeName> {
         self.current.roles.keys().filter(|name| !self.is_dead(name))
     }
 
-    /// Whether a member is given up.
+    /// Returns whether a member was declared dead.
     pub fn is_dead(&self, name: &NodeName) -> bool {
         self.next.as_ref().is_some_and(|next| next.dead.contains(name))
     }
 
-    /// The members that are given up.
+    /// Returns the members that were declared dead.
     pub fn dead(&self) -> impl Iterator<Item = &NodeName> {
         self.next.iter().flat_map(|next| &next.dead)
     }
 
-    /// The stage of the change that is under way.
+    /// Returns the stage of the change in progress.
     pub fn stage(&self) -> Option<Stage> {
         self.next.as_ref().map(|next| next.stage)
     }
 
-    /// Whether this can be a layout: somebody owns data, and nobody breaks a limit. For what comes from elsewhere.
+    /// Validates a layout from an external source: each placement must have members and respect all limits.
     pub fn is_sound(&self) -> bool {
         let next_is_sound = |next: &Next| next.placement.is_sound() && next.dead.len() <= limits::MEMBERS_MAX;
         self.current.is_sound() && self.next.as_ref().is_none_or(next_is_sound)
     }
 
-    /// What this becomes once reads have moved and nobody is waited for any more; `None` at any other stage.
+    /// Returns the layout that results from completing the change, or `None` unless it is in the `Reading` stage.
     pub fn completed(&self) -> Option<Self> {
         let next = self.next.as_ref().filter(|next| next.stage == Stage::Reading)?;
         Some(Self { version: self.version + 1, current: next.placement.clone(), next: None })
     }
 
-    /// This layout as one that a node decides alone, when a majority of the voters is lost for good. Its version is
-    /// above all that those who were lost can agree on among themselves, should they only have been cut off: when they
-    /// are back, they go by this one. Each version of such an era is thought to be made by one node, and to differ from
-    /// those of others.
+    /// Renumbers this layout as one that `node` decides alone, after a majority of the voters is permanently lost.
+    ///
+    /// The new version is in the next era, so it exceeds any version that the lost voters could agree on if they were
+    /// merely partitioned away. They adopt this layout when they reconnect. The offset within the era is derived from
+    /// the node ID, on the assumption that different nodes get different offsets.
     #[must_use]
     pub fn imposed_by(mut self, node: NodeId) -> Self {
         let version = (self.version / ERA + 1) * ERA + node.0 % (ERA / ERA_SHARE) * ERA_SHARE;
@@ -201,7 +203,7 @@ impl Layout {
         self
     }
 
-    /// The version after this one, with another change under way.
+    /// Returns the next version, with `next` as its change in progress.
     fn followed_by(&self, next: Option<Next>) -> Self {
         Self { version: self.version + 1, current: self.current.clone(), next }
     }

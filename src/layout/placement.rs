@@ -1,4 +1,4 @@
-//! What the layout says of where data is to be: the same value for the present owners and for the next.
+//! The inputs to data placement. A layout holds one placement for the current owners and one for the next owners.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -12,45 +12,46 @@ use crate::types::NodeName;
 use crate::types::Partitions;
 use crate::types::Zone;
 
-/// What a member is to own.
+/// A member's entry in a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
-    /// Where its data plane was when it got the role: host and port. Gossip knows of later addresses.
+    /// The host and port of the member's data plane when it received the role. Gossip carries later addresses.
     pub quic: String,
-    /// Its failure zone.
+    /// The member's failure zone.
     pub zone: Zone,
-    /// Its share of the data against others; with 0 it owns nothing.
+    /// The member's relative weight. A member of weight 0 owns nothing.
     pub weight: u32,
-    /// The name under which it is placed: its own, or that of the member whose place it has taken.
+    /// The name used for placement: the member's own name, or that of the member it replaced.
     pub seat: NodeName,
 }
 
 /// The members that have a role, by name.
 pub type Roles = BTreeMap<NodeName, Role>;
 
-/// All that decides who owns what: owners are a function of it, and of nothing else that changes.
+/// All mutable state that determines ownership. The owners of every partition are a function of this value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The members and their shares.
+    /// The members and their roles.
     pub roles: Roles,
-    /// Copies of each key, by namespace. A namespace that is not here came with a later configuration, which says it.
+    /// The replica count of each namespace. A namespace that was configured later is absent, and uses its configured
+    /// count.
     pub copies: BTreeMap<Namespace, u8>,
-    /// How many partitions owners are chosen for, each by itself.
+    /// The number of partitions that are assigned owners independently.
     pub partitions: Partitions,
 }
 
 impl Placement {
-    /// Whether this member has a role.
+    /// Returns whether the member has a role.
     pub fn has(&self, name: &NodeName) -> bool {
         self.roles.contains_key(name)
     }
 
-    /// Whether nobody would own data.
+    /// Returns whether no member has a nonzero weight.
     pub(super) fn is_ownerless(&self) -> bool {
         self.roles.values().all(|role| role.weight == 0)
     }
 
-    /// Whether no limit is broken. For what comes from elsewhere.
+    /// Validates a placement from an external source: it must have members with distinct seats and respect all limits.
     pub(super) fn is_sound(&self) -> bool {
         let roles = &self.roles;
         let seats: BTreeSet<&NodeName> = roles.values().map(|role| &role.seat).collect();

@@ -1,4 +1,4 @@
-//! Layouts under changes, in their stages, and voted on in whatever order messages come.
+//! Tests for layout changes, stage transitions and voting under arbitrary message orders.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ fn roles(names: &[&str]) -> Roles {
     names.iter().map(|of| (name(of), role(of))).collect()
 }
 
-/// Placed among these members, with nothing said of copies.
+/// Returns a placement with these members and no replica counts.
 fn placed(names: &[&str]) -> Placement {
     Placement { roles: roles(names), ..Placement::default() }
 }
@@ -34,7 +34,7 @@ fn join(of: &str) -> Change {
     Change::Join { name: name(of), quic, zone, weight }
 }
 
-/// Everybody is at this version, confirmed, with all copied.
+/// Returns reports in which every member has adopted, confirmed and copied this layout.
 fn all_at(layout: &Layout) -> Watch {
     let report = Report { adopted: layout.version, confirmed: layout.version, copied: layout.version };
     let reports = layout.members().into_keys().map(|name| (name.clone(), report)).collect();
@@ -73,7 +73,7 @@ fn a_change_in_the_middle_of_another_joins_it_and_begins_again() {
     assert_eq!((both.version, both.stage()), (3, Some(Stage::Spreading)));
     assert_eq!(both.other_placement(), Some(&placed(&["a", "b", "c", "d", "e"])));
     assert_eq!(both.current, placed(&["a", "b", "c"]));
-    // One that takes it all back leaves nothing to do.
+    // A change that reverts the change in progress leaves nothing to do.
     let back = Change::Leave { name: name("d") }.apply(&join("d").apply(&founded(&["a"])).unwrap()).unwrap();
     assert_eq!((back.version, back.next), (2, None));
     assert_eq!(Change::Cancel.apply(&both).unwrap().next, None);
@@ -103,7 +103,7 @@ fn a_replacement_takes_the_seat_and_nothing_is_expected_of_the_old() {
     let mut watch = all_at(&replaced);
     watch.reports.remove(&name("a"));
     assert!(matches!(advance(&replaced, &watch, |_| false), Progress::Advance(_)));
-    // The name of a seat that is taken cannot come back as a seat of its own.
+    // A node cannot join under a name that another member uses as its seat.
     let settled = Layout { version: 4, current: next.placement.clone(), next: None };
     let refused = join("a").apply(&settled).unwrap_err().to_string();
     assert_eq!(refused, "d was put in the place of a and has it still: give the node another name");
@@ -134,7 +134,7 @@ fn reads_move_only_when_every_next_owner_has_everything() {
     watch.failed.push(name("d"));
     watch.gaining.insert(name("d"));
     assert_eq!(advance(&copying, &watch, |_| false), Progress::Wait(vec![Obstacle::OwnerDown(name("d"))]));
-    // One that is down and fetches nothing holds nobody up.
+    // A failed member with nothing to fetch does not block the change.
     let mut watch = all_at(&copying);
     watch.reports.remove(&name("c"));
     watch.failed.push(name("c"));
@@ -177,12 +177,12 @@ fn a_voter_that_is_behind_says_so_and_one_that_is_ahead_tells() {
     assert_eq!(vote.prepare(&known, 3, ballot), Err(Refusal::Decided(Box::new(known.clone()))));
     assert_eq!(vote.prepare(&known, 4, ballot), Ok(Prepared { accepted: None }));
     assert_eq!(vote.prepare(&known, 4, ballot), Err(Refusal::Promised(ballot)));
-    // What was known is lost, the vote is not.
+    // The voter has lost its latest layout but kept its vote.
     let lost = Layout { version: 2, ..known };
     assert_eq!(vote.prepare(&lost, 3, ballot.above(NodeId(1))), Err(Refusal::Behind(2)));
 }
 
-/// A proposer in the middle of its two rounds.
+/// The state of a proposer across the prepare and accept phases.
 #[derive(Debug, Clone)]
 struct Proposer {
     ballot: Ballot,
@@ -193,7 +193,7 @@ struct Proposer {
 }
 
 proptest! {
-    /// However messages of several proposers are lost and interleaved, one version has one layout.
+    /// At most one layout is decided per version, however the proposers' messages are lost or interleaved.
     #[test]
     fn one_version_is_decided_once(moves in prop::collection::vec((0..3usize, 0..5usize, any::<bool>()), 1..120)) {
         const VOTERS: usize = 5;

@@ -1,8 +1,8 @@
-//! The vote of one member on the next layout: single-decree Paxos (Lamport, "Paxos made simple", §2), once for each
-//! version.
+//! The acceptor side of agreeing on the next layout. Each version is one instance of single-decree Paxos (Lamport,
+//! "Paxos made simple", §2).
 //!
-//! Who votes on version n+1 is said by version n, which all of them know ([`Layout::voters`]), so every vote has a
-//! fixed set of voters. A vote must be on disk before it is told.
+//! Version n, which every voter must know, defines the voters for version n+1 ([`Layout::voters`]). Each instance
+//! therefore has a fixed set of voters. A vote must be durable before the voter replies.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -10,16 +10,16 @@ use serde::Serialize;
 use crate::layout::Layout;
 use crate::types::NodeId;
 
-/// Orders the attempts to decide one version.
+/// A Paxos ballot number, which orders the attempts to decide one version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Rises with each attempt.
+    /// The round, which increases with each attempt.
     pub round: u64,
-    /// Who attempts; no two use one ballot.
+    /// The proposer, which makes ballots unique across nodes.
     pub node: NodeId,
 }
 
-/// Below all others.
+/// The lowest ballot.
 impl Default for Ballot {
     fn default() -> Self {
         Self { round: 0, node: NodeId(0) }
@@ -27,41 +27,41 @@ impl Default for Ballot {
 }
 
 impl Ballot {
-    /// The first ballot of this node above another.
+    /// Returns the ballot of `node` in the next round.
     pub fn above(self, node: NodeId) -> Self {
         Self { round: self.round.saturating_add(1), node }
     }
 }
 
-/// What a voter promises.
+/// A voter's promise in response to a prepare request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// What it has accepted in an earlier ballot: whoever goes on must propose the one of the highest ballot.
+    /// The proposal that the voter last accepted. The proposer must adopt the accepted layout with the highest ballot.
     pub accepted: Option<(Ballot, Layout)>,
 }
 
-/// Why a voter does not go along.
+/// The reason why a voter rejects a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// It has promised this ballot.
+    /// The voter has already promised this ballot.
     Promised(Ballot),
-    /// The version is decided; this is the latest layout it knows.
+    /// The version is already decided. Contains the latest layout that the voter knows.
     Decided(Box<Layout>),
-    /// It knows no layout later than this version, and must learn first what was decided meanwhile.
+    /// The voter's latest layout has this version, and the voter must learn the later decisions first.
     Behind(u64),
 }
 
-/// What one member has promised and accepted, for the version after the layout it knows.
+/// One member's acceptor state for the version after its latest known layout.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The version that is voted on.
+    /// The version being voted on.
     version: u64,
     promised: Ballot,
     accepted: Option<(Ballot, Layout)>,
 }
 
 impl Vote {
-    /// Begins the vote on this version, if it is later than what was voted on before.
+    /// Resets the state if `version` is later than the version being voted on.
     fn turn_to(&mut self, version: u64) {
         if version > self.version {
             *self = Self { version, ..Self::default() };
@@ -72,7 +72,7 @@ impl Vote {
         if version <= known.version {
             return Err(Refusal::Decided(Box::new(known.clone())));
         }
-        // After a loss of what was known, the vote may be on a later version than the layout says.
+        // If the layout file was lost or rolled back, the stored vote may be for a later version than `known` implies.
         if version > known.version + 1 || version < self.version {
             return Err(Refusal::Behind(known.version));
         }
@@ -80,10 +80,10 @@ impl Vote {
         Ok(())
     }
 
-    /// Promises to accept nothing below this ballot.
+    /// Promises not to accept any ballot below `ballot`.
     ///
     /// # Errors
-    /// [`Refusal`] when it has promised otherwise, or the version is not the one to vote on.
+    /// Returns a [`Refusal`] if the voter has promised a conflicting ballot, or `version` is not open for voting.
     pub fn prepare(&mut self, known: &Layout, version: u64, ballot: Ballot) -> Result<Prepared, Refusal> {
         self.check(known, version)?;
         if ballot <= self.promised {
@@ -93,10 +93,10 @@ impl Vote {
         Ok(Prepared { accepted: self.accepted.clone() })
     }
 
-    /// Accepts a layout, which is decided when a majority has.
+    /// Accepts a layout. The layout is decided once a majority has accepted it.
     ///
     /// # Errors
-    /// As [`Vote::prepare`].
+    /// Fails like [`Vote::prepare`].
     pub fn accept(&mut self, known: &Layout, ballot: Ballot, layout: Layout) -> Result<(), Refusal> {
         self.check(known, layout.version)?;
         if ballot < self.promised {
