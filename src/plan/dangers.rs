@@ -1,4 +1,4 @@
-//! Why a change should not be: what it would put at risk, or what would keep it from ever ending.
+//! Safety checks that find out whether a change would endanger data or availability, or might never complete.
 
 use crate::layout::Change;
 use crate::layout::Layout;
@@ -13,10 +13,11 @@ use crate::types::NamespacePolicy;
 use crate::types::NodeName;
 use crate::view::ClusterView;
 
-/// Ratio of what a node owns to its ideal above which that is worth a note.
+/// The ratio of actual to ideal load above which a plan gets a note about imbalance.
 const UNEVEN: f64 = 1.05;
 
-/// Notes what is dangerous and what is worth knowing, by the view that is planned and the layout that is voted on now.
+/// Fills in the plan's dangers and notes. `view` is the planned view, and `now` is the layout whose voters decide on
+/// the change.
 pub(super) fn judge(plan: &mut Plan, view: &ClusterView, change: &Change, facts: &Facts, now: &Layout) {
     if *change == Change::Cancel {
         return;
@@ -56,7 +57,7 @@ pub(super) fn judge(plan: &mut Plan, view: &ClusterView, change: &Change, facts:
     }
 }
 
-/// Of what is asked for itself.
+/// Checks that the kind of change fits the liveness of the nodes that it names.
 fn of_the_change(change: &Change, facts: &Facts) -> Vec<String> {
     let lives = |name: &NodeName| facts.alive.contains(name);
     let text = match change {
@@ -80,7 +81,7 @@ fn of_the_change(change: &Change, facts: &Facts) -> Vec<String> {
     vec![text]
 }
 
-/// Of too few copies that answer while it goes on.
+/// Checks that every partition has enough live owners for its quorums during the change.
 fn of_copies(plan: &Plan, view: &ClusterView) -> Vec<String> {
     let short = view.namespaces().filter_map(|(name, policy)| {
         let copies = view.copies(name)?;
@@ -93,13 +94,13 @@ fn of_copies(plan: &Plan, view: &ClusterView) -> Vec<String> {
     short.collect()
 }
 
-/// R and W of so many copies.
+/// Returns the read and write quorum sizes for `n` replicas.
 fn levels(policy: &NamespacePolicy, n: u8) -> (usize, usize) {
     let level = |asked: Consistency| usize::from(asked.within(n).needed(n).unwrap_or(n));
     (level(policy.r), level(policy.w))
 }
 
-/// Of a number of copies that protects less than the present one.
+/// Checks whether a new replica count reduces durability, fault tolerance or quorum overlap.
 fn of_fewer_copies(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     let (Some(policy), Some(copies)) = (view.policy(namespace), view.copies(namespace)) else { return Vec::new() };
     let at = |n: u8| {
@@ -125,7 +126,7 @@ fn of_fewer_copies(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     dangers
 }
 
-/// Of too few nodes or zones in the end.
+/// Checks whether the change leaves too few nodes or zones for the replica count.
 fn of_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
     let most = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
     let most_before = most(|copies| copies.now);
@@ -153,7 +154,7 @@ fn of_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
     dangers
 }
 
-/// Of members that would keep it from ending.
+/// Checks for unreachable members that would prevent the change from completing.
 fn of_members(plan: &Plan, view: &ClusterView, facts: &Facts, now: &Layout) -> Vec<String> {
     let layout = view.layout();
     let mut dangers = Vec::new();
@@ -164,7 +165,7 @@ fn of_members(plan: &Plan, view: &ClusterView, facts: &Facts, now: &Layout) -> V
     }
     for node in plan.nodes.iter().filter(|node| !node.alive && node.gains > 0 && !layout.is_dead(&node.name)) {
         let name = &node.name;
-        // Of one that is to join it was said already.
+        // `of_the_change` already reports an unreachable joining node.
         if layout.current.has(name) {
             dangers.push(format!(
                 "{name} does not answer and would get {} partitions more: the change waits for it",

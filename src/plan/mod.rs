@@ -1,8 +1,8 @@
-//! What a change of owners would do, worked out before it is asked for: what moves, how long that takes, how many
-//! copies answer meanwhile, how even it is in the end, and why one should not.
+//! Dry runs of ownership changes. A plan predicts the data movement, its duration, the number of live replicas during
+//! the change, the final balance and the risks.
 //!
-//! Pure: who answers, what nodes hold and how fast they copy are arguments. It changes nothing, and knows nothing of
-//! how a change is carried out beyond [`crate::layout`].
+//! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on [`crate::layout`],
+//! not on the code that executes a change.
 
 mod dangers;
 #[cfg(test)]
@@ -24,106 +24,105 @@ use crate::types::Zone;
 use crate::view::ClusterView;
 use crate::view::ViewError;
 
-/// What is known of the nodes.
+/// Observations about the nodes, as input to a plan.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
-    /// Nodes that answer, members or not.
+    /// The reachable nodes, including nodes that are not members.
     pub alive: BTreeSet<NodeName>,
-    /// Bytes in the storage of each that said so.
+    /// The storage size in bytes of each node that reported it.
     pub bytes: BTreeMap<NodeName, u64>,
-    /// Bytes a second that one node takes in; more than 0.
+    /// The rate at which one node receives data, in bytes per second. Must be positive.
     pub rate: u64,
 }
 
-/// A change, worked out.
+/// The predicted effects of a change.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The layout with which it begins.
+    /// The first layout of the change.
     pub next: Layout,
-    /// All that is then under way: a change that was under way before is part of it.
+    /// All changes that would be in progress, including any that already are.
     pub changes: Vec<Change>,
-    /// For each number of copies in use.
+    /// One entry for each replica count in use.
     pub rings: Vec<RingPlan>,
-    /// The nodes concerned, by name.
+    /// The members before or after the change, ordered by name.
     pub nodes: Vec<NodePlan>,
-    /// The zones, by name.
+    /// The zones, ordered by name.
     pub zones: Vec<ZonePlan>,
-    /// Copies of partitions that are made.
+    /// The number of partition replicas to copy.
     pub copies: u64,
-    /// Those that no placement with the same shares could avoid.
+    /// A lower bound on `copies` for any placement with the same loads.
     pub least_copies: u64,
-    /// Bytes that move, if every copy of a partition is like the others. `None` when no node said what it holds.
+    /// The estimated bytes to move, assuming equally large partitions. `None` if no node reported its storage size.
     pub bytes: Option<u64>,
-    /// How long the node that gets most takes for it.
+    /// The estimated transfer time of the node that receives the most data.
     pub takes: Option<Duration>,
-    /// Why it should not be; empty when it is safe.
+    /// The reasons why the change is unsafe. Empty if it is safe.
     pub dangers: Vec<String>,
-    /// What should be known all the same.
+    /// Informational remarks that do not make the change unsafe.
     pub notes: Vec<String>,
 }
 
-/// The partitions of which there are so many copies.
+/// The effects of a change on the ring for one replica count.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RingPlan {
-    /// Copies wanted.
+    /// The replica count before and after the change.
     pub copies: Copies,
-    /// Least number of owners of a partition that answer now.
+    /// The current minimum number of live owners of any partition.
     pub live_now: usize,
-    /// The same while it goes on, of the present owners and of the next.
+    /// The minimum number of live owners of any partition during the change, among the current and the next owners.
     pub live_least: (usize, usize),
-    /// The weighted maximum of what nodes own over the mean, now and afterwards.
+    /// The largest ratio of a node's load to its ideal load, before and after the change.
     pub max_over_mean: (f64, f64),
 }
 
-/// A node before and after.
+/// The effects of a change on one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodePlan {
     pub name: NodeName,
-    /// Its zone afterwards, or else now.
+    /// The node's zone after the change, or its current zone if it leaves.
     pub zone: Zone,
-    /// Whether it answers.
+    /// Whether the node is reachable.
     pub alive: bool,
-    /// Its weight before and after; `None` where it has no role.
+    /// The node's weight before and after the change, or `None` where it has no role.
     pub weight: (Option<u32>, Option<u32>),
-    /// Partitions that it owns before and after, counted once for each number of copies.
+    /// The number of partitions that the node owns before and after the change, summed over all rings.
     pub owned: (u32, u32),
-    /// Partitions that it has to fetch.
+    /// The number of partitions that the node must fetch.
     pub gains: u32,
-    /// Those that it gives up.
+    /// The number of partitions that the node gives up.
     pub loses: u32,
-    /// Bytes that it has to fetch.
+    /// The estimated bytes that the node must fetch.
     pub bytes: Option<u64>,
-    /// What it owns afterwards as a part of what it ought to.
+    /// The ratio of the node's load to its ideal load after the change.
     pub ratio: f64,
 }
 
-/// A zone before and after.
+/// The effects of a change on one zone.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ZonePlan {
     pub name: Zone,
-    /// Nodes with a share, before and after.
+    /// The number of nodes with a nonzero weight before and after the change.
     pub nodes: (usize, usize),
-    /// Partitions owned before and after, counted once for each number of copies.
+    /// The number of partition replicas in the zone before and after the change, summed over all rings.
     pub owned: (u32, u32),
 }
 
-/// Why nothing could be worked out.
+/// An error from planning a change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// It cannot be.
+    /// The change is not possible.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// There is no placement for it.
+    /// No cluster view can be built from the resulting layout.
     #[error(transparent)]
     View(#[from] ViewError),
 }
 
 impl Plan {
-    /// Works a change out. One that has to wait until the change before is completed is worked out from the outcome of
-    /// that.
+    /// Plans a change. If it must wait for the previous change to complete, the plan starts from that change's result.
     ///
     /// # Errors
-    /// [`PlanError`] when it cannot be at all, forced or not.
+    /// Returns a [`PlanError`] if the change is impossible even when forced.
     pub fn of(view: &ClusterView, change: &Change, facts: &Facts) -> Result<Self, PlanError> {
         view.check_change(change)?;
         let layout = view.layout();
@@ -131,7 +130,7 @@ impl Plan {
             return Self::from(view, change.apply(layout)?, change, facts);
         };
         match (change.apply(&completed), change.give_up(layout)) {
-            // It leaves anyhow, and nothing more is expected of it.
+            // The member is already leaving, so it only needs to be marked dead.
             (Err(ChangeError::NotAMember(_)), Ok(given_up)) => Self::from(view, given_up, change, facts),
             (next, _) => Self::from(&view.becoming(view.info().by(completed))?, next?, change, facts),
         }
@@ -165,7 +164,7 @@ fn takes(bytes: u64, rate: u64) -> Duration {
     Duration::from_secs(bytes.div_ceil(rate.max(1)))
 }
 
-/// The rings for one number of copies.
+/// The current and next rings for one replica count.
 struct Rings<'a> {
     copies: Copies,
     now: &'a Ring,
@@ -180,7 +179,7 @@ fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
     rings.collect()
 }
 
-/// The mean of what a copy of a partition takes, over the nodes that said what they hold.
+/// Returns the mean size of a partition replica on the nodes that reported their storage size.
 fn bytes_per_copy(view: &ClusterView, facts: &Facts) -> Option<f64> {
     let mut copies = 0;
     let mut bytes = 0.0;
@@ -257,7 +256,7 @@ fn count(items: usize) -> u32 {
     u32::try_from(items).unwrap_or(u32::MAX)
 }
 
-/// A whole number of bytes, as near as an estimate needs.
+/// Truncates a byte estimate to an integer, or returns `u64::MAX` if it is out of range.
 fn whole(bytes: f64) -> u64 {
     Duration::try_from_secs_f64(bytes).map_or(u64::MAX, |span| span.as_secs())
 }
@@ -267,7 +266,7 @@ fn zones(view: &ClusterView, nodes: &[NodePlan]) -> Vec<ZonePlan> {
     let mut zones: BTreeMap<Zone, ZonePlan> = BTreeMap::new();
     let blank = |name: &Zone| ZonePlan { name: name.clone(), nodes: (0, 0), owned: (0, 0) };
     for node in nodes {
-        // A node may be in one zone before and in another afterwards.
+        // A node's zone may differ before and after the change.
         let before = layout.current.roles.get(&node.name);
         if let Some(role) = before.filter(|role| role.weight > 0) {
             let zone = zones.entry(role.zone.clone()).or_insert_with(|| blank(&role.zone));

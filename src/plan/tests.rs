@@ -1,4 +1,4 @@
-//! Plans of small clusters.
+//! Tests for plans on small clusters.
 
 use super::*;
 use crate::layout::Next;
@@ -12,7 +12,7 @@ fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
 }
 
-/// Nodes with their zones.
+/// Builds a view from `(node, zone)` pairs.
 fn view(nodes: &[(&str, &str)]) -> ClusterView {
     let member = |(node, zone): &(&str, &str)| MemberInfo {
         name: name(node),
@@ -51,8 +51,8 @@ fn a_join_moves_its_share_and_no_copy_is_ever_missing() {
     assert_eq!((new.owned.0, new.owned.1, new.weight), (0, new.gains, (None, Some(100))));
     assert!((45..=51).contains(&new.gains), "a quarter of 192 copies: {}", new.gains);
     assert!(plan.copies >= plan.least_copies && plan.copies >= u64::from(new.gains));
-    // Every node holds 64 MiB in 64 partitions, so a partition has a MiB, and a MiB takes a second. Files of the new
-    // node are not counted: it owns nothing yet.
+    // Each node holds 64 MiB in 64 partitions, so a partition is 1 MiB and takes one second to copy. The new node's
+    // storage is ignored because it owns nothing yet.
     assert_eq!(new.bytes, Some(u64::from(new.gains) << 20));
     assert_eq!(plan.takes, Some(Duration::from_secs(u64::from(new.gains))));
     assert_eq!(plan.zones, [ZonePlan { name: "a".parse().unwrap(), nodes: (3, 4), owned: (192, 192) }]);
@@ -123,9 +123,9 @@ fn a_split_moves_part_of_the_data_once_and_is_counted_in_the_parts() {
     assert_eq!((&plan.changes, plan.rings[0].live_least), (&vec![split], (3, 3)));
     let owned: u32 = plan.nodes.iter().map(|node| node.owned.0).sum();
     assert_eq!(owned, 3 * 128, "what is owned now is counted in the parts, too");
-    // Of the new half of all copies, one in two has another owner where three of six own each.
+    // Half of the replicas are placed again. With three owners among six nodes, about half of those move.
     assert!((64..=140).contains(&plan.copies), "{} copies", plan.copies);
-    // Six nodes hold 64 MiB each in 384 copies of the parts: a MiB each.
+    // Six nodes with 64 MiB each hold 384 replicas after the split, so each replica is 1 MiB.
     assert_eq!(plan.bytes, Some(plan.copies << 20));
 }
 
