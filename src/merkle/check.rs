@@ -1,9 +1,8 @@
-//! Reading one partition again, page by page, to make its trees or to check them, while writes go on.
+//! Rescans one partition page by page to build or verify its trees, concurrently with writes.
 //!
-//! Nothing is locked while a page is read, so it may show a record before or after a write that happens meanwhile. What
-//! the forest was told of such writes decides for them, whatever the page shows; the rest of the page stands as read.
-//! So each page is exact at the moment it is taken, and later writes to what it covers are applied to the new trees,
-//! too.
+//! No lock is held while a page is read, so the page may show a record before or after a concurrent write. For keys
+//! written meanwhile, the state reported to the forest overrides the page. Each page is therefore exact at the moment
+//! the forest takes it. Later writes to keys that the scan has passed are applied to the new trees as well.
 
 use std::collections::BTreeMap;
 
@@ -19,51 +18,52 @@ use crate::types::PartitionId;
 /// A record on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Its namespaced key.
+    /// The record's namespaced key.
     pub key: Bytes,
-    /// The replica count of its namespace.
+    /// The replica count of the record's namespace.
     pub copies: Copies,
-    /// Its digest. `None` when it cannot be read: then it counts as missing, so that others are asked for it.
+    /// The record's digest, or `None` if it is unreadable. An unreadable record counts as missing, so that anti-entropy
+    /// fetches it from another owner.
     pub digest: Option<u64>,
 }
 
-/// A page that is to be read now.
+/// Identifies the next page to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Window {
     pub partition: PartitionId,
-    /// Behind which key the page begins.
+    /// The page starts after this key, or at the start of the partition if `None`.
     pub after: Option<Bytes>,
     serial: u64,
 }
 
-/// What a page came to.
+/// The result of processing a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Page {
-    /// There are more.
+    /// More pages follow.
     More,
-    /// It was the last one, and the partition is known now.
+    /// The scan is complete, and the partition now has trees.
     Built,
-    /// It was the last one, and the trees were right.
+    /// The scan is complete, and the existing trees were correct.
     Right,
-    /// It was the last one, and the trees were wrong; they have been replaced.
+    /// The scan is complete, and the existing trees were incorrect and have been replaced.
     Wrong,
-    /// The page is of no use: the partition fell into doubt meanwhile, or too much of it changed.
+    /// The page was discarded, because the partition was invalidated or too many keys were written during the read.
     Stale,
 }
 
 impl Forest {
-    /// The partition that is being read.
+    /// Returns the partition that is being scanned.
     pub fn checking(&self) -> Option<PartitionId> {
         self.check.as_ref().map(|check| check.partition)
     }
 
-    /// Begins to read a partition, from its beginning; another one that was being read is given up.
+    /// Starts scanning a partition from its first key, and abandons any scan in progress.
     pub fn begin_check(&mut self, partition: PartitionId) {
         let trees = BTreeMap::new();
         self.check = Some(Check { partition, serial: 0, covered: None, trees, written: None });
     }
 
-    /// The next page to read. Its content is handed to [`Forest::take_page`].
+    /// Returns the next page to read, and starts tracking concurrent writes. Pass the page to [`Forest::take_page`].
     pub fn next_page(&mut self) -> Option<Window> {
         self.serial += 1;
         let check = self.check.as_mut()?;
@@ -75,8 +75,8 @@ impl Forest {
         Some(Window { partition: check.partition, after: check.covered.clone(), serial: self.serial })
     }
 
-    /// Takes a page that was read after [`Forest::next_page`] gave its window: `items` in order, and whether more
-    /// follow.
+    /// Adds a page to the new trees. The page must have been read after [`Forest::next_page`] returned `window`.
+    /// `items` must be in key order, and `more` indicates whether further pages follow.
     pub fn take_page(&mut self, window: &Window, items: Vec<Item>, more: bool) -> Page {
         let Some(mut check) = self.check.take_if(|check| check.serial == window.serial) else { return Page::Stale };
         let mut written = check.written.take().unwrap_or_default();

@@ -1,8 +1,8 @@
-//! Comparing one tree on two nodes: first sums, level by level, then the records of the leaves that differ.
+//! Compares one tree between two nodes: first the sums, level by level, and then the records in the differing leaves.
 //!
-//! The asking side drives a [`Descent`] and sends what it holds; the answering side sets that against its own records
-//! with [`PeerDigests`]. Neither keeps anything between two exchanges: whoever is interrupted begins again, with what
-//! is still different.
+//! The initiator drives a [`Descent`] and sends the digests of its records. The responder matches them against its own
+//! records with [`PeerDigests`]. Neither side keeps state between exchanges, so an interrupted comparison starts over
+//! with the remaining differences.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -13,14 +13,14 @@ use crate::merkle::tree::Shape;
 /// The leaves in which two trees differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leaves {
-    /// These.
+    /// Exactly these leaves differ.
     Some(BTreeSet<u32>),
-    /// So many that all are taken.
+    /// So many leaves differ that all are treated as different.
     All,
 }
 
 impl Leaves {
-    /// Whether a leaf is among them.
+    /// Returns whether the set contains a leaf.
     pub fn contains(&self, leaf: u32) -> bool {
         match self {
             Self::Some(leaves) => leaves.contains(&leaf),
@@ -28,12 +28,12 @@ impl Leaves {
         }
     }
 
-    /// Reads the form in which messages carry them: none stands for all.
+    /// Decodes the wire representation, in which an empty list means all leaves.
     pub fn from_list(list: &[u32]) -> Self {
         if list.is_empty() { Self::All } else { Self::Some(list.iter().copied().collect()) }
     }
 
-    /// The form in which messages carry them.
+    /// Returns the wire representation.
     pub fn to_list(&self) -> Vec<u32> {
         match self {
             Self::Some(leaves) => leaves.iter().copied().collect(),
@@ -42,18 +42,18 @@ impl Leaves {
     }
 }
 
-/// What a descent comes to after one answer.
+/// The result of comparing one level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Ask for the next sums.
+    /// Request the sums of the next level.
     Deeper,
-    /// Nothing differs any more: a write that was under way has arrived.
+    /// The trees are now equal, for example because an in-flight write has arrived.
     Equal,
     /// The records of these leaves differ.
     Differ(Leaves),
 }
 
-/// One descent from two different roots to the leaves that differ.
+/// The state of a descent from two differing roots to the differing leaves.
 #[derive(Debug, Clone)]
 pub struct Descent {
     shape: Shape,
@@ -62,22 +62,23 @@ pub struct Descent {
 }
 
 impl Descent {
-    /// Begins below the root.
+    /// Starts at the children of the root.
     pub fn new(shape: Shape) -> Self {
         Self { shape, level: 1, nodes: (0..1 << shape.level_bits(1)).collect() }
     }
 
-    /// The level whose sums are wanted.
+    /// Returns the level to compare next.
     pub fn level(&self) -> u32 {
         self.level
     }
 
-    /// The nodes of that level whose sums are wanted, at most [`limits::SYNC_SUMS_MAX`].
+    /// Returns the tree nodes to compare on that level, at most [`limits::SYNC_SUMS_MAX`].
     pub fn nodes(&self) -> &[u32] {
         &self.nodes
     }
 
-    /// Takes the sums of both sides. `None` when there are not as many as were asked for.
+    /// Compares the local and remote sums. Returns `None` if either side does not have exactly one sum per requested
+    /// node.
     pub fn take(&mut self, own: &[u128], theirs: &[u128]) -> Option<Step> {
         if own.len() != self.nodes.len() || theirs.len() != self.nodes.len() {
             return None;
@@ -106,19 +107,19 @@ impl Descent {
     }
 }
 
-/// What the asking side holds of a page, seen from the answering side.
+/// The responder's copy of the initiator's digests for one page.
 #[derive(Debug, Clone, Default)]
 pub struct PeerDigests {
     digests: BTreeMap<u64, u64>,
 }
 
 impl PeerDigests {
-    /// Of a list of tree keys and digests.
+    /// Builds the set from `(tree key, digest)` pairs.
     pub fn new(list: &[(u64, u64)]) -> Self {
         Self { digests: list.iter().copied().collect() }
     }
 
-    /// Takes note of a record on this side. Whether the other side lacks it, in this form or at all.
+    /// Matches a local record against the set. Returns whether the peer is missing it or has a different digest.
     pub fn lacks(&mut self, tree_key: u64, digest: u64) -> bool {
         if self.digests.get(&tree_key) == Some(&digest) {
             self.digests.remove(&tree_key);
@@ -127,7 +128,8 @@ impl PeerDigests {
         true
     }
 
-    /// What this side lacks, in that form or at all, once all its records were noted.
+    /// Returns the tree keys of the peer's records that are missing or different locally. Call this after passing every
+    /// local record to `lacks`.
     pub fn wanted(self) -> Vec<u64> {
         self.digests.into_keys().collect()
     }

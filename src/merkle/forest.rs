@@ -1,8 +1,8 @@
-//! All trees of one node, kept in step with its storage.
+//! Keeps all hash trees of a node consistent with its store.
 //!
-//! The storage's writer announces each batch before it is stored and says afterwards what became of it. In between, and
-//! after an outcome that is not known, nothing here claims to know what the storage holds: a partition whose content is
-//! in doubt has no trees until it was read anew (see [`super::check`]).
+//! The writer announces each batch before storing it, and reports the outcome afterwards. The trees change only once a
+//! batch is known to be stored. If the outcome is unknown, the affected partitions lose their trees until they are
+//! rescanned (see [`super::check`]).
 
 use std::collections::BTreeMap;
 
@@ -16,32 +16,32 @@ use crate::types::Epoch;
 use crate::types::PartitionId;
 use crate::types::Partitions;
 
-/// The trees of one partition, by copies: owners of one and the same partition differ with them.
+/// The trees of one partition, keyed by replica count, because each replica count has different owners.
 pub(crate) type Trees = BTreeMap<Copies, Tree>;
 
-/// What a batch does to one record.
+/// The effect of a batch on one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Its position in the hash space.
+    /// The key's position in the hash space.
     pub position: u64,
-    /// Its namespaced key.
+    /// The namespaced key.
     pub key: Bytes,
-    /// The copies of its namespace.
+    /// The replica count of the key's namespace.
     pub copies: Copies,
-    /// The digest of the record that was there.
+    /// The digest of the record before the batch, if it existed.
     pub old: Option<u64>,
-    /// The digest of the record that will be there.
+    /// The digest of the record after the batch, unless the batch removes it.
     pub new: Option<u64>,
-    /// Whether what was there could be read. If not, nobody knows what the tree says of it.
+    /// Whether the old record was readable. If not, its contribution to the tree is unknown.
     pub readable: bool,
 }
 
-/// A batch that was announced and whose outcome is awaited.
+/// A handle to an announced batch whose outcome is pending.
 #[derive(Debug)]
 #[must_use = "the forest waits for the outcome"]
 pub struct Flight(u64);
 
-/// The reading of one partition.
+/// The state of a scan that builds new trees for one partition.
 #[derive(Debug)]
 pub(crate) struct Check {
     pub(super) partition: PartitionId,
@@ -49,12 +49,13 @@ pub(crate) struct Check {
     /// The last key that the new trees cover.
     pub(super) covered: Option<Bytes>,
     pub(super) trees: Trees,
-    /// While a page is read: what is known of records behind `covered` from writes, by key.
+    /// While a page is being read, the state of each key after `covered` that a concurrent write touches. It overrides
+    /// the contents of the page.
     pub(super) written: Option<BTreeMap<Bytes, (Copies, Option<u64>)>>,
 }
 
 impl Check {
-    /// Takes note that a write is under way: until it has happened, the record is what it was.
+    /// Notes an in-flight write. Until the write is stored, the record counts with its old digest.
     pub(super) fn announce(&mut self, change: &Change) {
         if self.is_ahead(change)
             && let Some(written) = &mut self.written
@@ -63,7 +64,8 @@ impl Check {
         }
     }
 
-    /// Takes note that a write has happened. The new trees, if they cover the record.
+    /// Notes a stored write. Returns the new trees if the scan has already passed the key, so that the caller can
+    /// update them.
     pub(super) fn stored(&mut self, change: &Change) -> Option<&mut Trees> {
         if self.is_ahead(change) {
             if let Some(written) = &mut self.written {
@@ -86,7 +88,7 @@ pub struct Forest {
     pub(super) partitions: Partitions,
     pub(super) shape: Shape,
     epoch: Epoch,
-    /// By partition; `None` while nobody knows what it holds.
+    /// The trees of each partition, or `None` while the partition's contents are unknown.
     pub(super) live: Vec<Option<Trees>>,
     pub(super) flights: BTreeMap<u64, Vec<Change>>,
     pub(super) serial: u64,
@@ -95,7 +97,7 @@ pub struct Forest {
 }
 
 impl Forest {
-    /// A forest that knows nothing yet of a storage in this epoch.
+    /// Creates a forest for a store in `epoch`, with all partitions unknown.
     pub fn new(hash: ClusterHash, partitions: Partitions, epoch: Epoch) -> Self {
         let shape = Shape::of(partitions);
         let live = partitions.iter().map(|_| None).collect();
@@ -104,18 +106,18 @@ impl Forest {
         Self { hash, partitions, shape, epoch, live, flights, serial: 0, check: None, empty }
     }
 
-    /// The shape of the trees.
+    /// Returns the shape of the trees.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The epoch of the storage that the trees speak of.
+    /// Returns the store epoch that the trees describe.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Forgets everything, because the storage began another epoch: it may hold anything. An earlier epoch is ignored.
-    /// Returns whether it did.
+    /// Discards all trees if `epoch` is newer than the forest's, because the store may now hold anything. Returns
+    /// whether the epoch was newer.
     pub fn reset(&mut self, epoch: Epoch) -> bool {
         let is_new = epoch > self.epoch;
         if is_new {
@@ -125,27 +127,27 @@ impl Forest {
         is_new
     }
 
-    /// Goes on under another epoch of a storage that holds what it held.
+    /// Moves the trees to a new epoch in which the store's contents are unchanged.
     pub fn carry(&mut self, from: Epoch, to: Epoch) {
         if self.epoch == from {
             self.epoch = to;
         }
     }
 
-    /// Forgets everything that is known of the records. What is under way now was announced for trees that are gone, so
-    /// its outcome will put its partitions in doubt once more.
+    /// Discards all trees. In-flight batches were announced against the discarded trees, so their outcomes will
+    /// invalidate their partitions again.
     pub fn clear(&mut self) {
         self.live.fill(None);
         self.check = None;
         self.flights.values_mut().flatten().for_each(|change| change.readable = false);
     }
 
-    /// How many partitions there are.
+    /// Returns the partition count.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }
 
-    /// Goes on with another count of partitions, of which nothing is known yet.
+    /// Switches to another partition count, with all partitions unknown.
     pub fn repartition(&mut self, partitions: Partitions) {
         self.partitions = partitions;
         self.shape = Shape::of(partitions);
@@ -154,7 +156,7 @@ impl Forest {
         self.clear();
     }
 
-    /// Forgets what is known of one partition.
+    /// Discards the trees of one partition, and abandons any scan of it.
     pub fn forget(&mut self, partition: PartitionId) {
         if let Some(entry) = self.entry(partition) {
             *entry = None;
@@ -164,7 +166,7 @@ impl Forest {
         }
     }
 
-    /// Announces a batch, decided under an epoch of the storage, before it is stored.
+    /// Announces a batch before it is stored. `epoch` is the store epoch in which the batch was prepared.
     pub fn begin(&mut self, epoch: Epoch, changes: Vec<Change>) -> Flight {
         self.reset(epoch);
         if let Some(check) = &mut self.check {
@@ -175,7 +177,7 @@ impl Forest {
         Flight(self.serial)
     }
 
-    /// The batch was stored.
+    /// Reports that a batch was stored, and applies it to the trees.
     pub fn stored(&mut self, flight: &Flight) {
         for change in self.flights.remove(&flight.0).into_iter().flatten() {
             if change.readable {
@@ -186,43 +188,43 @@ impl Forest {
         }
     }
 
-    /// The batch was surely not stored.
+    /// Reports that a batch was definitely not stored.
     pub fn refused(&mut self, flight: &Flight) {
-        // What was announced before all was forgotten may have been counted since as it was announced.
+        // If the forest was cleared after the announcement, a scan may since have used the announced, stale digests.
         let changes = self.flights.remove(&flight.0).into_iter().flatten();
         changes.filter(|change| !change.readable).for_each(|change| self.forget(self.partitions.of(change.position)));
     }
 
-    /// Nobody knows whether the batch was stored.
+    /// Reports that the outcome of a batch is unknown, which invalidates its partitions.
     pub fn in_doubt(&mut self, flight: &Flight) {
         for change in self.flights.remove(&flight.0).into_iter().flatten() {
             self.forget(self.partitions.of(change.position));
         }
     }
 
-    /// Whether the content of a partition is known.
+    /// Returns whether the partition has valid trees.
     pub fn is_known(&self, partition: PartitionId) -> bool {
         self.trees(partition).is_some()
     }
 
-    /// A tree. `None` while its partition is not known.
+    /// Returns a tree, or `None` while its partition is unknown.
     pub fn tree(&self, partition: PartitionId, copies: Copies) -> Option<&Tree> {
         self.trees(partition).map(|trees| trees.get(&copies).unwrap_or(&self.empty))
     }
 
-    /// The trees of each partition that is known, for keeping them.
+    /// Returns the trees of all known partitions, for saving.
     pub fn known(&self) -> impl Iterator<Item = (PartitionId, &BTreeMap<Copies, Tree>)> {
         self.partitions.iter().zip(&self.live).filter_map(|(partition, trees)| Some((partition, trees.as_ref()?)))
     }
 
-    /// Takes trees that were kept, unless the partition is known already.
+    /// Installs saved trees, unless the partition is already known.
     pub fn restore(&mut self, partition: PartitionId, trees: BTreeMap<Copies, Tree>) {
         if let Some(entry @ None) = self.entry(partition) {
             *entry = Some(trees);
         }
     }
 
-    /// The tree key and the worth of a record.
+    /// Returns a record's tree key and the value that it adds to its leaf.
     pub(super) fn item(&self, key: &[u8], digest: u64) -> (u64, u128) {
         let tree_key = self.hash.tree_key(key);
         (tree_key, self.hash.tree_item(tree_key, digest))

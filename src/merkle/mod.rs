@@ -1,10 +1,11 @@
-//! Hash trees over the records of one node: what anti-entropy compares instead of the records themselves.
+//! Hash trees over a node's records, which anti-entropy compares instead of the records themselves.
 //!
-//! One [`Tree`] for each partition and replica count, each leaf the sum of what its records add, so that a write costs
-//! a subtraction and an addition. A [`Forest`] is all trees of a node; it takes every change that the storage takes,
-//! and checks itself against pages read from the storage. A [`Descent`] compares one tree on two nodes level by level,
-//! and [`PeerDigests`] a page of records. Everything here is pure: it sees digests and never values, and knows neither
-//! peers nor storage, nor when it is asked.
+//! There is one [`Tree`] per partition and replica count. Each leaf is the sum of its records' hashes, so a write costs
+//! one subtraction and one addition. A [`Forest`] holds all trees of a node. It mirrors every change to the store, and
+//! verifies itself against pages read from the store. A [`Descent`] compares a tree between two nodes level by level,
+//! and [`PeerDigests`] compares a page of records.
+//!
+//! This module is pure. It handles only digests, never values, and does no I/O or scheduling.
 
 mod check;
 mod compare;

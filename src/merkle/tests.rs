@@ -1,5 +1,4 @@
-//! Trees against a plain model: whatever is written, in whatever order pages are read, the sums are those of the
-//! records.
+//! Checks trees against a simple model: the sums must match the records for any interleaving of writes and page reads.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +13,9 @@ use crate::types::Epoch;
 use crate::types::PartitionId;
 use crate::types::Partitions;
 
-/// Where the keys are that these tests write.
+/// The hash position of all keys in these tests.
 const POSITION: u64 = 3 << 54;
-/// The partition of 1024 that this is in.
+/// The partition, out of 1024, that contains `POSITION`.
 const PARTITION: PartitionId = PartitionId(1024 + 3);
 
 fn hash() -> ClusterHash {
@@ -31,7 +30,7 @@ fn key(number: u8) -> Bytes {
     Bytes::from(format!("default\0{number:03}"))
 }
 
-/// The tree of these records, made in one go.
+/// Builds the tree of these records from scratch.
 fn tree_of(records: &BTreeMap<Bytes, u64>) -> Tree {
     let mut tree = Tree::new(Shape::of(partitions(1024)));
     for (key, digest) in records {
@@ -41,26 +40,26 @@ fn tree_of(records: &BTreeMap<Bytes, u64>) -> Tree {
     tree
 }
 
-/// A storage, its forest, and writes whose outcome is awaited.
+/// A model store with its forest and its in-flight writes.
 struct Bench {
     forest: Forest,
     stored: BTreeMap<Bytes, u64>,
     flying: Vec<(Flight, Vec<Change>, bool)>,
-    /// The page that is to be read, and what was read.
+    /// The page to read next. `page` holds its contents once it has been read.
     window: Option<Window>,
     page: Option<(Vec<Item>, bool)>,
 }
 
 #[derive(Debug, Clone)]
 enum Act {
-    /// Announces a batch; it is in the storage at once, or only when its outcome is told.
+    /// Announces a batch. If the flag is set, it is stored immediately, and otherwise when its outcome is reported.
     Begin(Vec<(u8, Option<u64>)>, bool),
     Stored,
     Refused,
     InDoubt,
-    /// Asks which page to read.
+    /// Requests the next page window.
     Open,
-    /// Reads it, up to so many records.
+    /// Reads at most this many records of the page.
     Read(usize),
     Take,
 }
@@ -91,7 +90,7 @@ impl Bench {
             Act::Stored => self.end(|forest, flight| forest.stored(flight), true),
             Act::Refused if self.flying.first().is_some_and(|(_, _, early)| *early) => {}
             Act::Refused => self.end(|forest, flight| forest.refused(flight), false),
-            // Such a batch may well be there.
+            // A batch with an unknown outcome may have been stored.
             Act::InDoubt => self.end(|forest, flight| forest.in_doubt(flight), true),
             Act::Open => self.open(),
             Act::Read(count) => self.read(count),
@@ -103,7 +102,7 @@ impl Bench {
         }
     }
 
-    /// One batch at a time touches a key, as the writer sees to.
+    /// Announces a batch. Like the real writer, it allows only one in-flight batch per key.
     fn begin(&mut self, batch: Vec<(u8, Option<u64>)>, early: bool) {
         let mut changes: Vec<Change> = Vec::new();
         for (number, new) in batch {
@@ -262,7 +261,7 @@ fn sums_that_do_not_exist_are_refused() {
     assert!(Tree::from_leaves(shape, vec![1; 256], 256, 2).is_some());
 }
 
-/// Damage must be found again: by its absence from the tree, which the other replicas' trees do not share.
+/// Leaving a corrupt record out of the tree makes the tree differ from other replicas, which triggers a repair.
 #[test]
 fn a_record_that_cannot_be_read_is_missing_from_the_tree_until_it_is_overwritten() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));
@@ -307,7 +306,7 @@ fn another_epoch_of_the_storage_ends_all_knowledge_and_an_earlier_one_changes_no
     forest.stored(&flight);
 }
 
-/// Otherwise a page read before the batch is stored would be taken for the whole truth.
+/// Otherwise a page that was read before the batch was stored would be trusted.
 #[test]
 fn a_batch_under_way_when_all_is_forgotten_puts_its_partition_in_doubt() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));

@@ -1,48 +1,48 @@
-//! One hash tree: a row of leaves, each a sum; inner nodes are sums of their leaves, computed when asked for.
+//! A hash tree, stored as an array of leaf sums. Inner nodes are computed on demand by summing their leaves.
 
 use crate::limits;
 use crate::types::Partitions;
 
-/// Children of an inner node, as a power of two.
+/// The base-2 logarithm of the number of children of an inner node.
 const FAN_BITS: u32 = 4;
 
-/// How many leaves the trees of a cluster have. All nodes compute it from the number of partitions, so that trees can
-/// be compared, and so that all trees of a node together stay within bounds.
+/// The number of leaves in each tree of a cluster. Every node derives it from the partition count, so that trees are
+/// comparable and their total size per node is bounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
-    /// The number of leaves, as a power of two.
+    /// The base-2 logarithm of the number of leaves.
     bits: u32,
 }
 
 impl Shape {
-    /// The shape for so many partitions.
+    /// Returns the shape for a partition count.
     pub fn of(partitions: Partitions) -> Self {
         let bits = limits::TREE_LEAVES_MAX.trailing_zeros().saturating_sub(partitions.count().trailing_zeros());
         Self { bits: bits.max(limits::TREE_LEAVES_MIN.trailing_zeros()) }
     }
 
-    /// Leaves of one tree.
+    /// Returns the number of leaves per tree.
     pub fn leaves(self) -> u32 {
         1 << self.bits
     }
 
-    /// The leaf of the key with this hash.
+    /// Returns the index of the leaf that covers a tree key.
     pub fn leaf(self, tree_key: u64) -> u32 {
         u32::try_from(tree_key >> (u64::BITS - self.bits)).expect("a shape has fewer than 32 bits")
     }
 
-    /// Levels below the root; the last is the leaves'.
+    /// Returns the number of levels below the root. The last level holds the leaves.
     pub fn depth(self) -> u32 {
         self.bits.div_ceil(FAN_BITS)
     }
 
-    /// Nodes on a level, as a power of two; level 0 is the root.
+    /// Returns the base-2 logarithm of the number of nodes on a level. Level 0 is the root.
     pub(crate) fn level_bits(self, level: u32) -> u32 {
         level.saturating_mul(FAN_BITS).min(self.bits)
     }
 }
 
-/// The sums of one set of records.
+/// The hash tree of one set of records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree {
     shape: Shape,
@@ -52,13 +52,13 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// The tree of no records.
+    /// Creates an empty tree.
     pub fn new(shape: Shape) -> Self {
         let leaves = vec![0; usize::try_from(shape.leaves()).unwrap_or(usize::MAX)];
         Self { shape, leaves, root: 0, records: 0 }
     }
 
-    /// The sum of everything; 0 of no records.
+    /// Returns the sum of all leaves, which is 0 for an empty tree.
     pub fn root(&self) -> u128 {
         self.root
     }
@@ -67,7 +67,7 @@ impl Tree {
         self.records
     }
 
-    /// Adds what a record of this key is worth.
+    /// Adds a record's hash to the leaf of its key.
     pub fn add(&mut self, tree_key: u64, item: u128) {
         let leaf = self.leaf_mut(tree_key);
         *leaf = leaf.wrapping_add(item);
@@ -75,7 +75,7 @@ impl Tree {
         self.records = self.records.wrapping_add(1);
     }
 
-    /// Takes away what was added.
+    /// Subtracts a hash that was previously added.
     pub fn remove(&mut self, tree_key: u64, item: u128) {
         let leaf = self.leaf_mut(tree_key);
         *leaf = leaf.wrapping_sub(item);
@@ -83,7 +83,7 @@ impl Tree {
         self.records = self.records.wrapping_sub(1);
     }
 
-    /// The sums of these nodes of a level. `None` when the level or a node does not exist.
+    /// Returns the sums of the given nodes on a level, or `None` if the level or a node does not exist.
     pub fn sums(&self, level: u32, nodes: &[u32]) -> Option<Vec<u128>> {
         if level > self.shape.depth() {
             return None;
@@ -98,12 +98,12 @@ impl Tree {
         nodes.iter().map(sum).collect()
     }
 
-    /// All leaves, for keeping them.
+    /// Returns all leaves, for saving.
     pub fn leaves(&self) -> &[u128] {
         &self.leaves
     }
 
-    /// The tree with these leaves. `None` when they do not fit the shape or add up to something else.
+    /// Rebuilds a tree from saved leaves. Returns `None` if they do not match `shape` or do not sum to `root`.
     pub fn from_leaves(shape: Shape, leaves: Vec<u128>, root: u128, records: u64) -> Option<Self> {
         let sum = leaves.iter().fold(0_u128, |sum, leaf| sum.wrapping_add(*leaf));
         let fits = leaves.len() == usize::try_from(shape.leaves()).ok()? && sum == root;
