@@ -1,50 +1,51 @@
-//! The quorum of a read: records from one replica, digests from the others, more replicas when some are slow or fail.
+//! The read quorum. One replica returns the record and the others return digests. Further replicas are queried if some
+//! are slow or fail.
 
 use std::collections::VecDeque;
 
 use crate::quorum::Miss;
 use crate::types::NodeId;
 
-/// What to do after a reply.
+/// The next action after a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetStep {
     /// Wait for more replies.
     Wait,
-    /// Enough replicas answered, and all that did agree: the record at hand is the answer.
+    /// A quorum has replied and all digests match, so the first replica's record is the result.
     Agreed,
-    /// Enough replicas answered, but these hold something else than the record at hand: fetch their records and merge.
+    /// A quorum has replied, but these replicas differ from the first. Fetch their records and merge them.
     Differ(Vec<NodeId>),
-    /// Too few replicas can answer any more.
+    /// A quorum can no longer be reached.
     GiveUp,
 }
 
-/// Why a node may be asked.
+/// The role of a candidate node in a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It owns the key and can be reached.
+    /// A reachable owner of the key.
     Owner,
-    /// It owns the key and is thought to be down.
+    /// An owner that is believed to be down.
     LostOwner,
-    /// It stands in for an owner that is down. What it says counts only once no reachable owner is left to wait for: it
-    /// answers fast that it has nothing.
+    /// A fallback node for an owner that is down. Its reply counts only once no reachable owner is outstanding, because
+    /// a fast "not found" from a fallback node must not win over a slower owner.
     StandIn,
 }
 
-/// One read on its way to its replicas. A digest of `None` says that the replica holds nothing.
+/// The quorum state of one read. A digest of `None` means that the replica has no record.
 #[derive(Debug, Clone)]
 pub struct GetQuorum {
     needed: usize,
     candidates: VecDeque<(NodeId, Role)>,
     waiting: Vec<(NodeId, Role)>,
     replies: Vec<(NodeId, Option<u64>)>,
-    /// Replies of stand-ins, until they count.
+    /// Replies from fallback nodes that do not count yet.
     reserve: Vec<(NodeId, Option<u64>)>,
     misses: Vec<Miss>,
 }
 
 impl GetQuorum {
-    /// A read that needs `needed` answers from `candidates`, best first. Returns the decision record and whom to ask
-    /// first.
+    /// Starts a read that needs `needed` replies from `candidates`, which are in order of preference. Returns the state
+    /// and the nodes to query first.
     pub fn start(needed: u8, candidates: impl IntoIterator<Item = (NodeId, Role)>) -> (Self, Vec<NodeId>) {
         let mut get = Self {
             needed: usize::from(needed),
@@ -58,14 +59,14 @@ impl GetQuorum {
         (get, first)
     }
 
-    /// The next replica to ask beside those that are slow, if there is one left.
+    /// Returns the next replica to query, if any, and marks it as outstanding. Used to hedge against slow replicas.
     pub fn more(&mut self) -> Option<NodeId> {
         let next = self.candidates.pop_front()?;
         self.waiting.push(next);
         Some(next.0)
     }
 
-    /// A replica answered.
+    /// Records a replica's reply.
     pub fn reply(&mut self, node: NodeId, digest: Option<u64>) -> GetStep {
         let counts = match self.stop_waiting_for(node) {
             Some(Role::StandIn) => &mut self.reserve,
@@ -75,7 +76,7 @@ impl GetQuorum {
         self.step()
     }
 
-    /// A replica failed or did not answer. Returns the next step and whom to ask instead.
+    /// Records a failure or timeout. Returns the next step and the replica to query instead, if any.
     pub fn fail(&mut self, node: NodeId, why: impl Into<String>) -> (GetStep, Option<NodeId>) {
         self.stop_waiting_for(node);
         self.misses.push(Miss { node, why: why.into(), maybe: false });
@@ -89,17 +90,17 @@ impl GetQuorum {
         Some(self.waiting.swap_remove(at).1)
     }
 
-    /// The replicas that answered, with the digests they hold.
+    /// Returns the replies that count towards the quorum, with their digests.
     pub fn replies(&self) -> &[(NodeId, Option<u64>)] {
         &self.replies
     }
 
-    /// The replicas that were asked and have not answered yet.
+    /// Returns the replicas with outstanding requests.
     pub fn waiting(&self) -> impl Iterator<Item = NodeId> {
         self.waiting.iter().map(|(node, _)| *node)
     }
 
-    /// The replicas that did not, and why.
+    /// Returns the replicas that failed, with the reasons.
     pub fn misses(&self) -> &[Miss] {
         &self.misses
     }
@@ -174,7 +175,8 @@ mod tests {
         assert_eq!(get.reply(NodeId(1), Some(1)), GetStep::GiveUp);
     }
 
-    /// The write was acknowledged by two owners; one of them died, the other is slow, the reader is the third.
+    /// Two owners acknowledged a write. One has since failed, the other is slow, and the third owner coordinates the
+    /// read.
     #[test]
     fn a_stand_in_that_has_nothing_does_not_outrun_a_slow_owner() {
         let candidates = [(NodeId(3), Role::Owner), (NodeId(1), Role::Owner), (NodeId(9), Role::StandIn)];

@@ -1,8 +1,9 @@
-//! The decisions of one request: whom to ask, when the answer is certain, when it can no longer be had.
+//! Quorum state machines for a single request. They decide which nodes to contact, and when the request has succeeded
+//! or can no longer succeed.
 //!
-//! Pure: given which nodes are thought to be up, and then each reply, these say what to do next. They know no network,
-//! no clock and no record; `coordinate` drives them. (The split of deciding from driving follows Riak's
-//! `riak_kv_put_core` and `riak_kv_get_core`.)
+//! The state machines are pure: they take the known liveness of nodes and then each reply, and return the next action.
+//! They know nothing of the network, time or records, and `coordinate` drives them. This separation follows Riak's
+//! `riak_kv_put_core` and `riak_kv_get_core`.
 
 mod get;
 mod put;
@@ -12,12 +13,12 @@ pub use put::{PutQuorum, PutStep, SendTo};
 
 use crate::types::NodeId;
 
-/// Why a node did not count.
+/// A node that did not contribute to a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Miss {
     pub node: NodeId,
-    /// The reason, for the error text.
+    /// The reason, for error messages.
     pub why: String,
-    /// Whether a write may have reached it all the same.
+    /// Whether the node may have applied the write anyway.
     pub maybe: bool,
 }

@@ -1,50 +1,52 @@
-//! The quorum of a write, with stand-ins for owners that do not answer (sloppy quorum, Dynamo §4.6).
+//! The write quorum, with fallback nodes for unreachable owners (sloppy quorum, Dynamo §4.6).
 
 use std::collections::VecDeque;
 
 use crate::quorum::Miss;
 use crate::types::NodeId;
 
-/// A record to be sent to a node.
+/// An instruction to send the record to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SendTo {
     /// The receiver.
     pub to: NodeId,
-    /// The owner it stands in for; it keeps a hint then.
+    /// If the receiver is a fallback node, the owner for which it stores a hint.
     pub hint: Option<NodeId>,
 }
 
-/// What to do after a reply.
+/// The next action after a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PutStep {
     /// Wait for more replies.
     Wait,
-    /// Enough replicas have it: tell the client.
+    /// The quorum is met. Report success to the client.
     Answer,
-    /// No more than too few replicas can have it any more: tell the client.
+    /// The quorum can no longer be met. Report failure to the client.
     GiveUp,
 }
 
-/// One write on its way to its replicas.
+/// The quorum state of one write.
 #[derive(Debug, Clone)]
 pub struct PutQuorum {
     needed: usize,
-    /// `None` until the first is wanted: mostly none is, and finding them takes time in a large cluster.
+    /// The unused fallback nodes. They are computed lazily, because most writes need none and ranking them is expensive
+    /// in a large cluster.
     stand_ins: Option<VecDeque<NodeId>>,
     waiting: Vec<SendTo>,
     acked: Vec<SendTo>,
     misses: Vec<Miss>,
-    /// Owners that nobody stands in for yet.
+    /// The failed owners for which no fallback node was available.
     uncovered: Vec<NodeId>,
-    /// While ownership changes: those before and those after, with how many of each are to have it. Empty otherwise.
+    /// During an ownership change, the quorum size and members of each of the two owner sets. Otherwise empty.
     groups: Vec<(usize, Vec<NodeId>)>,
     decided: bool,
 }
 
 impl PutQuorum {
-    /// A write that must be on `needed` replicas. `owners` is the preference list; `stand_ins` gives those who may take
-    /// an owner's place now, best first, and nobody for a strict quorum; `is_up` is what is known of each owner's
-    /// health. Returns the decision record and what to send first.
+    /// Starts a write that needs `needed` acknowledgements. Returns the state and the initial sends.
+    ///
+    /// `owners` is the preference list, and `is_up` reports each owner's liveness. `stand_ins` returns the available
+    /// fallback nodes in order of preference, or none for a strict quorum.
     pub fn start(
         needed: u8,
         owners: &[NodeId],
@@ -79,8 +81,8 @@ impl PutQuorum {
         (put, sends)
     }
 
-    /// The same while ownership changes: `needed` replicas, or all where there are fewer, of the `owners` and of the
-    /// `others`, in this order, must have the write; those in both count for both.
+    /// Like `start`, but for an ownership change. The write needs `needed[0]` acknowledgements from `owners` and
+    /// `needed[1]` from `others`, each capped at the size of the set. A node in both sets counts for both.
     pub fn start_in_both(
         needed: [u8; 2],
         owners: &[NodeId],
@@ -99,7 +101,7 @@ impl PutQuorum {
         (put, sends)
     }
 
-    /// A replica has the write.
+    /// Records a replica's acknowledgement.
     pub fn ack(&mut self, node: NodeId) -> PutStep {
         if let Some(send) = self.stop_waiting_for(node) {
             self.acked.push(send);
@@ -107,8 +109,8 @@ impl PutQuorum {
         self.step()
     }
 
-    /// A replica failed or did not answer. `maybe` tells whether it may have the write nonetheless. Returns the next
-    /// step, and what to send to a stand-in if there is one; `stand_ins` as for [`PutQuorum::start`].
+    /// Records a failure or timeout. `maybe` indicates that the replica may have applied the write anyway. Returns the
+    /// next step and the send to a fallback node, if one is available. See [`PutQuorum::start`] for `stand_ins`.
     pub fn fail(
         &mut self,
         node: NodeId,
@@ -124,38 +126,38 @@ impl PutQuorum {
         (self.step(), next)
     }
 
-    /// The nodes that have the write.
+    /// Returns the nodes that acknowledged the write.
     pub fn acked(&self) -> impl Iterator<Item = NodeId> {
         self.acked.iter().map(|send| send.to)
     }
 
-    /// The nodes that do not, and why.
+    /// Returns the nodes that failed, with the reasons.
     pub fn misses(&self) -> &[Miss] {
         &self.misses
     }
 
-    /// The nodes that have not answered yet.
+    /// Returns the nodes with outstanding requests.
     pub fn waiting(&self) -> impl Iterator<Item = NodeId> {
         self.waiting.iter().map(|send| send.to)
     }
 
-    /// Whether a node that is waited for takes the write in an owner's place.
+    /// Returns whether the node has an outstanding request as a fallback node.
     pub fn stands_in(&self, node: NodeId) -> bool {
         self.waiting.iter().any(|send| send.to == node && send.hint.is_some())
     }
 
-    /// Whether some replica has the write or may have it.
+    /// Returns whether any replica has applied the write or may apply it.
     pub fn may_appear(&self) -> bool {
         !self.acked.is_empty() || !self.waiting.is_empty() || self.misses.iter().any(|miss| miss.maybe)
     }
 
-    /// The owners that neither have the write nor have a stand-in that does: once nothing is waited for any more,
-    /// whoever has the record must keep a hint for them.
+    /// Returns the failed owners that no fallback node covers. Once no request is outstanding, a node that has the
+    /// record must store hints for them.
     pub fn uncovered(&self) -> &[NodeId] {
         &self.uncovered
     }
 
-    /// Picks a stand-in for an owner.
+    /// Picks a fallback node for an owner, or marks the owner as uncovered.
     fn cover(&mut self, owner: NodeId) -> Option<SendTo> {
         match self.stand_ins.as_mut().and_then(VecDeque::pop_front) {
             Some(to) => Some(SendTo { to, hint: Some(owner) }),
@@ -171,17 +173,18 @@ impl PutQuorum {
         Some(self.waiting.swap_remove(at))
     }
 
-    /// Whether the quorum is met once these have the write, too.
+    /// Returns whether the quorum would be met if `more` were acknowledged as well.
     fn is_met_with(&self, more: &[SendTo]) -> bool {
         self.lacking(more) == 0
     }
 
-    /// Whether it can still be met, with all that are waited for and so many stand-ins.
+    /// Returns whether the outstanding requests plus `spare` fallback nodes could still meet the quorum.
     fn is_met_with_more(&self, spare: usize) -> bool {
         self.lacking(&self.waiting) <= spare
     }
 
-    /// How many replicas more a quorum takes, where most are lacking.
+    /// Returns the number of acknowledgements that would still be missing after `more`. During an ownership change,
+    /// this is the larger shortfall of the two owner sets.
     fn lacking(&self, more: &[SendTo]) -> usize {
         if self.groups.is_empty() {
             return self.needed.saturating_sub(self.acked.len() + more.len());
@@ -194,7 +197,7 @@ impl PutQuorum {
         self.groups.iter().map(lacking).max().unwrap_or(0)
     }
 
-    /// Answers and gives up once; replies that come later only wait.
+    /// Returns the next step. `Answer` or `GiveUp` is returned only once, and all later replies yield `Wait`.
     fn step(&mut self) -> PutStep {
         let spare = self.stand_ins.as_ref().map_or(0, VecDeque::len);
         let step = if self.decided {
@@ -262,8 +265,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever fails in whatever order: exactly one decision, it is right, and every owner ends with the write,
-        /// with a stand-in that has it, or uncovered.
+        /// For any sequence of failures, there is exactly one decision and it is correct. Every owner ends up
+        /// acknowledged, covered by a fallback node, or listed as uncovered.
         #[test]
         fn every_course_decides_once_and_forgets_no_owner(
             n in 1..6u64, spare in 0..4u64, up in prop::collection::vec(any::<bool>(), 10),
@@ -289,7 +292,7 @@ mod tests {
             }
             let met = put.acked().count() >= usize::from(needed);
             let expected = if nothing_sent { vec![] } else if met { vec![PutStep::Answer] } else { vec![PutStep::GiveUp] };
-            // A quorum may be given up when it only becomes certain that it cannot be met; never the reverse.
+            // The write may give up before all replies arrive, but only if the quorum is certain to fail.
             prop_assert_eq!(decisions, expected);
             for owner in owners {
                 let direct = put.acked.iter().any(|send| send.to == owner && send.hint.is_none());
@@ -299,7 +302,7 @@ mod tests {
         }
     }
 
-    /// A stand-in counts for the owner whose place it takes, in each group that this one is in.
+    /// A fallback node counts in each set that contains the owner it replaces.
     #[test]
     fn while_ownership_changes_a_quorum_of_both_groups_is_needed_and_a_node_in_both_counts_twice() {
         let others = [NodeId(2), NodeId(3), NodeId(4)];
@@ -314,21 +317,21 @@ mod tests {
         assert_eq!(put.ack(NodeId(8)), PutStep::Wait);
         assert_eq!(put.ack(NodeId(9)), PutStep::Wait, "only one of them is for one of the others");
         assert_eq!(put.ack(NodeId(3)), PutStep::Answer);
-        // One copy becomes three: the first owner alone is a quorum of those before only.
+        // The replica count grows from one to three. The first owner alone is a quorum of the old set only.
         let (mut put, _) = PutQuorum::start_in_both([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
         assert_eq!([put.ack(NodeId(1)), put.ack(NodeId(3))], [PutStep::Wait, PutStep::Answer]);
         let (put, _) = PutQuorum::start_in_both([2; 2], &OWNERS, &[], |_| true, Vec::new);
         assert!(put.groups.is_empty());
     }
 
-    /// How many of a group have a write, themselves or by a stand-in, if these have it.
+    /// Counts the members of `group` that `sends` reach, directly or through a fallback node.
     fn have<'a>(group: &[NodeId], sends: impl Iterator<Item = &'a SendTo>) -> usize {
         sends.filter(|send| group.contains(&send.hint.unwrap_or(send.to))).count()
     }
 
     proptest! {
-        /// Whatever fails in whatever order: it answers only when both groups have their quorum, and as soon as they
-        /// have; it gives up only when one of them cannot have it any more; every owner is provided for.
+        /// For any sequence of failures, the write succeeds as soon as both sets have a quorum and no earlier. It gives
+        /// up only if one set can no longer reach its quorum, and every owner is accounted for.
         #[test]
         fn in_a_change_every_course_ends_in_a_quorum_of_both_groups_or_in_the_certainty_that_there_is_none(
             n in 1..6u64, shift in 0..6u64, m in 1..6u64, spare in 0..4u64, needed in prop::array::uniform2(1..6u8),
