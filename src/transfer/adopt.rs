@@ -1,4 +1,4 @@
-//! Going on by a later layout.
+//! Switches this node to a newer layout.
 
 use tokio::time::Instant;
 
@@ -8,7 +8,7 @@ use crate::transfer::{ABSTINENCE, Mover, tasks};
 use crate::wire::rpc::ServeError;
 
 impl Mover {
-    /// Works by this layout from now on, if it is later than the one it works by.
+    /// Persists `layout` and starts using it, unless the current layout is at least as new.
     pub(crate) async fn adopt(&self, layout: Layout) -> Result<(), ServeError> {
         if !layout.is_sound() {
             return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
@@ -23,8 +23,8 @@ impl Mover {
         let (was_member, copied, copied_in) = {
             let mut state = self.ownership.state();
             state.was_member |= layout.members().contains_key(&own) || before.layout().members().contains_key(&own);
-            // Perhaps a node that lost its disk, and with it a vote on the layout after this one: one that was running
-            // when the first layout came has no such vote, nor has one that has just got its share.
+            // This node may have lost its disk, and with it a vote on the next version, so it must abstain for a while.
+            // That cannot apply if it was already running when version 1 arrived, or if it is only now joining.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTINENCE;
             let may_have_voted = layout.current.has(&own);
             if before.version() == 0 && state.vote == Vote::default() && is_late && may_have_voted {
@@ -57,8 +57,8 @@ impl Mover {
         Ok(())
     }
 
-    /// Writes down that this node has not voted yet, before there is a layout on disk: one without a vote is taken for
-    /// a vote that was lost.
+    /// Persists an empty vote if this node has never voted. This must precede saving a layout, because a layout file
+    /// without a vote file is interpreted as a lost vote.
     async fn keep_first_vote(&self, turn: Turn) -> Result<Turn, ServeError> {
         let first = {
             let state = self.ownership.state();

@@ -1,7 +1,9 @@
-//! Dropping what this node owns no more, once every owner has compared its tree with this node's and has all that is
-//! here.
+//! Deletes the data that this node no longer owns.
 //!
-//! Records that this node keeps hints for stay until these are delivered, also where it stands in.
+//! After a layout has settled, this node synchronizes each tree that it does not own with every owner. If all of them
+//! succeed and the local tree did not change meanwhile, it deletes the tree's records.
+//!
+//! Records with pending hints are kept until the hints are delivered, including records held as a fallback node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +27,14 @@ use crate::version::Context;
 use crate::view::ClusterView;
 use crate::wire::sync::TreeId;
 
-/// Pause between looks after something was dropped: what stood in the way of the rest, mostly another exchange, is soon
-/// over. It doubles up to the idle pause.
+/// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
+/// exchange. The delay doubles up to the idle interval.
 const SOON: Duration = Duration::from_millis(250);
-/// For how long a layout has been settled before anything is dropped: coordinators that hear of it late find those who
-/// owned data before as they were.
+/// The grace period between a layout settling and the first deletion. Coordinators that learn of the layout late still
+/// find the data on the previous owners.
 const SETTLING: Duration = Duration::from_secs(2);
 
-/// Drops, whenever there is something to drop.
+/// Runs the cleanup loop.
 pub(super) async fn run(mover: Arc<Mover>) {
     let mover = &mover;
     let mut redirected = 0;
@@ -46,7 +48,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
         let is_other = view.version() != looked_at.version();
         looked_at = view.clone();
 
-        // Nobody owns more than it needs in a cluster as it was founded.
+        // Under the initial layout, no node has data left over from a change.
         if view.version() == 0 || view.layout().next.is_some() {
             continue;
         }
@@ -55,7 +57,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
             pause = SOON;
         }
 
-        // Nothing that goes by an earlier layout is let in any more, or under way.
+        // Confirming rejects new requests under earlier layouts and waits for those in flight.
         if let Err(error) = mover.confirm(view.version()).await {
             tracing::debug!(%error, "nothing is dropped now");
             continue;
@@ -70,7 +72,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
     }
 }
 
-/// Drops all that can be dropped now. Returns whether that was anything.
+/// Deletes every tree that can be deleted now. Returns whether any tree was deleted.
 async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = not_owned(mover, view);
@@ -107,7 +109,7 @@ async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
     any
 }
 
-/// The trees of records that this node holds and does not own.
+/// Returns the nonempty trees that this node holds but does not own.
 fn not_owned(base: &Base, view: &ClusterView) -> Vec<TreeId> {
     let mut trees = Vec::new();
     for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
@@ -122,7 +124,7 @@ fn not_owned(base: &Base, view: &ClusterView) -> Vec<TreeId> {
     trees
 }
 
-/// Drops one tree, if that can be. Returns whether nothing of it is left.
+/// Hands a tree over to all of its owners and then deletes its records. Returns whether the tree is now empty.
 async fn clean_up(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool {
     let owners = Owners::of(view, tree).read;
     if owners.is_empty() {
@@ -150,7 +152,7 @@ async fn clean_up(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> bool 
     mover.replica.current_root(tree) == Some(0)
 }
 
-/// Drops what the tree counts; returns how many records.
+/// Deletes the records that belong to the tree, and returns their number.
 async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
     let members: Vec<NodeId> = view.others().collect();
     let copies = mover.replica.trees().copies();
@@ -159,7 +161,8 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
     let mut walk = mover.replica.walk(tree.partition, page).paced(&mover.pace, &mover.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // Whoever has a later layout confirmed waits for this page: by that layout the records may be this node's own.
+        // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
+        // the records again.
         let _by_layout = mover.by_layout.begin();
         if mover.view().version() != view.version() {
             return Err("owners are changing".to_owned());

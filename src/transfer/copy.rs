@@ -1,7 +1,11 @@
-//! Fetching what this node is to own, from those who own it: each partition's hash tree is brought together with
-//! theirs.
+//! Fetches the data that this node gains in an ownership change. In the `Copying` stage, the node:
 //!
-//! Begun anew after whatever broke it off; what is here already is seen by the trees and does not travel again.
+//! 1. Confirms the layout, locally and on the current owners, so that all later writes also reach the next owners.
+//! 2. Takes over the current owners' open consensus promises.
+//! 3. Synchronizes the hash tree of each gained partition with the current owners.
+//! 4. Flushes its store and records the layout version as copied.
+//!
+//! An interrupted copy starts over. The tree comparison skips records that were already transferred.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,14 +30,14 @@ use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::sync::TreeId;
 
-/// Pause before what was not to be had is asked for again.
+/// The delay after a failed fetch.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Pause before it is looked again whether what is here of a tree has been read.
+/// The polling interval while the local hash tree is being built.
 const READING: Duration = Duration::from_millis(50);
-/// Longest wait for an owner to work by the layout.
+/// The timeout for an owner to adopt or confirm the layout.
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(15);
 
-/// Fetches, whenever there is something to fetch.
+/// Runs the copy loop.
 pub(super) async fn run(mover: Arc<Mover>) {
     let mover = &mover;
     loop {
@@ -50,9 +54,9 @@ pub(super) async fn run(mover: Arc<Mover>) {
     }
 }
 
-/// Fetches all. Returns whether all is here.
+/// Fetches all gained trees. Returns whether the copy is complete.
 async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
-    // What this node was dropping by an earlier layout must be gone before its trees count.
+    // Deletions started under an earlier layout must finish before the local trees can be trusted.
     if let Err(error) = mover.confirm(view.version()).await {
         tracing::debug!(%error, "nothing is copied yet");
         return false;
@@ -94,12 +98,12 @@ async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
     }
     drop(outcomes);
 
-    // A storage that was lost meanwhile has to be filled anew.
+    // A new epoch means that the store may have lost fetched data, so the copy must be repeated.
     if !all || mover.replica.epoch() != epoch {
         return false;
     }
 
-    // What was fetched need not be on disk yet.
+    // The fetched records must be durable before the copy is reported as complete.
     if let Err(error) = mover.replica.flush().await {
         tracing::warn!(%error, "what was fetched cannot be made safe; tried again");
         return false;
@@ -121,13 +125,13 @@ async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
 #[derive(Debug, Clone)]
 pub(super) struct Gained {
     tree: TreeId,
-    /// The present owners that are not given up, without this node.
+    /// The current owners, excluding this node and members that were declared dead.
     owners: Vec<NodeId>,
-    /// With how many of them the tree has to be compared, so that one is among them of each quorum that took a write.
+    /// The number of owners to synchronize with, chosen so that they intersect every write quorum.
     enough: usize,
 }
 
-/// How many trees this node is to own and may lack, while they are still to be fetched.
+/// Returns the number of trees that this node gains, or 0 outside the `Spreading` and `Copying` stages.
 pub(super) fn wanted(base: &Base) -> usize {
     let view = base.view();
     match view.layout().stage() {
@@ -136,10 +140,10 @@ pub(super) fn wanted(base: &Base) -> usize {
     }
 }
 
-/// What this node is to own and may lack.
+/// Returns the trees that `own` will own and may be missing data for.
 ///
-/// A present owner may lack what N - W of them lack. That is as good for the next quorums as it was for the present
-/// ones while N stays: so it fetches only where the number of copies changes.
+/// A write may be missing on up to N - W current owners. While N is unchanged, the next quorums tolerate this as the
+/// current ones do, so a node that already owns a partition fetches it only if the replica count changes.
 pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
@@ -165,13 +169,14 @@ pub(super) fn gained(own: NodeId, view: &ClusterView) -> Vec<Gained> {
     gained
 }
 
-/// The least W of the namespaces with so many copies.
+/// Returns the smallest write quorum among the namespaces with this replica count.
 fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
     let alike = view.namespaces().filter(|(name, _)| view.copies(name) == Some(copies));
     alike.map(|(_, policy)| policy.w.needed(policy.n).map_or(1, usize::from)).min().unwrap_or(1)
 }
 
-/// The owners that work by the layout: they refuse writes of coordinators that do not write to this node, too.
+/// Asks the current owners to confirm the layout, and returns those that did. They now reject writes from coordinators
+/// that do not also write to this node.
 async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) -> BTreeSet<NodeId> {
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(|want| want.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();
@@ -211,10 +216,10 @@ async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced
     promises
 }
 
-/// Brings a tree together with enough of its owners.
+/// Synchronizes a tree with its ready owners. Returns whether enough of them succeeded.
 async fn fetch(mover: &Arc<Mover>, view: &ClusterView, want: &Gained, ready: &BTreeSet<NodeId>) -> bool {
     let is_over = || mover.view().version() != view.version() || mover.ownership.tasks.holds_copying(&mover.view());
-    // At a cluster's first change, and after a split, what is here has still to be read.
+    // On a cluster's first change and after a split, the local tree must first be built from the store.
     while mover.replica.current_root(want.tree).is_none() {
         if is_over() {
             return false;
@@ -270,7 +275,7 @@ mod tests {
         ClusterView::new(info).unwrap()
     }
 
-    /// A write is at W of the present owners, whichever. Once the next ones have fetched, a quorum of them must have
+    /// A write may be on any W of the current owners. After the copy, every read quorum of the next owners must contain
     /// it.
     #[test]
     fn whatever_the_numbers_of_copies_no_quorum_of_the_next_owners_lacks_a_write() {

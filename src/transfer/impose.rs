@@ -1,11 +1,12 @@
-//! A change that one node decides alone, when most of those who own data are gone for good and no majority can agree
-//! any more.
+//! Forces a change from a single node after a majority of the voters is permanently lost.
 //!
-//! A node cannot tell a majority that is gone from one that is cut off and goes on, so an administrator has to say it,
-//! and it is done only for a member that does not answer, and only while no majority does. If it was wrong, both sides
-//! take writes until they hear of each other. Then all go by the layout that was imposed, since its version is the
-//! higher one ([`Layout::imposed_by`]); those that it removed hand over what only they have, as every removed member
-//! does that comes back.
+//! A node cannot distinguish a lost majority from one that is partitioned away and still running, so an administrator
+//! must request this explicitly. It is allowed only for removing or replacing an unreachable member, and only while no
+//! majority is reachable.
+//!
+//! If the administrator was wrong, both sides accept writes until they reconnect. All nodes then adopt the imposed
+//! layout, because its version is higher ([`Layout::imposed_by`]). Like any removed member that returns, the removed
+//! members hand over the data that only they have.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::types::NodeName;
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::ServeError;
 
-/// Has the layout changed by this node alone: as `make` says, or, while the change before cannot be completed because
-/// of the member that is given up, so that nothing is expected of that one any more.
+/// Imposes the layout that `make` returns, without a vote. If the previous change is still in its final stage, this
+/// only marks the failed member as dead, so that the previous change can complete.
 pub(super) async fn impose(
     mover: &Arc<Mover>,
     change: &Change,
@@ -30,7 +31,7 @@ pub(super) async fn impose(
     let known = mover.view().layout().clone();
     let answering = answering(mover, &known).await;
     check(&mover.own_name(), change, &known, &answering)?;
-    // What has become known meanwhile was agreed on by somebody.
+    // A newer layout arrived while the members were probed, so the checks above are stale.
     if mover.view().version() > known.version {
         return Err(ChangeError::NotWithoutMajority("the layout has just changed: look at it again".to_owned()).into());
     }
@@ -55,7 +56,7 @@ pub(super) async fn impose(
     Ok(imposed)
 }
 
-/// Who of the members answers.
+/// Probes all members and returns those that respond, including this node.
 async fn answering(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
     let own = base.own_name();
     let asked = known.members().into_keys().map(async |name| {
@@ -65,7 +66,7 @@ async fn answering(base: &Base, known: &Layout) -> BTreeSet<NodeName> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Whether this change may be imposed by `own` when these answer.
+/// Checks whether `own` may impose the change, given the members that respond.
 fn check(own: &NodeName, change: &Change, known: &Layout, answering: &BTreeSet<NodeName>) -> Result<(), ChangeError> {
     let Some(gone) = change.gives_up() else {
         let why = "it is for `remove` and `replace` of members that are gone for good; then a majority of those who are left can agree on anything else";

@@ -1,10 +1,10 @@
-//! The jobs of changes of owners.
+//! The background jobs for ownership changes.
 
 use std::sync::Arc;
 
 use crate::transfer::{Joining, Mover, cleanup, copy, join, lead};
 
-/// Starts them.
+/// Starts the jobs. The join job runs only if `joining` is given.
 pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {
     mover.env.job("lead", lead::run(mover.clone()));
     mover.env.job("copy", copy::run(mover.clone()));

@@ -1,4 +1,4 @@
-//! Asking for this node's own share, when it has none.
+//! Requests a share of the data for a node that is not yet in the layout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,23 +11,24 @@ use crate::transfer::Mover;
 use crate::transfer::propose;
 use crate::types::Zone;
 
-/// Longest pause after the first attempt, and after any.
+/// The initial and maximum backoff between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// Longest wait for an agreement.
+/// The timeout for one attempt to get the join agreed.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// As what a node asks for its share.
+/// The role that a node requests when it joins.
 #[derive(Debug, Clone)]
 pub struct Joining {
-    /// Where others reach its data plane: host and port.
+    /// The advertised host and port of the node's data plane.
     pub quic: String,
-    /// Its failure zone.
+    /// The node's failure zone.
     pub zone: Zone,
-    /// Its share against others.
+    /// The node's relative weight.
     pub weight: u32,
 }
 
-/// Asks until this node has a share; not if it had one before, since then it was taken away.
+/// Retries the join until this node is in the layout. A former member does not rejoin, because it was removed on
+/// purpose.
 pub(super) async fn run(mover: Arc<Mover>, Joining { quic, zone, weight }: Joining) {
     let name = mover.own_name();
     let order = Change::Join { name: name.clone(), quic, zone, weight };

@@ -1,6 +1,10 @@
-//! Carrying a change through its stages: the member that owns data and is up with the lowest identifier asks all the
-//! others how far they are, and has the next stage agreed on. Two that think so do no harm. Every node also asks now
-//! and then whether there is a layout it has not heard of.
+//! Drives an ownership change through its stages.
+//!
+//! The leader is the connected voter with the lowest node ID. It sends the layout to all members, collects their
+//! reports, asks them to confirm it, and proposes the next stage once nothing blocks it. Concurrent leaders are
+//! harmless, because every stage is decided by a vote.
+//!
+//! Every node also polls a peer periodically for a newer layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,24 +24,24 @@ use crate::types::{Consistency, NodeId, NodeName};
 use crate::view::ClusterView;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
-/// Pause between looks while a change is under way.
+/// The polling interval during a change.
 const TICK: Duration = Duration::from_millis(250);
-/// The same while none is.
+/// The polling interval while no change is in progress.
 const SETTLED: Duration = Duration::from_secs(30);
-/// Time between questions for a later layout in a calm process: each wakes two nodes several times.
+/// The interval at which an idle process polls for a newer layout. Each poll wakes two nodes several times.
 const ASK_WHEN_CALM: Duration = Duration::from_secs(240);
-/// Longest wait for a report.
+/// The timeout for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest wait for a member to end what it began by an earlier layout.
+/// The timeout for a member to finish the operations that it started under an earlier layout.
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(15);
-/// Longest wait for an agreement on the next stage.
+/// The timeout for agreeing on the next stage.
 const DECIDE_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Looks what is next, over and over.
+/// Runs the loop that leads changes and polls for newer layouts.
 pub(super) async fn run(mover: Arc<Mover>) {
     let mover = &mover;
     let mut leader = Leader::default();
-    // Somebody may have decided something while this node was away.
+    // A layout may have been decided while this node was down, so the first poll follows shortly.
     pause(TICK).await;
     let mut heard = None;
     let mut linked = Vec::new();
@@ -64,15 +68,18 @@ pub(super) async fn run(mover: Arc<Mover>) {
     }
 }
 
-/// Those who are back, if any are: the others have been on this node's side of a cut, and may know as little.
+/// Returns the newly connected peers, or all connected peers if none is new. Peers that stayed connected were on this
+/// node's side of any network partition, and may be equally out of date.
 fn to_ask(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
     let back: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
     if back.is_empty() { linked.to_vec() } else { back }
 }
 
-/// Asks one of these nodes for its layout. It need not be a member: all that this node knows as members may have left
-/// meanwhile. Where nothing speaks for a later one, only its version is asked for first: a layout grows with the
-/// cluster, and is most of what an idle node would send.
+/// Fetches and adopts the layout of a random node in `others`. The node need not be a known member, because all known
+/// members may have left.
+///
+/// A routine poll requests only the version first. A layout grows with the cluster and would dominate the traffic of an
+/// idle node.
 async fn refresh(mover: &Arc<Mover>, others: &[NodeId], is_routine: bool) {
     if others.is_empty() {
         return;
@@ -80,7 +87,7 @@ async fn refresh(mover: &Arc<Mover>, others: &[NodeId], is_routine: bool) {
     let other = others[mover.env.rng("ownership/refresh").random_range(0..others.len())];
 
     if is_routine {
-        // Version 0 has nothing to confirm, so this only has the node report.
+        // Confirming version 0 has no effect, so this only requests a report.
         match ask_node(&mover.peers, other, LayoutRequest::Confirm(0), PATIENCE).await {
             Ok(LayoutReply::Report(report)) if report.adopted > mover.view().version() => {}
             _ => return,
@@ -94,17 +101,17 @@ async fn refresh(mover: &Arc<Mover>, others: &[NodeId], is_routine: bool) {
     }
 }
 
-/// What the leader knows.
+/// The leader's state for one layout version.
 #[derive(Default)]
 struct Leader {
-    /// The version that the reports are about.
+    /// The layout version that the reports refer to.
     version: u64,
     reports: BTreeMap<NodeName, Report>,
     settled: bool,
 }
 
 impl Leader {
-    /// Does what is next. Returns whether there is nothing to do for now.
+    /// Performs the next step if this node is the leader. Returns whether there is nothing to do for now.
     async fn step(&mut self, mover: &Arc<Mover>) -> bool {
         let view = mover.view();
         let layout = view.layout();
@@ -177,7 +184,7 @@ impl Leader {
 }
 
 async fn advance(mover: &Arc<Mover>, from: &Layout, next: Layout) {
-    // Made for this layout only; if another was agreed on meanwhile, everything is looked at anew.
+    // `next` is valid only as the successor of `from`. If another layout was decided, the next step starts over.
     let make = |known: &Layout| if known == from { Ok(next.clone()) } else { Err(ChangeError::Busy) };
     match propose::decide(mover, make, Instant::now() + DECIDE_PATIENCE).await {
         Err(propose::ProposeError::Undecided(why)) => {
@@ -189,13 +196,13 @@ async fn advance(mover: &Arc<Mover>, from: &Layout, next: Layout) {
     }
 }
 
-/// Who leads.
+/// Returns the leader: the connected voter with the lowest node ID.
 fn first_that_is_up(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
     voters.filter(|node| peers.state(*node).is_connected()).min()
 }
 
-/// Whether these members make a quorum among the owners of some partition before the change.
+/// Checks whether the `down` members form a read or write quorum among the previous owners of some partition.
 fn is_crowd(view: &ClusterView, down: &[&NodeName]) -> bool {
     if down.is_empty() {
         return false;

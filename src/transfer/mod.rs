@@ -1,8 +1,14 @@
-//! Who owns data, as this node takes part in it: it works by the latest layout it has heard of, votes on the next,
-//! fetches what it is to own, and drops what it owns no more.
+//! Executes ownership changes on this node. The node adopts the latest layout that it learns of, votes on the next
+//! layout, fetches the data that it gains and deletes the data that it loses.
 //!
-//! `propose` has a layout agreed on, `lead` carries a change through its stages, `join` asks for this node's own share,
-//! `copy` fetches, `cleanup` drops. What a layout means, and when a change goes on, is [`crate::layout`]'s to say.
+//! A change takes this path:
+//!
+//! 1. `serve` receives the request, or `join` creates one for this node.
+//! 2. `propose` gets the new layout agreed, and each node switches to it in `adopt`.
+//! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
+//! 4. `cleanup` deletes the data from the previous owners.
+//!
+//! [`crate::layout`] defines layouts and the conditions for advancing a change.
 
 mod adopt;
 mod cleanup;
@@ -48,16 +54,17 @@ use crate::view::ClusterView;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
-/// For how long a node that lost its votes gives none: whatever it may have voted on is decided or given up by then.
+/// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be
+/// decided or abandoned by then.
 const ABSTINENCE: Duration = Duration::from_secs(30);
-/// Pause between looks while there is nothing to do.
+/// The polling interval while there is no work.
 const IDLE: Duration = Duration::from_secs(10);
-/// The same in a calm process: together with whatever else is done twice a minute.
+/// The polling interval in an idle process. It coincides with the other jobs that run twice a minute.
 const CALM: Duration = Duration::from_secs(30);
 
-/// What it takes to move data to those who are to own it.
+/// The shared state of the jobs that move data to new owners.
 pub(crate) struct Mover {
-    /// Records move by its exchanges.
+    /// Provides the anti-entropy exchanges that transfer the records.
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) ownership: Arc<Ownership>,
 }
@@ -71,21 +78,21 @@ impl Deref for Mover {
 }
 
 impl Mover {
-    /// How far this node has come.
+    /// Returns this node's progress.
     pub(crate) fn report(&self) -> Report {
         let state = self.ownership.state();
-        // A storage that has begun another epoch may have lost it.
+        // The store may have lost the copied data if its epoch has changed.
         let copied = if state.copied_in == Some(self.replica.epoch()) { state.copied } else { 0 };
         Report { adopted: self.view().version(), confirmed: state.confirmed, copied }
     }
 
-    /// The layout, and how this node is with it.
+    /// Returns the layout, this node's progress and the obstacles that it knows of.
     pub(crate) fn show(&self) -> Shown {
         let obstacles = self.ownership.state().obstacles.clone();
         Shown { layout: self.view().layout().clone(), report: self.report(), obstacles }
     }
 
-    /// This node's part in owning data.
+    /// Returns this node's ownership state, such as joining, leaving or removed.
     pub(crate) fn part(&self) -> ClusterState {
         let view = self.view();
         let own = self.own_name();
@@ -98,8 +105,8 @@ impl Mover {
         part(view.layout(), &own, before)
     }
 
-    /// Refuses coordinators that work by an earlier layout, and waits until this one has ended all that it began by
-    /// one.
+    /// Starts rejecting coordinators that use a layout before `version`, and waits until this node's operations under
+    /// earlier layouts have finished.
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
         let known = self.view().version();
         if known < version {
@@ -118,7 +125,7 @@ impl Mover {
         Ok(self.report())
     }
 
-    /// All that this node is to own by this version is here, in this life of its storage.
+    /// Durably records that the store, in `epoch`, holds all data that this node gains in layout version `copied`.
     async fn note_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
         let turn = self.ownership.writing.clone().lock_owned().await;
@@ -133,7 +140,7 @@ impl Mover {
         Ok(())
     }
 
-    /// Changes this node's vote; it is on disk when this returns.
+    /// Applies `change` to this node's vote. A successful change is durable when this returns.
     async fn vote<T>(
         &self,
         change: impl FnOnce(&mut Vote, &Layout) -> Result<T, Refusal>,
@@ -172,48 +179,48 @@ impl Mover {
     }
 }
 
-/// This node's part in who owns data.
+/// This node's state for ownership changes.
 #[derive(Debug)]
 pub(crate) struct Ownership {
     state: Mutex<State>,
     files: Files,
-    /// Held while votes and layouts are written, so that they are written in their order.
+    /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     writing: Arc<tokio::sync::Mutex<()>>,
-    /// How far this node is with fetching what it is to own.
+    /// The progress of fetching gained data.
     pub(crate) copying: Work,
-    /// How far it is with dropping what it owns no more.
+    /// The progress of deleting data that this node no longer owns.
     cleanup: Work,
-    /// What administrators see and hold of it.
+    /// The paused and finished tasks that administrators see.
     pub(crate) tasks: Tasks,
-    /// There is a new layout, or a reason to look for one.
+    /// Notified when a layout is adopted, or when a newer layout may exist.
     news: Notify,
-    /// A task was paused or goes on.
+    /// Notified when a task is paused or resumed.
     held: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     vote: Vote,
-    /// Requests of coordinators that work by an earlier version are refused.
+    /// Requests from coordinators with an earlier layout version are rejected.
     min_version: u64,
     confirmed: u64,
     copied: u64,
-    /// The life of the storage that what was copied is in.
+    /// The store epoch for which `copied` is valid.
     copied_in: Option<Epoch>,
-    /// Whether this node has had a role at any time: if it has none now, it was taken away.
+    /// Whether this node has ever had a role. This distinguishes a removed node from one that has yet to join.
     was_member: bool,
     abstains_until: Option<Instant>,
     obstacles: Vec<Obstacle>,
-    /// When this node heard of the change under way, in milliseconds since the Unix epoch; 0 when it was before its
-    /// start.
+    /// The time at which this node learned of the current change, in Unix milliseconds. It is 0 if that was before the
+    /// process started.
     change_began_ms: u64,
-    /// The version of the layout by which this node holds nothing any more that it does not own.
+    /// The layout version for which cleanup has finished.
     cleaned_up: u64,
 }
 
 impl Ownership {
-    /// Reads what is kept in a data directory, if one is used. Returns the layout that was known last, too. `told` is
-    /// what the cluster says of itself to a node that has nothing.
+    /// Loads the state from the data directory, if there is one, and also returns the last saved layout. `told` is the
+    /// cluster description that a node without saved state starts from.
     pub(crate) fn open(data_dir: Option<&Path>, told: &ClusterInfo) -> io::Result<(Self, Option<Layout>)> {
         let (files, layout, vote) = Files::open(data_dir)?;
         let mut state = State::default();
@@ -247,12 +254,12 @@ impl Ownership {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody works by a later layout: it is to be looked for.
+    /// Wakes the job that polls for layouts, because a peer uses a newer layout.
     pub(crate) fn hear_of_newer(&self) {
         self.news.notify_one();
     }
 
-    /// Refuses a coordinator that works by a layout from before the one that this node has confirmed.
+    /// Rejects a coordinator whose layout is older than the version that this node has confirmed.
     pub(crate) fn check(&self, works_by: Option<u64>) -> Result<(), ServeError> {
         let min_version = self.state().min_version;
         match works_by {
@@ -280,12 +287,12 @@ impl OwnerChanges for Ownership {
     }
 }
 
-/// The pause between looks while there is nothing to do.
+/// Returns the polling interval to use while there is no work.
 fn idle_pause(mover: &Mover) -> Duration {
     if mover.env.is_calm_since(Instant::now()) { CALM } else { IDLE }
 }
 
-/// Waits until there is another view than this one, or a task was paused or goes on, but no longer than that.
+/// Waits until the view differs from `view`, a task is paused or resumed, or the timeout `patience` expires.
 async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     let held = mover.ownership.held.notified();
     let news = async {
@@ -303,7 +310,7 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     }
 }
 
-/// Asks another node about the layout.
+/// Sends a layout request to the named node.
 async fn ask_by_name(
     base: &Base,
     name: &NodeName,

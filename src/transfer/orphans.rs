@@ -1,7 +1,7 @@
-//! Hints for members that are gone: what was kept for one that will not come back goes to those who own it now.
+//! Redirects the hints for removed members to the current owners.
 //!
-//! A hint for a member that is there, but does not own the record any more, is delivered all the same: that one hands
-//! over what it does not own.
+//! A hint for a remaining member is delivered even if that member no longer owns the record, because its cleanup hands
+//! the record over to the owners.
 
 use crate::base::Base;
 use crate::limits;
@@ -14,7 +14,7 @@ use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::wire::rpc::ServeError;
 
-/// Turns all hints for members that are gone to the present owners. Returns whether none is left.
+/// Redirects all hints for removed members to the current owners. Returns whether none is left.
 pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
     let outcome = async {
         for target in targets(&base.replica).await? {
@@ -36,14 +36,15 @@ pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
     true
 }
 
-/// All for whom there are hints here.
+/// Returns the nodes for which this node stores hints.
 async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError> {
     let mut targets = Vec::new();
     let mut walk = replica.walk_hints(&[], 1);
     while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
         let Some(target) = page.first().and_then(|(key, _)| hint_record::target(key)) else { break };
         targets.push(target);
-        // Behind all hints for this one: what follows its identifier in them is a bucket, which begins with a zero.
+        // Skip the remaining hints for this target. In their keys, the node ID is followed by a bucket number whose
+        // first byte is zero, so `0xFF` sorts after all of them.
         walk.leap([hint_record::prefix(target).as_slice(), &[0xFF]].concat().into());
     }
     Ok(targets)
@@ -57,11 +58,11 @@ async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> 
             let Some(storage_key) = hint_record::record_key(&key) else { continue };
             let view = base.view();
             let tree = base.places.tree_of(&view, &storage_key);
-            // Those whom a later change adds copy from these.
+            // Owners that a later change adds will copy the record from these owners.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
-            // What an owner holds, anti-entropy spreads; what a bucket hint speaks of and this node does not own, it
-            // compares with its owners before it drops it.
+            // If this node is an owner, anti-entropy replicates the record. Records that a bucket hint covers and this
+            // node does not own are safe too, because cleanup synchronizes them with their owners before deletion.
             if !owners.contains(&base.id) && !owners.is_empty() {
                 base.replica.hint_for(storage_key.clone(), owners).await?;
             }

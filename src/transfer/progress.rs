@@ -1,5 +1,4 @@
-//! How far this node's work on trees has come: the fetching of those it is to own, the dropping of those it owns no
-//! more.
+//! Tracks this node's progress in fetching the trees that it gains and deleting the trees that it loses.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,38 +9,38 @@ use tokio::time::Instant;
 use crate::types::Epoch;
 use crate::wire::sync::TreeId;
 
-/// Work of one kind. It says nothing before it first begins.
+/// The progress tracker for one kind of work. It reports nothing until the work first begins.
 #[derive(Debug, Default)]
 pub(crate) struct Work(Mutex<Option<State>>);
 
 #[derive(Debug)]
 struct State {
     told: Progress,
-    /// The life of the storage that it is in.
+    /// The store epoch for which `done` is valid.
     epoch: Epoch,
     done: BTreeSet<TreeId>,
-    /// Since when it is being worked on, while it is.
+    /// The start of the current period of activity, or `None` while the work is idle.
     running: Option<Instant>,
 }
 
-/// What is to be told of it.
+/// A snapshot of the progress, for reporting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// The version of the layout in which the change began that it is for.
+    /// The layout version in which the change began.
     pub(crate) since: u64,
-    /// The layout that it goes by.
+    /// The layout version that the work uses.
     pub(crate) version: u64,
-    /// Trees to work on.
+    /// The total number of trees to process.
     pub(crate) total: usize,
-    /// Those that are done with.
+    /// The number of finished trees.
     pub(crate) done: usize,
-    /// Records that came or went.
+    /// The number of records fetched or deleted.
     pub(crate) records: u64,
-    /// Bytes of these.
+    /// The size of those records in bytes.
     pub(crate) bytes: u64,
-    /// When it began, in milliseconds since the Unix epoch.
+    /// The start time in Unix milliseconds.
     pub(crate) began_ms: u64,
-    /// For how long it was worked on.
+    /// The time spent working, excluding idle periods.
     pub(crate) active: Duration,
 }
 
@@ -50,7 +49,7 @@ impl Work {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins work for a change, or goes on with it, by a layout and in a life of the storage.
+    /// Starts or resumes the work for the change that began in version `since`.
     pub(super) fn begin(&self, since: u64, (version, epoch): (u64, Epoch), wall_ms: u64) {
         let mut guard = self.state();
         if guard.as_ref().is_none_or(|state| state.told.since != since) {
@@ -60,8 +59,8 @@ impl Work {
 
         let Some(state) = guard.as_mut() else { return };
         if (state.told.version, state.epoch) != (version, epoch) {
-            // By another layout other trees are to be worked on, and a storage that was lost has none of them; what has
-            // moved has moved.
+            // Another layout involves other trees, and a new epoch may have lost the finished ones. The record and byte
+            // counters remain valid.
             state.done.clear();
             state.told.version = version;
             state.epoch = epoch;
@@ -69,14 +68,14 @@ impl Work {
         state.running.get_or_insert_with(Instant::now);
     }
 
-    /// So many trees are not done with yet.
+    /// Sets the number of remaining trees.
     pub(super) fn expect(&self, left: usize) {
         if let Some(state) = self.state().as_mut() {
             state.told.total = state.done.len() + left;
         }
     }
 
-    /// Nothing is being done for now.
+    /// Marks the work as idle, which stops the accounting of active time.
     pub(super) fn rest(&self) {
         if let Some(state) = self.state().as_mut()
             && let Some(since) = state.running.take()
@@ -85,19 +84,19 @@ impl Work {
         }
     }
 
-    /// A tree is done with.
+    /// Marks a tree as finished.
     pub(super) fn done(&self, tree: TreeId) {
         if let Some(state) = self.state().as_mut() {
             state.done.insert(tree);
         }
     }
 
-    /// Whether a tree is done with for this layout.
+    /// Returns whether a tree is finished for this layout version.
     pub(super) fn is_done(&self, version: u64, tree: TreeId) -> bool {
         self.state().as_ref().is_some_and(|state| state.told.version == version && state.done.contains(&tree))
     }
 
-    /// Records came or went.
+    /// Counts records that were fetched or deleted.
     pub(crate) fn moved(&self, records: u64, bytes: u64) {
         if let Some(state) = self.state().as_mut() {
             state.told.records += records;
@@ -105,7 +104,7 @@ impl Work {
         }
     }
 
-    /// How far it is; `None` when it never began.
+    /// Returns the progress, or `None` if the work never began.
     pub(crate) fn progress(&self) -> Option<Progress> {
         let guard = self.state();
         let state = guard.as_ref()?;

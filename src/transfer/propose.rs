@@ -1,5 +1,10 @@
-//! Having the next layout agreed on, by the votes of a majority of those who own data in the present one. What others
-//! ask for is judged here first.
+//! The proposer side of agreeing on the next layout. Changes requested by others pass the safety checks here first.
+//!
+//! 1. The proposer derives the desired layout from the latest layout that it knows.
+//! 2. It collects promises from a majority of that layout's voters.
+//! 3. It asks them to accept the desired layout, or the highest-ballot layout that a voter has already accepted.
+//! 4. Once a majority accepts, it adopts the layout and sends it to the members. If another proposer's layout won, it
+//!    starts over from that layout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,30 +25,31 @@ use crate::transfer::ask_by_name;
 use crate::types::NodeName;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
-/// Longest wait for one vote.
+/// The timeout for one vote.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest pause after the first attempt, and the time that the last one has at least.
+/// The initial backoff, and also the minimum time that is reserved for the last attempt.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Longest pause between two attempts.
+/// The maximum backoff between attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Why there is no agreement.
+/// The reason why a proposal failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProposeError {
-    /// What is asked for cannot be.
+    /// The requested change is not possible.
     #[error(transparent)]
     Impossible(#[from] ChangeError),
-    /// It is open: it may still be decided, or never.
+    /// The outcome is unknown: the proposal may or may not be decided later.
     #[error("{0}")]
     Undecided(String),
 }
 
-/// Has the layout changed by this node itself, which asks for its own share only.
+/// Proposes this node's own join, without the safety checks.
 pub(super) async fn join(mover: &Arc<Mover>, order: &Change, until: Instant) -> Result<Layout, ProposeError> {
     change(mover, order, |known| order.apply(known), until).await
 }
 
-/// Has the layout changed; waits while the change before is being completed.
+/// Proposes a change, and retries while the previous change is in its final stage. If this change declares a member
+/// dead, that is proposed meanwhile, so that the member cannot block the previous change.
 pub(super) async fn change(
     mover: &Arc<Mover>,
     order: &Change,
@@ -56,7 +62,7 @@ pub(super) async fn change(
             (Err(ProposeError::Impossible(ChangeError::Busy)), before) if Instant::now() + PAUSE < until => {
                 given_up = before
             }
-            // It was leaving anyhow.
+            // The member was already leaving, so marking it dead was sufficient.
             (Err(ProposeError::Impossible(ChangeError::NotAMember(_))), Some(layout)) => return Ok(layout),
             (outcome, _) => return outcome,
         }
@@ -69,7 +75,7 @@ pub(super) async fn change(
     }
 }
 
-/// Refuses what `plan` finds dangerous, as the command line does before it asks: others may ask, too.
+/// Rejects a change that `plan` considers dangerous. The command line runs the same checks, but other clients may not.
 pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
     let answers = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_failed();
@@ -79,7 +85,7 @@ pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
     };
     let alive = view.members().values().map(|member| &member.name).chain(new).filter(answers).cloned().collect();
 
-    // What it takes is not asked for.
+    // Only the dangers matter here, so the transfer rate is arbitrary.
     match Plan::of(&view, change, &Facts { alive, rate: 1, ..Facts::default() }) {
         Ok(plan) if plan.dangers.is_empty() => Ok(()),
         Ok(plan) => Err(ChangeError::Unsafe(plan.dangers)),
@@ -88,7 +94,7 @@ pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
     }
 }
 
-/// Has the layout agreed on that `make` makes of the present one.
+/// Runs ballots until the layout that `make` derives from the latest layout is decided, or the deadline passes.
 pub(super) async fn decide(
     mover: &Arc<Mover>,
     make: impl Fn(&Layout) -> Result<Layout, ChangeError>,
@@ -96,8 +102,8 @@ pub(super) async fn decide(
 ) -> Result<Layout, ProposeError> {
     let mut highest = Ballot::default();
     let mut proposed = false;
-    // Grows: two that propose at the same time spoil each other's attempts until one pauses for as long as an attempt
-    // takes.
+    // The backoff grows because competing proposers preempt each other until one waits for the length of a whole
+    // attempt.
     let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
     let mut rng = mover.env.rng("ownership");
 
@@ -105,7 +111,7 @@ pub(super) async fn decide(
         let known = mover.view().layout().clone();
         let wanted = match make(&known) {
             Ok(wanted) => wanted,
-            // Somebody else may have completed what this node began.
+            // Another proposer may have completed this node's earlier proposal.
             Err(ChangeError::Nothing(_) | ChangeError::Member(_) | ChangeError::NotAMember(_)) if proposed => {
                 return Ok(known);
             }
@@ -141,17 +147,18 @@ pub(super) async fn decide(
     }
 }
 
-/// One ballot.
+/// The proposer's state for one ballot.
 struct Attempt<'a> {
     mover: &'a Arc<Mover>,
     known: &'a Layout,
     highest: Ballot,
-    /// Voters that did not answer.
+    /// The voters that did not respond.
     missing: BTreeSet<NodeName>,
 }
 
 impl Attempt<'_> {
-    /// The layout that is decided in this ballot; `None` when none is, or a later one is known by now.
+    /// Runs both phases and returns the decided layout. Returns `None` if a phase gets no majority, for example because
+    /// the version is already decided.
     async fn run(&mut self, wanted: Layout) -> Option<Layout> {
         let version = self.known.version + 1;
         let ballot = self.highest.above(self.mover.id);
@@ -183,7 +190,8 @@ impl Attempt<'_> {
         self.known.voters().count() / 2 + 1
     }
 
-    /// Asks all voters until a majority goes along, and heeds what those say who refuse.
+    /// Sends a request to all voters and collects replies until a majority satisfies `goes_along` or no request is
+    /// left. Rejections are passed to `heed`.
     async fn ask_all(
         &mut self,
         request: &LayoutRequest,
@@ -234,7 +242,7 @@ impl Attempt<'_> {
     }
 }
 
-/// Goes on by what was decided, and has everybody concerned told of it, without waiting for those that are slow.
+/// Adopts a decided layout, and sends it to the connected members of both layouts in the background.
 pub(super) async fn spread(mover: &Arc<Mover>, before: &Layout, decided: &Layout) {
     if let Err(error) = mover.adopt(decided.clone()).await {
         tracing::warn!(%error, "the layout that was decided cannot be used");

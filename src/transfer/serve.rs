@@ -1,4 +1,4 @@
-//! What other nodes and administrators ask about the layout.
+//! Handles layout requests from other nodes and from administrators.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
 impl Mover {
-    /// Answers a question or order about the layout. Who may ask what is checked before.
+    /// Handles a layout request. The caller must already have authorized it.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         request: LayoutRequest,
@@ -40,7 +40,7 @@ impl Mover {
     }
 }
 
-/// Has the layout changed as somebody else asks for, unless that is not safe and it is not asked for despite that.
+/// Executes a requested change. An unsafe change is rejected unless the request overrides the safety checks.
 async fn carry_out(mover: &Arc<Mover>, order: &ChangeOrder, until: Instant) -> Result<Layout, ProposeError> {
     let make = |known: &Layout| {
         mover.view().check_change(&order.change)?;

@@ -1,4 +1,4 @@
-//! The layout and this node's votes on disk.
+//! Persistence of the layout and of this node's vote.
 
 use std::io;
 use std::path::Path;
@@ -11,25 +11,25 @@ use crate::store::StateFile;
 use crate::types::Epoch;
 use crate::wire::rpc::ServeError;
 
-/// What is kept of the layout.
+/// The contents of the layout file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct SavedLayout {
-    /// The latest layout that is known.
+    /// The latest known layout.
     pub(super) layout: Layout,
-    /// Whether this node has had a role in some layout.
+    /// Whether this node has ever had a role.
     pub(super) was_member: bool,
-    /// The version for which all that this node is to own is here.
+    /// The layout version for which this node has copied all data that it gains.
     pub(super) copied: u64,
-    /// The life of the storage that it is in.
+    /// The store epoch for which `copied` is valid.
     pub(super) copied_in: Option<Epoch>,
 }
 
-/// The right to write. It goes along with each write to its end, also when nobody waits for that any more: an earlier
-/// vote that reached the disk after a later one would take back what was told.
+/// The write lock. It moves into each write and is held until the write finishes, even if the caller is cancelled.
+/// Otherwise an older vote could overwrite a newer one on disk and break a promise.
 pub(super) type Turn = tokio::sync::OwnedMutexGuard<()>;
 
-/// The two files. Of the layout the one before is kept, too: an earlier layout is learnt again. An earlier vote would
-/// be a lie, so of votes there is only the last.
+/// The layout and vote files. The layout file keeps its previous version as a fallback, because a node with a stale
+/// layout catches up. The vote file has no fallback, because a stale vote would break a promise.
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) layout: StateFile,
@@ -39,7 +39,7 @@ pub(super) struct Files {
 impl Files {
     pub(super) fn open(data_dir: Option<&Path>) -> io::Result<(Self, Option<SavedLayout>, Option<Vote>)> {
         let layout = StateFile::new(data_dir, "layout", b"DMLAYOU2");
-        // Founded anew, the node would own what it owned before all changes.
+        // Ignoring a file in another format would reset the node to the initial layout and its outdated ownership.
         layout.check_version()?;
         let vote = StateFile::secret(data_dir, "vote", b"DMVOTE02");
         let last_layout = layout.load_value()?;
@@ -48,7 +48,7 @@ impl Files {
     }
 }
 
-/// Writes one of the files, and gives the right to write back.
+/// Writes one of the files and returns the write lock.
 pub(super) async fn save<T: Serialize>(file: &StateFile, value: &T, turn: Turn, env: &Env) -> Result<Turn, ServeError> {
     let failed = |error| ServeError::Unavailable(format!("cannot write {}: {error}", file.path().display()));
     file.save_value(value, turn, env).await.map_err(failed)

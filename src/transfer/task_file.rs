@@ -1,4 +1,4 @@
-//! Which tasks administrators hold, and which have ended lately, in memory and in a file.
+//! The paused and recently finished tasks, cached in memory and persisted in a file.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -16,12 +16,12 @@ use crate::view::ClusterView;
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::Task;
 
-/// What is kept.
+/// The contents of the task file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct SavedTasks {
-    /// Names of tasks that are held.
+    /// The IDs of the paused tasks.
     paused: BTreeSet<String>,
-    /// Tasks that have ended, oldest first.
+    /// The finished tasks, oldest first.
     ended: VecDeque<Task>,
 }
 
@@ -30,14 +30,14 @@ struct SavedTasks {
 pub(crate) struct Tasks {
     kept: Mutex<SavedTasks>,
     file: StateFile,
-    /// Held while the file is written.
+    /// Serializes writes of the file.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Tasks {
     pub(super) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let file = StateFile::new(data_dir, "tasks", b"DMTASKS1");
-        // It says what an administrator held; without it everything goes on, which harms nobody.
+        // Losing the file is harmless: paused tasks simply resume.
         let kept = Mutex::new(file.load_value()?.unwrap_or_default());
         Ok(Self { kept, file, writing: Arc::default() })
     }
@@ -50,7 +50,7 @@ impl Tasks {
         self.kept().paused.contains(id)
     }
 
-    /// Those that have ended, oldest first.
+    /// Returns the finished tasks, oldest first.
     pub(super) fn ended(&self) -> Vec<Task> {
         self.kept().ended.iter().cloned().collect()
     }
@@ -61,7 +61,7 @@ impl Tasks {
         save(&self.file, &kept, turn, &base.env).await.map(drop)
     }
 
-    /// Holds a task, or lets it go on. Durable when this returns.
+    /// Pauses or resumes a task. The change is durable when this returns.
     pub(super) async fn hold(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
         let set =
             |kept: &mut SavedTasks| if paused { kept.paused.insert(id.to_owned()) } else { kept.paused.remove(id) };
@@ -75,7 +75,7 @@ impl Tasks {
             return Ok(());
         }
 
-        // It counts once it is on disk. Until then nobody else writes.
+        // The change takes effect only once it is durable. The lock excludes other writes until then.
         let _turn = save(&self.file, &next, turn, &base.env).await?;
         set(&mut self.kept());
         tracing::warn!(
@@ -86,7 +86,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Remembers tasks that have ended.
+    /// Adds tasks to the history of finished tasks.
     pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
         {
             let mut kept = self.kept();
@@ -104,7 +104,7 @@ impl Tasks {
         }
     }
 
-    /// Whether this node's fetching for the change under way is held.
+    /// Returns whether this node's copy task for the current change is paused.
     pub(super) fn holds_copying(&self, view: &ClusterView) -> bool {
         let next = view.layout().next.as_ref();
         next.is_some_and(|next| self.is_paused(&copy_id(next.since, &view.info().node)))

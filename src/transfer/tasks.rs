@@ -1,6 +1,6 @@
-//! The work on ownership as tasks that administrators see, hold and resume, and those that ended lately.
+//! Presents ownership changes as tasks that administrators can list, pause and resume.
 //!
-//! Which tasks are held, and which have ended, is kept in `task_file`; how far those under way are is known from
+//! `task_file` stores the paused and recently finished tasks. The progress of running tasks is derived from
 //! [`Work`](crate::transfer::progress::Work) and the layout.
 
 use crate::base::Base;
@@ -13,12 +13,12 @@ use crate::transfer::task_file::{cleanup_id, copy_id, whole_id};
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
-/// Whether this node's dropping by this version of the layout is held.
+/// Returns whether this node's cleanup for this layout version is paused.
 pub(super) fn holds_cleanup(mover: &Mover, version: u64) -> bool {
     mover.ownership.tasks.is_paused(&cleanup_id(version, &mover.own_name()))
 }
 
-/// All tasks of this node's part in who owns data.
+/// Returns this node's current and recently finished tasks.
 pub(crate) fn list(mover: &Mover) -> Vec<Task> {
     let view = mover.view();
     let layout = view.layout();
@@ -90,7 +90,7 @@ fn whole_task(mover: &Mover, layout: &Layout, since: u64) -> Task {
     }
 }
 
-/// This node's fetching for the change under way; `None` when there is nothing to fetch.
+/// Returns this node's copy task for the current change, or `None` if there is nothing to fetch.
 fn copy_task(mover: &Mover, layout: &Layout) -> Option<Task> {
     let next = layout.next.as_ref()?;
     let progress = mover.ownership.copying.progress().filter(|progress| progress.since == next.since);
@@ -119,13 +119,13 @@ fn copy_task(mover: &Mover, layout: &Layout) -> Option<Task> {
     (told.total > 0).then_some(Task { state, ..told })
 }
 
-/// Trees that this node has still to fetch.
+/// Returns the number of trees that this node has yet to fetch.
 pub(crate) fn copies_left(mover: &Mover) -> u64 {
     let task = copy_task(mover, mover.view().layout()).filter(|task| task.state != TaskState::Done);
     task.map_or(0, |task| task.total.saturating_sub(task.done))
 }
 
-/// This node's dropping, while there is something to drop.
+/// Returns this node's cleanup task, or `None` if there is nothing left to delete.
 fn cleanup_task(mover: &Mover) -> Option<Task> {
     let progress = mover.ownership.cleanup.progress()?;
     let name = mover.own_name();
@@ -138,14 +138,14 @@ fn cleanup_task(mover: &Mover) -> Option<Task> {
     unfinished.then(|| progressed(told, progress))
 }
 
-/// The tasks that have ended because this layout took the place of the one before.
+/// Returns the tasks that end when `layout` replaces `before`.
 pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<Task> {
     let Some(next) = &before.next else { return Vec::new() };
     if layout.next.as_ref().is_some_and(|now| now.since == next.since) {
         return Vec::new();
     }
 
-    // A node that has missed some versions sees it by the outcome.
+    // This node may have missed versions, so it infers the outcome from the resulting placement.
     let state = if layout.current == next.placement { TaskState::Done } else { TaskState::Cancelled };
     let ended_ms = mover.env.wall_ms();
     let what: Vec<String> = before.differences().iter().map(Change::describe).collect();
@@ -166,13 +166,13 @@ pub(super) fn ended_by(mover: &Mover, before: &Layout, layout: &Layout) -> Vec<T
 
     let mut tasks = vec![Task { state, ended_ms, ..whole }];
     tasks.extend(copy.map(|copy| {
-        // What was fetched before the rest was cancelled is here all the same, but of no use.
+        // If the change was cancelled, even a finished copy counts as cancelled, because its data is not used.
         Task { state, ended_ms, ..copy }
     }));
     tasks
 }
 
-/// This node's dropping has ended.
+/// Records that this node's cleanup has finished.
 pub(super) async fn cleanup_ended(mover: &Mover) {
     let Some(progress) = mover.ownership.cleanup.progress() else { return };
     let name = mover.own_name();
@@ -182,7 +182,7 @@ pub(super) async fn cleanup_ended(mover: &Mover) {
     mover.ownership.tasks.end(mover, vec![task]).await;
 }
 
-/// Holds a task of this node, or lets it go on. Returns whether it has such a task.
+/// Pauses or resumes one of this node's tasks. Returns whether the task exists.
 pub(crate) async fn hold(mover: &Mover, id: &str, paused: bool) -> Result<bool, ServeError> {
     let name = mover.own_name();
     let own = list(mover).into_iter().find(|task| {
@@ -197,7 +197,7 @@ pub(crate) async fn hold(mover: &Mover, id: &str, paused: bool) -> Result<bool, 
             mover.ownership.held.notify_waiters();
             Ok(true)
         }
-        // A node that has nothing to fetch has nothing to hold.
+        // A node with nothing to fetch has nothing to pause, but the request succeeds if it knows the change.
         None => Ok(list(mover).iter().any(|task| task.id == id && task.kind == TaskKind::Rebalance)),
     }
 }
