@@ -1,10 +1,10 @@
-//! The jobs of repair.
+//! The background repair jobs.
 
 use std::sync::Arc;
 
 use crate::repair::{Repairer, hints, names, reap, recovery, sync};
 
-/// Starts them.
+/// Starts all repair jobs.
 pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("hints", hints::deliver(repairer.clone()));
     repairer.env.job("trees", sync::check::run(repairer.clone()));

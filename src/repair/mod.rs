@@ -1,8 +1,11 @@
-//! Replicas that differ are brought together again, in the background and without being asked.
+//! Background repair, which makes diverged replicas converge.
 //!
-//! `hints` hands over what owners missed, `sync` compares what they hold, `reap` and `names` drop what is not needed
-//! any more, `recovery` notices a storage that went back in time. What clients ask is not known here, nor who is to own
-//! data.
+//! - `hints` delivers the writes that owners missed (hinted handoff).
+//! - `sync` compares replicas and exchanges their differences (anti-entropy).
+//! - `reap` drops tombstones, and `names` drops the request IDs of retried writes, once that is safe.
+//! - `recovery` detects and repairs a store that was rolled back.
+//!
+//! This module neither handles client requests nor decides ownership.
 
 pub(crate) mod hints;
 mod jobs;
@@ -27,28 +30,28 @@ use crate::repair::recovery::Recovery;
 use crate::repair::sync::SyncState;
 use crate::view::ClusterView;
 
-/// What repair asks, and tells, of changes of owners.
+/// The interface from repair to ownership changes, which are implemented in a higher layer.
 pub(crate) trait OwnerChanges: Send + Sync {
-    /// Whether an administrator holds the fetching of what this node is to own.
+    /// Returns whether an administrator has paused this node's copy task.
     fn holds_copying(&self, view: &ClusterView) -> bool;
 
-    /// Adds to how much of that has come.
+    /// Adds fetched records to the progress of the copy task.
     fn copied(&self, records: u64, bytes: u64);
 
-    /// Whether this node holds nothing any more that it owned before this layout and does not own by it.
+    /// Returns whether this node has deleted all data that it no longer owns under this layout version.
     fn has_cleaned_up(&self, version: u64) -> bool;
 }
 
-/// What repair needs of a node.
+/// The state that the repair jobs share.
 pub(crate) struct Repairer {
     base: Base,
     pub(crate) owner_changes: Arc<dyn OwnerChanges>,
     pub(crate) sync: Arc<SyncState>,
-    /// What is known of how storages were seen.
+    /// The state for detecting rolled-back stores.
     pub(crate) recovery: Recovery,
-    /// How long the answer of one replica is waited for.
+    /// The timeout for a request to one replica.
     pub(crate) patience: Duration,
-    /// Drawn at random: tells this life of the process from any other.
+    /// A random number that distinguishes this run of the process from all others.
     pub(crate) nonce: u64,
     pub(crate) started: Instant,
 }

@@ -1,17 +1,17 @@
-//! Dropping the names of requests that were sent twice (`replica::replaced`), once it is proven that no copy of them is
-//! left.
+//! Drops the request IDs of retried writes (`replica::replaced`) once no duplicate of those writes can exist.
 //!
-//! A copy is a request on its way, or a version that only some other node has. So, for the names that are here at the
-//! beginning:
+//! A duplicate is either a request in flight, or a version that only another node has. The IDs that are present at the
+//! start of a pass are dropped after these steps:
 //!
-//! 1. the longest deadline passes: no client sends another copy;
-//! 2. every member answers, so none stands still with a copy in its queue, and the longest deadline passes again:
-//!    whatever it had is a version by now, or nothing;
-//! 3. no member keeps a hint from that time, or records that it owned before: each version is at an owner;
-//! 4. this node takes in all that each other owner has. It leaves the twins out, and from then on its records say so
-//!    themselves.
+//! 1. Wait for the longest request deadline, after which no client retries.
+//! 2. Check that every member responds, so that none is stalled with a queued duplicate, and wait for the longest
+//!    deadline again. Every duplicate has then been stored as a version or discarded.
+//! 3. Check that no member holds hints from that period, or records that it no longer owns. Every version has then
+//!    reached an owner.
+//! 4. Wait until this node has received all records of the other owners. Merging discards the duplicates, and from then
+//!    on the records themselves show that the duplicates are superseded.
 //!
-//! A single member that is away holds this up, as it holds up the dropping of tombstones.
+//! A single unreachable member blocks this process, just as it blocks the dropping of tombstones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,15 +27,15 @@ use crate::types::NodeId;
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 
-/// How long a member may take to say how it is.
+/// The timeout for querying a member's status or tasks.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Hints younger than this may stay: under load there always are some.
+/// Hints younger than this do not block a pass, because some always exist under load.
 const HINT_AGE: Duration = Duration::from_secs(60);
-/// How long comparisons are waited for. One record that an owner refuses would hold them up for ever, and the warning,
-/// too.
+/// The timeout for step 4. Without it, one record that an owner rejects would block the pass, and with it the warning,
+/// forever.
 const COMPARING_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Drops names, over and over.
+/// Runs the loop that drops request IDs.
 pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
     let replaced = base.replica.replaced();
     loop {
@@ -59,7 +59,7 @@ pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
     }
 }
 
-/// Steps 2 to 4.
+/// Performs steps 2 to 4 of the module documentation.
 async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
     let view = base.view();
     all_have_delivered(base).await?;
@@ -82,7 +82,8 @@ async fn prove(base: &Base, sync: &SyncState) -> Result<(), String> {
     Err("replicas still differ: see `dynamomini repair`".to_owned())
 }
 
-/// Whether every other member answers, and has delivered what it kept. What this node keeps has met its names already.
+/// Checks that every other member responds and has delivered its hints and unowned records. This node is exempt,
+/// because its own records were already checked against its request IDs.
 async fn all_have_delivered(base: &Base) -> Result<(), String> {
     let view = base.view();
     for member in view.others() {

@@ -1,9 +1,9 @@
-//! How much goes into one message.
+//! Splits records into messages of bounded size.
 
 use crate::limits;
 
-/// Shares records out to messages of at most `most` records and some [`limits::SYNC_BYTES`], in order: each ends with
-/// the record that fills it.
+/// Splits records, in order, into messages of at most `most` records. A message also ends with the record that makes it
+/// reach [`limits::SYNC_BYTES`], so it can exceed that size.
 pub(crate) fn pack<T>(records: impl IntoIterator<Item = T>, most: usize, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut messages = Vec::new();
     let mut bytes = 0;

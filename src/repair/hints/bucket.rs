@@ -1,8 +1,8 @@
-//! What is kept under a bucket hint: all that this node holds of a bucket, which its target may lack.
+//! Delivers a bucket hint, which means that the target may lack any record that this node holds in the bucket.
 //!
-//! What both own is compared by its hash trees, and what the target lacks is sent. What this node only keeps for others
-//! is delivered record by record, as if each had a hint. The bucket hint goes last, and only if it was not renewed
-//! meanwhile: so whatever breaks this off, it is begun again. Which hints collapse to bucket hints is not decided here.
+//! Trees that both nodes own are compared, and only the missing records are sent. Records held as a fallback node are
+//! delivered as if each had its own hint. The bucket hint is removed last, and only if it was not renewed meanwhile, so
+//! an interrupted delivery starts over. The write path decides when to use bucket hints.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::types::{Bucket, NodeId};
 use crate::view::ClusterView;
 use crate::wire::sync::TreeId;
 
-/// Delivers all that is kept of a bucket to a target, and removes the bucket hint. An error says what is in the way.
+/// Delivers a bucket to the target and removes the bucket hint. An error describes why the delivery is incomplete.
 pub(super) async fn deliver(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -51,8 +51,8 @@ pub(super) async fn deliver(
     repairer.replica.remove_hint(done).await.map_err(|error| error.to_string())
 }
 
-/// Delivers what this node keeps of a tree that others own. It forgets what arrived if that is all that it can hold of
-/// it: what it owned before goes only by comparison with all owners.
+/// Delivers this node's records of a tree that it does not own. Delivered records are deleted only if cleanup has
+/// finished. Before that, they may be from earlier ownership and must first be synchronized with all owners.
 async fn deliver_kept(
     repairer: &Arc<Repairer>,
     view: &ClusterView,
@@ -65,7 +65,8 @@ async fn deliver_kept(
     let mut walk = repairer.replica.walk(tree.partition, page).paced(&repairer.pace, &repairer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // Whoever has a later layout confirmed waits for this page: by that layout the records may be this node's own.
+        // This guard makes the confirmation of a newer layout wait for the page. Under that layout, this node may own
+        // the records.
         let by_layout = repairer.by_layout.begin();
         if repairer.view().version() != view.version() {
             return Err("owners are changing".to_owned());

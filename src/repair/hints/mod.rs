@@ -1,8 +1,9 @@
-//! Hinted handoff: what an owner missed is sent to it once it is back.
+//! Hinted handoff: sends an owner the writes that it missed, once it is reachable again.
 //!
-//! The write path makes hints, for one record or for a whole bucket (see [`crate::replica::hint_record`]), and
-//! [`crate::replica::hints`] counts them and says which. This delivers them, paced, one page after another, and
-//! [`bucket`] what is kept under bucket hints. A node that only stood in forgets the record with its last hint.
+//! The write path creates a hint for a record or for a whole bucket (see [`crate::replica::hint_record`]).
+//! [`crate::replica::hints`] counts the hints and chooses between the two kinds. This module scans each target's hints
+//! at a throttled rate, sends the current records and removes the delivered hints. [`bucket`] delivers bucket hints. A
+//! fallback node deletes a record together with its last hint.
 
 mod bucket;
 mod page;
@@ -26,14 +27,14 @@ use crate::store::StorageKey;
 use crate::types::NodeId;
 use crate::view::ClusterView;
 
-/// How often the hints of reachable targets are looked at while there are any.
+/// The delivery interval while hints are pending.
 const TICK: Duration = Duration::from_millis(500);
-/// How long a target that took no hint is left alone.
+/// The retry delay after a target failed to accept its hints.
 const REST: Duration = Duration::from_secs(3);
-/// How often the hints of a target are read though nothing is known of any, or its budget seems spent.
+/// The interval for recounting a target's hints when none are known or its hint budget appears to be exhausted.
 const RECOUNT: Duration = Duration::from_secs(60);
 
-/// Delivers hints, over and over.
+/// Runs the delivery loop.
 pub(crate) async fn deliver(repairer: Arc<Repairer>) {
     let mut counted: BTreeMap<NodeId, Instant> = BTreeMap::new();
     let mut refused: BTreeMap<NodeId, Instant> = BTreeMap::new();
@@ -45,8 +46,8 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let some = repairer.replica.hint_budget().has_some(target);
             let resting = refused.get(&target).is_some_and(|at| at.elapsed() < REST);
 
-            // An unreachable target is looked at once, so that what was kept before a restart is known, and again when
-            // renewals may have spent its budget. A reachable one for which nothing is kept is looked at as seldom.
+            // Count every target's hints once, to find those stored before a restart. Recount periodically if the
+            // target is reachable, or if its budget appears exhausted, which renewed hints can cause.
             let due = match counted.get(&target) {
                 None => true,
                 Some(at) => at.elapsed() >= RECOUNT && (connected || repairer.replica.hint_budget().is_spent(target)),
@@ -65,7 +66,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
     }
 }
 
-/// Waits until it is time to look at them again.
+/// Waits for the next tick. If no hints are pending, it first waits for a new hint, a new view or a recount.
 async fn wait_for_hints(base: &Base, view: &ClusterView) {
     if base.replica.hint_budget().is_idle() {
         let news = async {
@@ -81,7 +82,8 @@ async fn wait_for_hints(base: &Base, view: &ClusterView) {
     base.env.tick(TICK).await;
 }
 
-/// Walks the hints for one target; delivers while it answers, and counts what is left. Returns whether it took them.
+/// Scans the hints for one target, delivers them while it is reachable, and counts those that remain. Returns `false`
+/// if a delivery or the scan failed.
 async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
     let mut walk = repairer.replica.walk_hints(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     let mut left = HintCounts::default();
@@ -121,13 +123,13 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
     took
 }
 
-/// Whether hints can be delivered to a target now. What a storage that went back holds for others may have been dropped
-/// since.
+/// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
+/// hold records whose tombstones the other nodes have already dropped.
 fn takes_hints(base: &Base, target: NodeId) -> bool {
     base.peer(target).is_connected() && base.replica.is_whole()
 }
 
-/// Delivers what is kept under a bucket hint, or counts it. Returns whether the target took it.
+/// Delivers a bucket hint, or counts it in `left`. Returns `false` if a delivery was attempted and failed.
 async fn deliver_bucket_hint(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -151,7 +153,8 @@ async fn deliver_bucket_hint(
     delivered.is_ok()
 }
 
-/// Delivers a page of hints, or counts them. Returns whether the target took any.
+/// Delivers a page of hints, or counts them in `left`. Returns `false` if delivery failed for some hints and succeeded
+/// for none.
 async fn deliver_hints(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -167,7 +170,7 @@ async fn deliver_hints(
         if takes_hints(repairer, target) { deliver_page(repairer, target, items, true).await } else { Page::default() };
     repairer.pace.throttle(&repairer.meters, began.elapsed()).await;
 
-    // Which of a page are left is not looked at again: a page that is not delivered whole counts whole.
+    // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
     if done.delivered < count {
         hints.into_iter().for_each(|(bytes, made_ms)| left.add(bytes, made_ms));
     }

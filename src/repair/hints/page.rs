@@ -1,5 +1,5 @@
-//! Delivering one page of hints: their records as they are now, and then forgetting the hints. When that is done is not
-//! known here.
+//! Delivers one page of hints by sending the current records and then removing the hints. The caller decides when to
+//! deliver.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,27 +24,28 @@ use crate::types::NodeId;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
 
-/// How long a target may take for a message of hints.
+/// The timeout for one message of hinted records.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What became of a page of hints.
+/// The outcome of delivering a page of hints.
 #[derive(Default)]
 pub(super) struct Page {
     pub(super) delivered: usize,
-    /// The target did not take them.
+    /// The number of hints that failed because the target or the local store was unavailable.
     pub(super) refused: usize,
 }
 
-/// A hint and the record that it speaks of.
+/// A hint and the record that it refers to.
 struct Delivery {
     storage_key: StorageKey,
     hint_digest: u64,
     record: Option<Bytes>,
-    /// The owners, where the record may go with its last hint, since this node is none of them.
+    /// The record's owners, if this node is a fallback node that may delete the record with its last hint.
     drop_with: Option<Vec<NodeId>>,
 }
 
-/// Delivers one page, message by message. `drops` says whether a stand-in forgets what arrived and has no other hint.
+/// Delivers one page in one or more messages. If `drops` is set, a fallback node deletes each delivered record that has
+/// no other hint.
 pub(super) async fn deliver_page(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -70,7 +71,7 @@ pub(super) async fn deliver_page(
                     page.refused += 1;
                     tracing::debug!(%target, why, "a hint was not delivered");
                 }
-                // A record that is not taken over: others behind it can be delivered all the same.
+                // The error concerns only this record, so the remaining records can still be delivered.
                 Err(error) => tracing::warn!(%target, %error, "a hint cannot be delivered"),
             }
         }
@@ -88,7 +89,8 @@ pub(super) async fn deliver_page(
     page
 }
 
-/// The hints of a page with their records, in order. What is damaged is made anew, or left to others that repair it.
+/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. A corrupt record is left to
+/// anti-entropy on an owner, and dropped on a fallback node.
 async fn hints(
     base: &Base,
     target: NodeId,
@@ -111,13 +113,13 @@ async fn hints(
 
         if record.as_ref().is_some_and(|record| base.replica.verify(&storage_key.key, record).is_err()) {
             if stands_in {
-                // Nobody compares what a stand-in holds, so what it cannot read would lie here for ever.
+                // Anti-entropy does not cover fallback nodes, so the corrupt record would otherwise stay forever.
                 tracing::warn!(%target, bucket = %storage_key.bucket, "what was kept for an owner cannot be read and is dropped");
                 hints.push(Delivery { storage_key, hint_digest, record: None, drop_with });
             }
         } else if hint.is_none() && record.is_some() {
-            // Its place says all that is needed to make it anew; without a record it has nothing to hand over, and
-            // goes.
+            // The hint's key has all the information needed to rewrite it. A corrupt hint without a record takes the
+            // next branch and is removed.
             tracing::warn!(%target, bucket = %storage_key.bucket, "a damaged hint is made anew");
             let place = hint_record::storage_key(target, &storage_key);
             base.replica.hint(storage_key, vec![place]).await?;
@@ -128,7 +130,7 @@ async fn hints(
     Ok(hints)
 }
 
-/// Delivers hints in one message, and forgets those that arrived. One outcome each.
+/// Sends the records in one message and removes the delivered hints. Returns one outcome per hint.
 async fn deliver_message(
     repairer: &Arc<Repairer>,
     target: NodeId,
@@ -172,12 +174,12 @@ async fn deliver_message(
     join_all(forgotten).await
 }
 
-/// Whether it is worth asking first which of these records the target has already.
+/// Returns whether the records are large enough to justify first asking which of them the target already has.
 fn large(hints: &[Delivery]) -> bool {
     hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_ASKED_BYTES
 }
 
-/// The digests of what the target holds of these records, as far as it says.
+/// Fetches the target's digests for these records. If the request fails, the map is empty.
 async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<StorageKey, Option<u64>> {
     let storage_keys = hints.iter().map(|hint| key_ref(&hint.storage_key)).collect();
     let asked = repairer.peers.fetch(target, storage_keys, true, CallOptions::itself(repairer.patience)).await;
@@ -186,7 +188,7 @@ async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTr
     hints.iter().map(|hint| hint.storage_key.clone()).zip(digests).collect()
 }
 
-/// The owners of a record, when this node is none of them.
+/// Returns the owners of a record, or `None` if this node is one of them.
 fn drop_with(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
     let view = base.view();
     let owners = Owners::of(&view, base.places.tree_of(&view, storage_key)?).all();

@@ -1,4 +1,4 @@
-//! The members of the cluster, asked over the network.
+//! Runs a tombstone reaping round against the real cluster, by implementing `Members` over the network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +19,17 @@ use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::{Reply, Request};
 
-/// How long a member may take for one message of records.
+/// The timeout for one message of records.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The members of this view, for one round.
+/// The members of the view in which a round started.
 struct Cluster<'a> {
     repairer: &'a Arc<Repairer>,
     view: Arc<ClusterView>,
     began: Instant,
 }
 
-/// Tries to drop these records.
+/// Runs one round that tries to drop these records.
 pub(crate) async fn round(repairer: &Arc<Repairer>, keys: Vec<DeadRecord>) {
     let asked = keys.len();
     let cluster = Cluster { repairer, view: repairer.view(), began: Instant::now() };

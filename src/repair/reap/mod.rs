@@ -1,16 +1,17 @@
-//! Dropping dead records (all versions deleted or expired) once it is proven that nothing they supersede can come back.
+//! Drops dead records, whose versions are all deleted or expired, once nothing that they supersede can reappear.
 //!
-//! The first owner of a partition looks for dead records and drops those of which, in this order,
+//! The first owner of a partition scans for dead records, and has the owners drop those that pass these steps:
 //!
-//! 1. each owner has just this record, on disk, and everybody else has nothing of it, nobody has a hint for it, and
-//!    whoever has nothing will take nothing that the record has seen;
-//! 2. all work has ended that any member had begun before ([`in_flight`](crate::replica::in_flight)): from then on
-//!    nobody has an older state of the record in memory, and nobody can have read one since;
-//! 3. the first is still so, in the same lives of all members.
+//! 1. Every owner has exactly this record on disk, no other member has the key, and no member has a hint for it.
+//!    Members without the record commit to ignoring any version that the record supersedes.
+//! 2. Every member finishes the work that it had started ([`in_flight`](crate::replica::in_flight)). After that, no
+//!    member has an older state of the record in memory, and none can have read one since.
+//! 3. The conditions of step 1 still hold, and no member has restarted or changed its store epoch.
 //!
-//! A single member that is away holds up all of this: it may have what nobody knows. Time decides nothing here; the age
-//! of what is looked at only keeps a round from being in vain. What is left undone at some owner comes back from there,
-//! as dead as it was. What this does not know: a storage that is put back to an older copy after the drop.
+//! A single unreachable member blocks reaping, because it may hold an older version. Safety does not depend on time:
+//! the minimum age of a record only avoids futile rounds. If an owner fails to drop a record, anti-entropy copies the
+//! dead record back to the others, which is harmless. This protocol does not cover a store that is restored from an
+//! older copy after the drop; the `recovery` module handles that case.
 
 mod cluster;
 mod obey;
@@ -28,10 +29,10 @@ use crate::repair::reap::seek::seek;
 
 pub(crate) use obey::obey;
 
-/// Passes through what this node owns in the time after which a record may be dropped.
+/// The number of scans per `reap_after` period.
 const PASSES: u32 = 4;
 
-/// Looks for dead records, over and over, unless they are kept.
+/// Runs the reaping loop, or returns immediately if reaping is disabled.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let Some(after) = repairer.reap_after else { return };
     loop {

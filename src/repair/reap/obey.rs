@@ -1,4 +1,5 @@
-//! The part of every member: to say what it has, and to drop what it is told to, if that is still so.
+//! The participant side of a reaping round. A member confirms its state of the records, and drops them on request if
+//! that state is unchanged.
 
 use std::sync::Arc;
 
@@ -16,13 +17,13 @@ use crate::version::Context;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::rpc::ServeError;
 
-/// A record that is dead.
+/// The digest and causal context of a dead record.
 pub(crate) struct Dead {
     pub(crate) digest: u64,
     pub(crate) seen: Context,
 }
 
-/// What is dead here for long enough to be dropped.
+/// Returns the record's digest and context if it has been dead for long enough to be dropped.
 pub(crate) fn dead(base: &Base, storage_key: &StorageKey, record: &bytes::Bytes) -> Option<Dead> {
     let since = base.env.wall_ms().checked_sub(millis(base.reap_after?))?;
     let state = record::decode(base.places.hash(), &storage_key.key, record).ok()?;
@@ -33,12 +34,13 @@ pub(crate) fn dead(base: &Base, storage_key: &StorageKey, record: &bytes::Bytes)
         .map(|digest| Dead { digest, seen: state.context().clone() })
 }
 
-/// This life of the node.
+/// Returns the identity of this process run and store epoch.
 fn process_epoch(repairer: &Repairer) -> ProcessEpoch {
     ProcessEpoch { process: repairer.nonce, epoch: repairer.replica.epoch() }
 }
 
-/// Takes a step that the first owner of some dead records asks for.
+/// Handles a request from the first owner of some dead records. A request with a process epoch drops the records, and
+/// one without only confirms them.
 pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<ReapAnswer, ServeError> {
     if order.keys.len() > limits::REAP_MESSAGE_KEYS_MAX {
         let text = format!("{} records, the limit is {}", order.keys.len(), limits::REAP_MESSAGE_KEYS_MAX);
@@ -56,7 +58,8 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
     }
 
     let dropping = order.process_epoch.is_some();
-    // What was seen of these records is no evidence from here on; the checkpoints that are written below are.
+    // Once records may be dropped, the last seen writes no longer prove that a store was rolled back. The checkpoints
+    // written below take over that role.
     repairer.replica.last_seen_writes().clear();
     if dropping {
         recovery::keep(repairer, &order.checkpoints).await.map_err(|error| storage_error(&error))?;
@@ -67,11 +70,11 @@ pub(crate) async fn obey(repairer: &Arc<Repairer>, order: ReapOrder) -> Result<R
     if dropping {
         repairer.meters.reaped.count(agreed.iter().filter(|dropped| **dropped).count());
     } else {
-        // What all owners are found to have, no crash may take back from one of them.
+        // Flush before confirming, so that a crash cannot remove a record that all owners reported as present.
         repairer.replica.flush().await.map_err(|error| storage_error(&error))?;
     }
 
-    // From here on a copy from before is known for what it is.
+    // Advancing the checkpoint makes it detectable if the store is later restored from an earlier copy.
     let checkpoint = if dropping { Ok(repairer.replica.gate().own()) } else { recovery::advance(repairer).await };
     let checkpoint = checkpoint.map_err(|error| storage_error(&error))?;
     if process_epoch(repairer) != before {
@@ -103,8 +106,8 @@ async fn step(base: &Base, key: DeadRecord, dropping: bool) -> Result<bool, Serv
     base.replica.reap(Reap { storage_key, partition: tree.partition, owners, step, seen: key.seen }).await
 }
 
-/// Whether the storage is well. It need not keep what it has flushed, as Redis does not, which syncs by rules of its
-/// own: one that comes back with less is noticed, and catches up.
+/// Returns whether the store is healthy enough for reaping. It need not guarantee that flushed data is durable, and
+/// Redis, which has its own sync policy, does not. A store that restarts with less data is detected and catches up.
 pub(super) fn keeps(base: &Base) -> bool {
     matches!(base.replica.health(), Health::Ok | Health::Slow { .. })
 }

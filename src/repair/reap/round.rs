@@ -1,7 +1,7 @@
-//! One round: the same dead records, asked about at every member, and dropped at their owners.
+//! One reaping round, which confirms a batch of dead records with every member and then drops them on their owners.
 //!
-//! This is the proof itself, and knows the members only as [`Members`]: those of the cluster are in [`super::cluster`],
-//! those of a model, in which everything happens in any order, in the tests.
+//! This module contains the protocol itself, and reaches the members only through [`Members`]. [`super::cluster`]
+//! implements that trait over the network. The tests implement it with a model that interleaves events arbitrarily.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,20 @@ use crate::types::NodeId;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer};
 use crate::wire::recovery::Checkpoint;
 
-/// The members of a cluster, each of which has a say. An error says why there is no answer, which ends the round.
+/// The members of a cluster, all of which must agree. An error before the drop phase aborts the round.
 pub(crate) trait Members {
-    /// All of them.
+    /// Returns all members.
     fn all(&self) -> Vec<NodeId>;
 
-    /// Who owns a record.
+    /// Returns the owners of a record.
     fn owners(&self, key: &DeadRecord) -> Vec<NodeId>;
 
-    /// Whether what was agreed on since the beginning still counts.
+    /// Checks that the confirmations collected in this round are still valid.
     fn counts(&self) -> Result<(), String>;
 
-    /// Asks a member whether it has just these records, or nothing where it owns none; in a life that is given, has it
-    /// drop them. One answer for each record.
+    /// Asks a member to confirm that it has exactly the given records where it is an owner, and nothing otherwise. If
+    /// `process_epoch` is given, the member instead drops the records, provided that its epoch still matches. The
+    /// response has one result per record.
     async fn order(
         &self,
         member: NodeId,
@@ -33,14 +34,15 @@ pub(crate) trait Members {
         checkpoints: &[(NodeId, Checkpoint)],
     ) -> Result<ReapAnswer, String>;
 
-    /// Waits until a member has ended what it had begun.
+    /// Waits until a member has finished the work that it had in flight.
     async fn drain(&self, member: NodeId) -> Result<(), String>;
 }
 
-/// The lives in which all members agreed, and how far their storages had come.
+/// The process epoch and store checkpoint with which each member confirmed.
 type Agreements = BTreeMap<NodeId, (ProcessEpoch, Checkpoint)>;
 
-/// Tries to drop these records. Returns on how many of them all agreed, and how many copies were dropped.
+/// Tries to drop the records. Returns the number of records that all members confirmed, and the number of replicas
+/// dropped.
 pub(crate) async fn propose(members: &impl Members, keys: Vec<DeadRecord>) -> Result<(usize, usize), String> {
     let mut agreements = Agreements::new();
     let keys = agreed(members, keys, &mut agreements).await?;
@@ -55,7 +57,7 @@ pub(crate) async fn propose(members: &impl Members, keys: Vec<DeadRecord>) -> Re
     Ok((keys.len(), drop_all(members, &keys, &agreements).await))
 }
 
-/// The records on which every member agrees, each in the life in which it did before.
+/// Returns the records that every member confirms. Fails if a member's process epoch has changed during the round.
 async fn agreed(
     members: &impl Members,
     keys: Vec<DeadRecord>,
@@ -81,7 +83,7 @@ async fn agreed(
     Ok(left)
 }
 
-/// Has the owners drop them. Where one does not, it still has the record, and the others get it back.
+/// Tells the owners to drop the records. If an owner fails to, anti-entropy later restores the record on the others.
 async fn drop_all(members: &impl Members, keys: &[DeadRecord], agreements: &Agreements) -> usize {
     let checkpoints: &Vec<(NodeId, Checkpoint)> =
         &agreements.iter().map(|(node, (_, checkpoint))| (*node, *checkpoint)).collect();

@@ -1,5 +1,4 @@
-//! Finding dead records: reading the partitions of which this node is the first owner, at the pace of all work in the
-//! background.
+//! Finds dead records by scanning the partitions whose first owner is this node, subject to the background throttle.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use crate::view::ClusterView;
 use crate::wire::reap::DeadRecord;
 use crate::wire::sync::TreeId;
 
-/// Reads each partition once, and tries to drop what is dead.
+/// Scans each partition once, and starts a round for each batch of dead records.
 pub(crate) async fn seek(repairer: &Arc<Repairer>) -> Result<(), StoreError> {
     let mut found = Vec::new();
     for partition in repairer.view().partitions().iter() {
@@ -47,10 +46,11 @@ pub(crate) async fn seek(repairer: &Arc<Repairer>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Whether all owners of a tree were found to hold the same since what is old enough to be dropped had died.
+/// Returns whether the tree was verified with all owners within the last `reap_after`, and therefore after the death of
+/// any record that is old enough to drop.
 fn agree(repairer: &Repairer, tree: TreeId) -> bool {
     let Some(after) = repairer.reap_after else { return false };
-    // A comparison of a process that is younger than that was made since, in any case.
+    // If the process is younger than `reap_after`, all of its comparisons are recent enough.
     let since = Instant::now().checked_sub(after).unwrap_or(repairer.started).max(repairer.started);
     repairer.sync.agreed_since(tree, since)
 }
@@ -61,6 +61,6 @@ fn is_first_somewhere(base: &Base, partition: PartitionId) -> bool {
 }
 
 fn is_first(base: &Base, view: &ClusterView, tree: TreeId) -> bool {
-    // Nothing is dropped while owners change, so the other layout has no say.
+    // Nothing is dropped during an ownership change, so the other placement is irrelevant.
     Owners::of(view, tree).read.first() == Some(&base.id)
 }

@@ -1,7 +1,8 @@
-//! Whole rounds of dropping, in a model of a cluster: replicas that decide as they do, records in memory and on their
-//! way, restarts, a storage that went back, and everything in any order between the steps of a round. Nothing that was
-//! deleted may come back, however late, and nothing that was written may be taken for dropped. Each part of the proof
-//! is left out, one at a time, which must be found.
+//! Runs complete reaping rounds against a model cluster. The model uses the real replica logic, and randomly
+//! interleaves writes, in-flight records, restarts and store rollbacks with the steps of a round.
+//!
+//! No deleted value may ever reappear, and no written value may be mistaken for a dropped one. A second test omits each
+//! part of the protocol in turn, and checks that the model detects the resulting bug.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,15 +31,15 @@ use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::StorageKeyRef;
 
-/// The owners, by place; the last node owns nothing, and stands in for them.
+/// The indices of the owners. The last node, `STRANGER`, owns nothing and is their fallback node.
 const OWNERS: std::ops::Range<usize> = 0..3;
 const STRANGER: usize = 3;
-/// Histories that must all end well.
+/// The number of random histories, all of which must pass.
 const SEEDS: u64 = 1_000;
-/// Histories of which one must end badly where a part of the proof is left out.
+/// The number of histories within which an omitted part of the protocol must cause a failure.
 const PLANTED_SEEDS: u64 = 4_000;
-/// How often each kind of event happens at the most. A history draws its own mixture, since some faults show only where
-/// little else happens.
+/// The maximum weight of each kind of event. Each history draws its own weights, because some bugs appear only when few
+/// other events occur.
 const EVENTS: [(Event, u32); 6] = [
     (Event::Put, 1),
     (Event::Delete, 1),
@@ -48,7 +49,7 @@ const EVENTS: [(Event, u32); 6] = [
     (Event::Restart, 4),
 ];
 
-/// What may happen at any time.
+/// An event that can occur at any time.
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Put,
@@ -59,52 +60,52 @@ enum Event {
     Restart,
 }
 
-/// What a history is about.
+/// The scenario of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// The record alone, of which the round itself is proof enough.
+    /// Random events on a single record, for which the round alone is sufficient.
     Anyhow,
-    /// The same, where somebody still keeps what was deleted for an owner that has heard of the delete by now.
+    /// The fallback node still holds the deleted value for an owner that has already received the delete.
     StoodIn,
-    /// The same, where it is still on its way there, and nodes restart.
+    /// The deleted value is still in flight to the fallback node, and nodes restart.
     OnItsWay,
-    /// Another record of its tree, which must not be taken for dropped.
+    /// The tree contains a second record, which must not be mistaken for a dropped one.
     Beside,
 }
 
-/// What a cluster may leave out of the proof.
+/// The part of the protocol that a test omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Plant {
     Nothing,
-    /// The round begins though owners were not found equal since the record died.
+    /// The round starts although the owners' trees were not found equal after the record died.
     EqualTrees,
-    /// Nobody is asked before work is waited for.
+    /// The confirmation before the drain is skipped.
     FirstQuestion,
-    /// Nobody waits for work to end.
+    /// The drain is skipped.
     Settling,
-    /// Nobody is asked again, nor whether it has restarted.
+    /// The confirmation after the drain and the check for restarts are skipped.
     SecondQuestion,
-    /// One of the owners is not asked.
+    /// One owner is not asked to confirm.
     Owner,
-    /// Who owns nothing is not asked.
+    /// The fallback node is not asked to confirm.
     Stranger,
-    /// What was dropped is not remembered.
+    /// Dropped keys are not remembered.
     Graves,
 }
 
-/// A record in the memory of a node that will send it, or already on its way.
+/// A copy of the record that is in flight, or in the memory of a node that will send it.
 #[derive(Debug, Clone)]
 struct Piece {
     from: usize,
     to: usize,
     record: Bytes,
-    /// Whom the receiver is to keep it for.
+    /// The owner for which the receiver must store a hint.
     hint: Option<usize>,
-    /// What of a hint is being delivered.
+    /// Whether this is the delivery of a hint.
     delivers: bool,
-    /// Whether it has left the sender.
+    /// Whether the record has left the sender.
     sent: bool,
-    /// Whether the sender still works on it.
+    /// Whether the sender's operation is still in progress.
     open: bool,
 }
 
@@ -114,20 +115,20 @@ struct World {
     pieces: Vec<Piece>,
     rng: StdRng,
     mixture: Vec<(Event, u32)>,
-    /// How often somebody stands in for an owner.
+    /// The probability that a record goes to the fallback node instead of an owner.
     away: f64,
     kind: Kind,
-    /// How much happens between two steps of a round at the most.
+    /// The maximum number of events between two steps of a round.
     busy: usize,
     plant: Plant,
-    /// Members asked so far in this round.
+    /// The number of requests so far in this round.
     questions: usize,
     dropped: usize,
-    /// Owners that were found to hold the same since the last write of the record, in pairs.
+    /// The pairs of owners that were synchronized since the last write of the record.
     equal: BTreeSet<(usize, usize)>,
-    /// The value of the other key, once it is written.
+    /// The value of the second key, once it is written.
     beside: Option<Bytes>,
-    /// Every version there ever was, and those that a later write replaced or deleted.
+    /// All versions ever written. `superseded` lists those that a later write replaced or deleted.
     named: BTreeMap<Dot, Option<Bytes>>,
     superseded: BTreeSet<Dot>,
 }
@@ -160,7 +161,7 @@ impl World {
             away: rng.random_range(0.0..0.5),
             kind,
             busy: rng.random_range(0..=if kind == Kind::StoodIn { 8 } else { 2 }),
-            // What was replaced is not remembered for ever, and the proof must not need it.
+            // Replicas do not remember replaced versions forever, so the protocol must not rely on that memory.
             nodes: (0..=STRANGER)
                 .map(|at| Bench { bucket_hints: rng.random(), remembers: false, ..Bench::new(id(at).0) })
                 .collect(),
@@ -181,12 +182,12 @@ impl World {
         self.nodes[at].stored.get(&storage_key()).cloned()
     }
 
-    /// A millisecond passes.
+    /// Advances all clocks by one millisecond.
     fn tick(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.wall_ms += 1);
     }
 
-    /// Up to so many things happen, one after the other.
+    /// Runs up to `most` random events in sequence.
     fn pass(&mut self, most: usize) {
         for _ in 0..self.rng.random_range(0..=most) {
             self.tick();
@@ -206,7 +207,7 @@ impl World {
         }
     }
 
-    /// A client that has read what is here puts or deletes, and some of the others are to get it.
+    /// Writes or deletes the key with the context of node `at`, and starts replicating to some of the other owners.
     fn write(&mut self, at: usize, delete: bool) {
         self.tick();
         let state = self.nodes[at].found(&storage_key());
@@ -229,7 +230,7 @@ impl World {
         }
     }
 
-    /// Something is written and deleted, and comes to some of the others.
+    /// Sets up the scenario: writes and deletes the key, and replicates that to some of the other nodes.
     fn begin(&mut self) {
         let at = self.rng.random_range(OWNERS);
         if matches!(self.kind, Kind::StoodIn | Kind::OnItsWay) {
@@ -252,7 +253,7 @@ impl World {
             self.pass(8);
         }
         match self.stored(at) {
-            // All hear of the delete, and not of what was written beside it.
+            // All owners receive the delete, but not the second key.
             Some(record) if self.kind == Kind::Beside => {
                 OWNERS.for_each(|to| self.nodes[to].apply(&storage_key(), &record, &[]).unwrap());
             }
@@ -261,7 +262,7 @@ impl World {
         }
     }
 
-    /// The other key is written, unless it was.
+    /// Writes the second key, unless it was already written.
     fn write_beside(&mut self, at: usize) {
         if self.beside.is_none() {
             self.tick();
@@ -275,8 +276,8 @@ impl World {
         self.pieces.push(Piece { from, to, record, hint, delivers, sent: false, open: true });
     }
 
-    /// Somebody reads a record to send it: to an owner, to one that stands in, or from that one to whom it is for; or
-    /// an owner reads what is there, to repair another one.
+    /// Reads a record in order to send it: to an owner, to the fallback node, or from the fallback node to a hinted
+    /// owner. An owner may also read it from the fallback node to repair another owner.
     fn read(&mut self) {
         let stands_in = self.stored(STRANGER).is_some() && self.rng.random_bool(0.5);
         let from = if stands_in { STRANGER } else { self.rng.random_range(0..=STRANGER) };
@@ -297,7 +298,7 @@ impl World {
         }
     }
 
-    /// One piece gets on: it is sent, given up by its sender, or arrives.
+    /// Advances one in-flight record: it is sent, abandoned by its sender, or delivered.
     fn go_on(&mut self) {
         if self.pieces.is_empty() {
             return;
@@ -333,18 +334,18 @@ impl World {
         };
         self.nodes[STRANGER].run(&[done(storage_key(), of_record, delivered)]);
         if self.nodes[STRANGER].bucket_hints && delivered == self.stored(STRANGER).as_deref().and_then(record::digest) {
-            // Kept for another owner still; of this bucket this one has all.
+            // The record is still held for another owner, but this target now has the whole bucket.
             self.nodes[STRANGER].run(&[done(hint_record::all_of(storage_key().bucket), hint.digest, None)]);
         }
     }
 
-    /// Whether who owns nothing keeps in mind that an owner lacks the record.
+    /// Returns whether the fallback node has a hint for `target`.
     fn is_hinted(&self, target: usize) -> bool {
         let stranger = &self.nodes[STRANGER];
         stranger.places(&storage_key(), &[id(target)]).iter().all(|place| stranger.stored.contains_key(place))
     }
 
-    /// Two owners are brought together.
+    /// Synchronizes two owners.
     fn compare(&mut self, one: usize, other: usize) {
         for (from, to, storage_key) in [storage_key(), other_key()]
             .into_iter()
@@ -357,22 +358,23 @@ impl World {
         self.equal.extend([(one, other), (other, one)]);
     }
 
-    /// All owners are.
+    /// Synchronizes all owners.
     fn bring_together(&mut self) {
         for (one, other) in [(0, 1), (1, 2), (0, 1)] {
             self.compare(one, other);
         }
     }
 
-    /// Storage stays; memory and connections go. What others have in memory for it is sent anew.
+    /// Restarts a node, which keeps its store but loses its memory and connections. Records that other nodes have not
+    /// sent yet survive.
     fn restart(&mut self, at: usize) {
         self.nodes[at].restart();
         self.lives[at] += 1;
         self.pieces.retain(|piece| piece.from != at && (piece.to != at || !piece.sent));
     }
 
-    /// The storage of an owner went back, and it asks the others what they have dropped: what lies before the frontier
-    /// of one of them that has not seen it.
+    /// Simulates an owner catching up after a rollback. It forgets each version that another owner has not seen
+    /// although the version is no later than that owner's frontier, because such a version must have been dropped.
     fn catch_up(&mut self, at: usize) {
         self.restart(at);
         let of = storage_key();
@@ -396,8 +398,8 @@ impl World {
         }
     }
 
-    /// So much time passes that whatever is in a connection has arrived or not, and what was dropped is remembered no
-    /// more. How long somebody works is not bounded by any time.
+    /// Lets enough time pass that abandoned messages are lost and the memory of dropped keys expires. Operations in
+    /// progress survive, because their duration is unbounded.
     fn lapse(&mut self) {
         self.pieces.retain(|piece| piece.open);
         (0..self.nodes.len()).for_each(|at| self.forget_dropped_keys(at));
@@ -452,7 +454,7 @@ impl World {
         Ok(ReapAnswer { process_epoch: own, agreed: vec![agreed], checkpoint: Checkpoint::default() })
     }
 
-    /// All that a node had begun ends: it has arrived, or is on its way.
+    /// Finishes a member's operations. Each of its records is either delivered or left in flight.
     fn drain(&mut self, member: usize) {
         while let Some(which) = self.pieces.iter().position(|piece| piece.from == member && piece.open) {
             if self.rng.random_bool(0.5) {
@@ -463,8 +465,8 @@ impl World {
         }
     }
 
-    /// Everything ends and comes together. Of what is still on its way one record with a value arrives, if there is
-    /// any, and the rest is lost. Whether each owner shows what was written and not replaced.
+    /// Ends the history and synchronizes all nodes. At most one in-flight record with a live value arrives, and the
+    /// rest are lost. Returns whether every owner has exactly the values that were written and not superseded.
     fn shows_what_it_must(&mut self) -> bool {
         if self.rng.random_bool(0.5) {
             self.lapse();
@@ -492,7 +494,7 @@ impl World {
     }
 }
 
-/// The cluster, for a round; between any two of its steps something happens.
+/// Implements `Members` for the model, and runs random events before each step of a round.
 struct Model(RefCell<World>);
 
 fn place(member: NodeId) -> usize {
@@ -537,7 +539,7 @@ impl Members for Model {
 }
 
 impl Model {
-    /// The owners propose what is dead.
+    /// Lets a random owner propose the record if it is dead.
     fn round(&self) {
         let mut world = self.0.borrow_mut();
         let leader = world.rng.random_range(OWNERS);
@@ -560,8 +562,8 @@ impl Model {
     }
 }
 
-/// Plays one history: twice something is written, deleted, and dropped if all agree; in the end a storage may go back.
-/// Whether all is as it must be in the end, and how many copies were dropped.
+/// Runs one history. The key is written, deleted and proposed for dropping twice, and a store may be rolled back at the
+/// end. Returns whether the final state is correct, and the number of replicas dropped.
 fn play(seed: u64, plant: Plant) -> (bool, usize) {
     let model = Model(RefCell::new(World::new(seed, plant)));
     for _ in 0..2 {

@@ -1,5 +1,5 @@
-//! The answering side of an exchange. Everything a peer sends is bounded and checked; nothing is remembered but that
-//! the partition is busy.
+//! The responder side of an anti-entropy exchange. All input from the peer is bounded and validated. The only state of
+//! an exchange on this side is the lease on the partition.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     }
 }
 
-/// Sums inside one of this node's trees.
+/// Returns the requested sums from one of this node's trees.
 pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) -> Result<Vec<u128>, ServeError> {
     begin(repairer, node(from)?, request.tree)?;
     bounded(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
@@ -64,7 +64,8 @@ pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) 
     sums.ok_or_else(|| ServeError::Invalid("there are no such nodes in a tree of this cluster".to_owned()))
 }
 
-/// What this node holds in some leaves that the peer does not, and what it wants from the peer.
+/// Returns a page of the records in the requested leaves that the peer lacks, and the tree keys that this node wants in
+/// return.
 pub(crate) async fn records(
     repairer: &Arc<Repairer>,
     from: &Identity,
@@ -78,7 +79,7 @@ pub(crate) async fn records(
     bounded(request.held.len(), limits::SYNC_HELD_MAX)?;
     bounded(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
-    // Fails only when the semaphore is closed, which nobody does.
+    // This fails only if the semaphore is closed, which never happens.
     let turn = repairer.sync.answers.acquire().await;
     let began = Instant::now();
 
@@ -111,7 +112,7 @@ pub(crate) async fn records(
     Ok(RecordsPage { records, covered: covered.map(Blob), wanted: held.wanted() })
 }
 
-/// What every question inside a tree begins with.
+/// Validates a request about a tree, and leases the partition to the peer.
 fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeError> {
     repairer.places.check_partition(tree.partition)?;
     check_owned(repairer, tree)?;
@@ -121,7 +122,7 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
     Err(ServeError::Unavailable(format!("partition {} is busy with another exchange", tree.partition)))
 }
 
-/// Refuses a tree that this node does not own. The peer need not: it may be about to own it, or have owned it.
+/// Rejects a tree that this node does not own. The peer need not be an owner, since it may be a future or former one.
 fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
     base.places.check_partition(tree.partition)?;
     if Owners::of(&base.view(), tree).contains(base.id) {

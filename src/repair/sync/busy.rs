@@ -1,8 +1,8 @@
-//! Which partitions are being brought together right now, and with whom: never with two peers at once, or both would
-//! send the same records.
+//! Tracks the partitions with an exchange in progress. A partition is synchronized with only one peer at a time,
+//! because two peers would send the same records.
 //!
-//! What this node began it holds until it ends; what a peer began is lent to it, and free again when it says so or has
-//! been silent for a while.
+//! A local exchange holds the partition until it ends. A peer's exchange gets a lease, which ends when the peer
+//! compares roots again or stays silent for too long.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::types::{NodeId, PartitionId};
 
-/// How long a partition stays lent to a silent peer.
+/// The time after a peer's last request at which its lease expires.
 const LEASE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ pub(crate) struct Busy {
     held: Mutex<BTreeMap<PartitionId, Holder>>,
 }
 
-/// A partition that this node is at work on; free again when dropped.
+/// A guard that reserves a partition for a local exchange until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Hold<'a> {
     busy: &'a Busy,
@@ -45,7 +45,7 @@ impl Busy {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a partition for an exchange that this node begins. `None` when it is busy.
+    /// Reserves a partition for a local exchange. Returns `None` if the partition is busy.
     pub(crate) fn hold(&self, partition: PartitionId) -> Option<Hold<'_>> {
         let mut held = self.held();
         if is_taken(&held, partition, None) {
@@ -55,7 +55,7 @@ impl Busy {
         Some(Hold { busy: self, partition })
     }
 
-    /// Lends a partition to a peer that asks about it. False when it is busy otherwise.
+    /// Grants or renews a peer's lease on a partition. Returns `false` if another exchange is using the partition.
     pub(crate) fn lend(&self, partition: PartitionId, peer: NodeId) -> bool {
         let mut held = self.held();
         if is_taken(&held, partition, Some(peer)) {
@@ -65,7 +65,7 @@ impl Busy {
         true
     }
 
-    /// Takes back what was lent to a peer.
+    /// Ends the peer's lease on the partition, if it has one.
     pub(crate) fn take_back(&self, partition: PartitionId, peer: NodeId) {
         let mut held = self.held();
         if matches!(held.get(&partition), Some(Holder::Peer(of, _)) if *of == peer) {
@@ -73,7 +73,7 @@ impl Busy {
         }
     }
 
-    /// Whether a partition is busy with somebody else than this peer.
+    /// Returns whether the partition is in use by an exchange that `peer` did not start.
     pub(crate) fn is_taken(&self, partition: PartitionId, peer: NodeId) -> bool {
         is_taken(&self.held(), partition, Some(peer))
     }

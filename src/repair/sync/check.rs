@@ -1,7 +1,7 @@
-//! Reading the storage for the trees: at once what is not known, and over and over, slowly, what is, so that a tree or
-//! a record that went wrong does not stay so.
+//! Scans the store to maintain the hash trees. Unknown partitions are scanned immediately. Known partitions are
+//! rescanned slowly and continuously, to detect incorrect trees and corrupt records.
 //!
-//! What a page means is decided in [`crate::merkle`]; this reads, paces, and says what was found.
+//! This module reads the pages, paces the scan and reports the results. [`crate::merkle`] interprets the pages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::replica::pace::Haste;
 use crate::store::StoreError;
 use crate::types::PartitionId;
 
-/// Pause when the storage cannot be read.
+/// The delay after a read error.
 const REST: Duration = Duration::from_secs(2);
-/// Further pause after a page of a partition that is only checked, in times of what the page took; one that is not
-/// known yet is read as fast as work in the background may go.
+/// The extra delay after each page of a known partition, as a multiple of the time that the page took. Unknown
+/// partitions are limited only by the background throttle.
 const PAUSE_KNOWN: u32 = 19;
 
-/// Reads, over and over.
+/// Runs the scan loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut next_check = Instant::now() + limits::TREE_CHECK_INTERVAL;
     let mut place = 0;
@@ -32,7 +32,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     loop {
         repairer.replica.follow_epoch();
         let kept = repairer.sync.known();
-        // Where the trees are of other partitions by now, what is kept will follow soon.
+        // After a split, `kept` can briefly lag behind the forest. Skip partitions that the forest does not have.
         let unknown = repairer.replica.trees().with(|forest| {
             let is_of_these = |partition| forest.partitions().place(partition).is_some();
             next_unknown(&kept, tried, |partition| forest.is_known(partition) || !is_of_these(partition))
@@ -61,8 +61,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// The first partition behind the one tried last whose content is not known, in a circle: one that cannot be read must
-/// not keep the others waiting.
+/// Returns the next unknown partition after `tried`, wrapping around, so that an unreadable partition cannot starve the
+/// others.
 fn next_unknown(
     owned: &[PartitionId],
     tried: Option<PartitionId>,
@@ -72,7 +72,7 @@ fn next_unknown(
     behind.iter().chain(before).copied().find(|partition| !is_known(*partition))
 }
 
-/// Reads one partition to its end, or until what was read is of no use.
+/// Scans one partition to its end, or until the scan is invalidated.
 async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> Result<(), StoreError> {
     repairer.replica.trees().with(|forest| forest.begin_check(partition));
     let mut unreadable = 0;
@@ -82,18 +82,18 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
         let (items, more, damaged) = page(repairer, &window).await?;
         unreadable += damaged;
 
-        // A storage that was replaced while the page was read shows nothing of the one the trees speak of.
+        // If the store's epoch changed during the read, the page does not belong to the epoch of the trees.
         if repairer.replica.follow_epoch() {
             return Ok(());
         }
         let page = repairer.replica.trees().with(|forest| forest.take_page(&window, items, more));
 
         let worked = began.elapsed();
-        // What is not known cannot be compared.
+        // Catching up compares trees, so it cannot proceed until they are built.
         let haste = Haste::urgent_if(repairer.replica.gate().catching_up().is_some());
         repairer.pace.throttle_with(haste, &repairer.meters, worked).await;
         if pause == 0 && page != Page::Stale {
-            // A timer takes a millisecond at least, which is far more than an empty partition.
+            // Yield instead of sleeping: a timer takes at least 1 ms, far longer than scanning an empty partition.
             tokio::task::yield_now().await;
         } else {
             env::pause(worked * pause).await;

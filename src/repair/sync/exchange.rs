@@ -1,7 +1,12 @@
-//! Bringing one tree together with one peer, from the side that begins: sums, level by level, then the records.
+//! The initiator side of an anti-entropy exchange, which synchronizes one tree with one peer.
 //!
-//! Records come in through the replica's one door and go out as any record for a replica does. Whatever breaks off
-//! leaves less different than there was; nothing has to be remembered of it.
+//! 1. Compare sums level by level to find the differing leaves.
+//! 2. Send the digests of a page of local records in those leaves.
+//! 3. Merge the records that the peer returns, and send the records that it asks for.
+//! 4. Repeat from step 2 until the partition is covered.
+//!
+//! Records use the normal replica write path in both directions. An interrupted exchange has still reduced the
+//! differences, so it needs no saved state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,19 +32,19 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};
 use crate::wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, TreeId, TreeRoot};
 
-/// How long a peer may take for a page of records: it reads a part of its storage for it.
+/// The timeout for a page of records. It allows for the peer scanning part of its store.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Why two trees were not brought together this time.
+/// The reason why an exchange did not complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SyncError {
-    /// The peer cannot now; it may later.
+    /// The peer failed or is not ready. A later attempt may succeed.
     #[error("{0}")]
     Peer(String),
-    /// What is here is not known, or cannot be read now.
+    /// The local tree or store is currently unavailable.
     #[error("{0}")]
     Here(String),
-    /// Some records could not be taken over on one of the sides.
+    /// One side failed to merge some records. Contains their number and the first error.
     #[error("{0} records were not taken over: {1}")]
     Records(usize, String),
 }
@@ -56,16 +61,16 @@ impl From<StoreError> for SyncError {
     }
 }
 
-/// Records that changed places.
+/// The number of records that an exchange transferred.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Moved {
-    /// From the peer to here.
+    /// Records received from the peer.
     pub(crate) received: u64,
-    /// From here to the peer.
+    /// Records sent to the peer.
     pub(crate) sent: u64,
 }
 
-/// One peer, asked by this node.
+/// An exchange that this node initiates with one peer.
 pub(crate) struct Exchange<'a> {
     pub(crate) repairer: &'a Arc<Repairer>,
     pub(crate) peer: NodeId,
@@ -74,32 +79,32 @@ pub(crate) struct Exchange<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Each side gets what it lacks.
+    /// Each side receives the records that it lacks.
     Repair,
-    /// The same for what this node is to own, which an administrator may hold between two pages.
+    /// Like `Repair`, but for data gained in an ownership change. An administrator can pause it between pages.
     Copy,
-    /// Only the peer gets what it lacks.
+    /// Only the peer receives the records that it lacks.
     HandOver,
 }
 
-/// How soon what this node and a peer exchange is to be there. A copy is missing while one of them catches up, and
-/// while others are to own what a member had that was given up.
+/// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
+/// catching up, or when the data of a dead member is being restored.
 pub(super) fn haste(base: &Base, peer: NodeId) -> Haste {
     let catches_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
     Haste::urgent_if(catches_up || base.view().layout().dead().next().is_some())
 }
 
-/// A record of this node in a page: what it takes to send it.
+/// The metadata of a local record, which is kept in case the peer asks for the record.
 struct Own {
     key: Bytes,
     tree_key: u64,
     digest: u64,
-    /// Bytes of its key and of the record as it was found.
+    /// The size of the key and record in bytes at the time of the scan.
     size: usize,
 }
 
 impl Exchange<'_> {
-    /// Compares roots.
+    /// Sends roots to the peer and returns its verdict on each.
     pub(crate) async fn roots(&self, roots: Vec<TreeRoot>) -> Result<Vec<RootVerdict>, SyncError> {
         let asked = roots.len();
         match self.ask_peer(Request::SyncRoots(roots), self.repairer.patience).await? {
@@ -108,14 +113,14 @@ impl Exchange<'_> {
         }
     }
 
-    /// Compares the root of one tree as it is now.
+    /// Compares the current root of one tree.
     pub(crate) async fn compare_root(&self, tree: TreeId) -> Result<RootVerdict, SyncError> {
         let Some(root) = self.repairer.replica.current_root(tree) else { return Ok(RootVerdict::Later) };
         let verdicts = self.roots(vec![TreeRoot { tree, root }]).await?;
         Ok(verdicts.first().copied().unwrap_or(RootVerdict::Later))
     }
 
-    /// Compares a tree outside the schedule, and brings it together if it differs.
+    /// Compares a tree outside the schedule, and synchronizes it if it differs.
     pub(crate) async fn once(&self, tree: TreeId) -> Result<Moved, SyncError> {
         let busy = || SyncError::Here("another exchange of the partition is under way".to_owned());
         let _hold = self.repairer.sync.busy.hold(tree.partition).ok_or_else(busy)?;
@@ -129,7 +134,7 @@ impl Exchange<'_> {
         }
     }
 
-    /// Brings a tree together whose roots differ.
+    /// Synchronizes a tree whose roots differ.
     pub(crate) async fn run(&self, tree: TreeId) -> Result<Moved, SyncError> {
         let mut began = Instant::now();
         let Some(leaves) = self.descend(tree).await? else { return Ok(Moved::default()) };
@@ -143,7 +148,7 @@ impl Exchange<'_> {
             let read = began.elapsed();
             let page = self.page(&range, &own).await?;
 
-            // What the peer worked it rests for itself.
+            // The peer throttles its own work, so the time spent waiting for its page is not counted here.
             let worked = Instant::now();
             let covered = page.covered.as_ref().map(|key| key.0.clone()).or_else(|| range.until.clone());
             if self.purpose != Purpose::HandOver {
@@ -179,7 +184,7 @@ impl Exchange<'_> {
         if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(moved) }
     }
 
-    /// Counts a page of what the node is to own.
+    /// Adds a received page to the copy task's progress and metrics.
     fn note_copied(&self, records: u64, page: &RecordsPage) {
         if self.purpose == Purpose::Copy {
             let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.len()).sum();
@@ -189,7 +194,7 @@ impl Exchange<'_> {
         }
     }
 
-    /// The leaves that differ; `None` when the trees are equal by now.
+    /// Returns the differing leaves, or `None` if the trees have become equal.
     pub(crate) async fn descend(&self, tree: TreeId) -> Result<Option<Leaves>, SyncError> {
         let mut descent = Descent::new(self.repairer.replica.trees().shape());
         loop {
@@ -199,7 +204,8 @@ impl Exchange<'_> {
                 other => return Err(unexpected(other).into()),
             };
 
-            // Taken after theirs came, so that a write that was spread meanwhile is in both.
+            // Read the local sums after the peer's, so that a write replicated during the request is likely to be in
+            // both.
             self.repairer.replica.follow_epoch();
             let own = self.repairer.replica.trees().sums(tree, descent.level(), descent.nodes());
             let own = own.ok_or_else(|| SyncError::Here("the partition has to be read again first".to_owned()))?;
@@ -213,7 +219,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// What this node holds of the range, as far as fits one message.
+    /// Lists the local records in the range, up to the limit for one message. Also returns the last key scanned if the
+    /// list ends before the range does.
     async fn own(&self, range: &Range) -> Result<(Vec<Own>, Option<Bytes>), SyncError> {
         let mut own = Vec::new();
         let until = walk(self.repairer, range, |found| {
@@ -240,14 +247,15 @@ impl Exchange<'_> {
         }
     }
 
-    /// Merges what came into this replica.
+    /// Merges a received page into the local replica. Returns the number of records merged.
     async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut Failures) -> u64 {
         let repairer = self.repairer;
-        // Before a node says that it has caught up, or has what it is to own, it flushes its storage.
+        // These writes can skip the sync, because the node flushes its store before it reports that it has caught up or
+        // finished copying.
         let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
 
         let mut received = 0;
-        // Requests get their turn between pieces.
+        // Merge in small batches, so that client requests can run in between.
         for piece in page.records.chunks(limits::PIECE_RECORDS) {
             let mut applies = Vec::with_capacity(piece.len());
             for (key, record) in piece {
@@ -263,7 +271,7 @@ impl Exchange<'_> {
         received
     }
 
-    /// Sends what the peer lacks, as it is now.
+    /// Sends the current state of the records that the peer asked for. Returns the number that it accepted.
     async fn send(
         &self,
         tree: TreeId,
@@ -281,7 +289,7 @@ impl Exchange<'_> {
         let own = own.filter_map(|own| Some((self.repairer.places.storage_key_in(tree.partition, own.key)?, own.size)));
 
         let mut sent = 0;
-        // By the sizes with which they were found, so that no more is read at once than goes into one message.
+        // Batch by the sizes seen during the scan, so that only about one message of records is read at a time.
         for found in pack(own, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
             let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
             let not_offered = || SyncError::Here("this node may hold what others have dropped".to_owned());
@@ -297,7 +305,7 @@ impl Exchange<'_> {
             let mut bytes = 0;
             for (storage_key, record) in storage_keys.iter().zip(records) {
                 let Some(record) = record else { continue };
-                // What came from there and superseded all that was here need not go back.
+                // Do not send back a record that came from the peer and superseded the local one.
                 let known = theirs.get(&*storage_key.key).copied().flatten();
                 let verify = || self.repairer.replica.verify(&storage_key.key, &record);
                 if known == record::digest(&record) || verify().is_err() {
@@ -339,7 +347,7 @@ impl Exchange<'_> {
     }
 }
 
-/// Records that were not taken over, and why the first of them was not.
+/// The number of records that failed to merge, and the first error.
 #[derive(Default)]
 struct Failures {
     count: usize,
@@ -354,7 +362,7 @@ impl Failures {
         self.count += 1;
     }
 
-    /// Notes the failures among these, and returns how many are none.
+    /// Records the failures among `outcomes`, and returns the number of successes.
     fn count_others<T>(&mut self, outcomes: Vec<Result<T, ServeError>>) -> u64 {
         outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(|error| self.add(error));
         outcomes.iter().flatten().count() as u64

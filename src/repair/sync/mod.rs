@@ -1,9 +1,13 @@
-//! Anti-entropy: each tree of this node is compared with each other owner's, over and over, and what differs is brought
-//! together.
+//! Anti-entropy: continuously compares each of this node's hash trees with the other owners, and repairs differences.
 //!
-//! Always on and paced: what was compared least recently comes first, one exchange at a time, and after each a pause in
-//! proportion to what it took. A peer that is back, a partition that was read anew: these only change the order. What
-//! nodes stand in for is not compared; that is the hints' to deliver.
+//! 1. `check` builds the trees from the store and keeps them correct.
+//! 2. `rounds` takes the comparisons that `schedule` says are due, and sends their roots to the peer.
+//! 3. If a root differs, `exchange` finds the differing records and transfers them in both directions. `answer` is the
+//!    peer's side of that exchange.
+//!
+//! The least recently compared tree goes first. Exchanges run one at a time, each followed by a pause proportional to
+//! its duration. A reconnected peer or a rescanned partition only changes the order. Records held as a fallback node
+//! are not compared, because hinted handoff delivers them.
 
 pub(crate) mod answer;
 mod busy;
@@ -30,22 +34,22 @@ use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 pub(crate) use report::{knows_all, repair, repair_state, repair_task, status};
 pub(crate) use state::SyncState;
 
-/// What is added to the interval between comparisons, at random, so that they spread.
+/// Random jitter for the interval between comparisons, which spreads them over time.
 const SPREAD: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
 
-/// What looking for differences in a tree came to.
+/// The result of searching a tree for differences.
 pub(crate) enum Descended {
-    /// There are none.
+    /// The trees are equal.
     Equal,
     /// These leaves differ.
     Differ(Leaves),
-    /// One of the sides cannot say now.
+    /// One side cannot compare the tree now. The string gives the reason.
     Unknown(String),
     /// This node does not own the tree.
     NotComparable,
 }
 
-/// Looks for the leaves in which a peer's tree differs from this node's.
+/// Finds the leaves in which a peer's tree differs from this node's.
 pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Descended {
     if !Owners::of(&repairer.view(), tree).read.contains(&repairer.id) {
         return Descended::NotComparable;
@@ -57,13 +61,13 @@ pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId
     }
 }
 
-/// Fetches what a peer has of a tree and this node lacks, and sends what it has that the peer lacks.
+/// Synchronizes a tree in both directions, as part of the copy task of an ownership change.
 pub(crate) async fn fetch(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::Copy }).once(tree).await
 }
 
-/// Brings a tree of this node together with a peer's, since this node lost what it held. True once all that the peer
-/// had is here; records that cannot be taken over are left to later comparisons.
+/// Synchronizes a tree with a peer after this node has lost data. Returns `true` once the exchange has covered the
+/// whole tree. Records that fail to merge are left to later comparisons.
 pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
     match (Exchange { repairer, peer, purpose: Purpose::Repair }).once(tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
@@ -74,7 +78,7 @@ pub(crate) async fn fill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -
     }
 }
 
-/// Those of some trees that are the same at a peer as here. One message tells it of hundreds.
+/// Returns those of `trees` whose roots equal the peer's. One message compares hundreds of roots.
 pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeId]) -> Vec<TreeId> {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let known =
@@ -90,7 +94,7 @@ pub(crate) async fn equal(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeI
     equal
 }
 
-/// Sends what this node has of a tree and a peer lacks: after this, the peer has it all.
+/// Sends a peer the records of a tree that it lacks. On success, the peer has all of this node's records in the tree.
 pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Moved, SyncError> {
     (Exchange { repairer, peer, purpose: Purpose::HandOver }).once(tree).await
 }

@@ -1,7 +1,7 @@
-//! Going through the records of some leaves of a tree, in the order of their keys, a bounded stretch at a time.
+//! Scans the records in selected leaves of a tree, in key order and in bounded steps.
 //!
-//! A tree's leaves are not ranges of keys, so finding their records means reading the partition. Records that cannot be
-//! read are passed over, as the tree does.
+//! Leaves do not correspond to key ranges, so this requires scanning the partition. Unreadable records are skipped,
+//! just as the tree omits them.
 
 use bytes::Bytes;
 
@@ -11,30 +11,30 @@ use crate::merkle::Leaves;
 use crate::store::StoreError;
 use crate::wire::sync::TreeId;
 
-/// Where to go.
+/// The leaves and the key range to scan.
 #[derive(Debug, Clone)]
 pub(crate) struct Range {
     pub(crate) tree: TreeId,
     pub(crate) leaves: Leaves,
-    /// Keys after this one.
+    /// The exclusive lower bound.
     pub(crate) after: Option<Bytes>,
-    /// Keys up to this one, itself included.
+    /// The inclusive upper bound.
     pub(crate) until: Option<Bytes>,
 }
 
-/// A record that was found.
+/// A record that the scan found.
 #[derive(Debug, Clone)]
 pub(crate) struct Found {
     pub(crate) key: Bytes,
-    /// The key's hash within the tree.
+    /// The hash that selects the key's leaf.
     pub(crate) tree_key: u64,
     pub(crate) digest: u64,
-    /// The record, checked.
+    /// The encoded record, already verified.
     pub(crate) record: Bytes,
 }
 
-/// Walks a range and hands over each record that is found; `take` says whether to go on. Returns the last key that was
-/// looked at when that is not the end of the range.
+/// Passes each record in the range to `take`, until `take` returns `false` or the scan limit is reached. Returns the
+/// last key examined if the scan stopped early, or `None` at the end of the range.
 pub(crate) async fn walk(
     base: &Base,
     range: &Range,
@@ -42,7 +42,7 @@ pub(crate) async fn walk(
 ) -> Result<Option<Bytes>, StoreError> {
     let shape = base.replica.trees().shape();
     let copies = base.replica.trees().copies();
-    // No more than goes into a message, where most of what is read goes into it.
+    // Read at most one message at a time, since most of the records that are read may have to be sent.
     let page = (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES);
     let mut pages = base.replica.walk(range.tree.partition, page).behind(range.after.clone());
     let mut scanned = 0;

@@ -1,4 +1,4 @@
-//! How anti-entropy stands, for administrators, and their wish to have it now.
+//! Reports anti-entropy status to administrators, and starts the repairs that they request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
-/// Whether the trees of all partitions are known that this node may have to compare.
+/// Returns whether the trees are built for all partitions that this node may have to compare.
 pub(crate) fn knows_all(repairer: &Repairer) -> bool {
     let kept = repairer.sync.known();
     repairer.replica.trees().with(|forest| kept.iter().all(|partition| forest.is_known(*partition)))
 }
 
-/// The last repair that an administrator asked for, as a task.
+/// Returns the most recently requested repair as a task.
 pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
     let asked = (*lock(&repairer.sync.repair))?;
     let since = repairer.started.checked_add(Duration::from_millis(asked.since_ms))?;
@@ -52,7 +52,7 @@ pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
     })
 }
 
-/// Begins a repair, or tells how far one has come.
+/// Starts a repair, or reports the progress of the repair that started at `request.since_ms`.
 pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<RepairProgress, ServeError> {
     if let Some(partition) = request.partition {
         repairer.places.check_partition(partition)?;
@@ -60,9 +60,9 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
 
     let now = Instant::now();
     let running_ms = millis(now - repairer.started);
-    // A beginning that is still to come was told by the process before this one.
+    // A start time in the future came from an earlier run of this process, so the repair starts again.
     let since_ms = request.since_ms.filter(|since| *since <= running_ms).unwrap_or_else(|| {
-        // What was refused before is tried again.
+        // Clear earlier rejections, because those records are retried.
         repairer.sync.forget_refused(request.partition);
         repairer.sync.schedule().hurry(None, request.partition, now);
         let asked = Asked { since_ms: running_ms, partition: request.partition, wall_ms: repairer.env.wall_ms() };
@@ -84,7 +84,7 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
     Ok(RepairProgress { since_ms, trees: trees.into_iter().map(age).collect(), sync: status(repairer) })
 }
 
-/// How this node's replicas compare with those of other owners.
+/// Summarizes how well this node's replicas agree with the other owners.
 pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     let peers = status(repairer).peers;
     let oldest = peers.iter().map(|peer| peer.oldest_ms).collect::<Option<Vec<u64>>>();
@@ -103,7 +103,7 @@ pub(crate) fn repair_state(repairer: &Repairer) -> RepairState {
     RepairState { verified_ms, refused: named(refused), stuck: named(stuck) }
 }
 
-/// How anti-entropy stands.
+/// Returns the anti-entropy status for each peer.
 pub(crate) fn status(repairer: &Repairer) -> SyncStatus {
     let owned = repairer.sync.owned();
     let known =

@@ -1,4 +1,4 @@
-//! The job of anti-entropy: compares the roots that are due, and has what differs brought together.
+//! The anti-entropy job, which compares the roots that are due and synchronizes the trees that differ.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,19 +17,18 @@ use crate::types::NodeId;
 use crate::view::ClusterView;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// How long a peer has been connected before trees are compared with it: hints bring most of what it missed more
-/// cheaply.
+/// The delay between a peer connecting and the first comparison. Hints deliver most missed writes more cheaply.
 const SETTLING: Duration = Duration::from_secs(2);
-/// Pause after comparisons that found nothing, in times of what they took.
+/// The pause after a round without differences, as a multiple of its duration.
 const PAUSE_EQUAL: u32 = 9;
-/// Pause while there is something to bring together.
+/// The pause after an exchange that left the trees different, as a multiple of its duration.
 const PAUSE_DIFFERENT: u32 = 1;
-/// Longest pause.
+/// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// What is added to the shorter pauses, so that two nodes that got in each other's way do not again.
+/// Random jitter for retries, so that two nodes whose exchanges collided do not collide again.
 const SPREAD_SHORT: Range<Duration> = Duration::ZERO..Duration::from_millis(500);
 
-/// Compares, over and over.
+/// Runs the anti-entropy loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &repairer;
     let mut followed: Option<Arc<ClusterView>> = None;
@@ -43,7 +42,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
         note_connections(repairer, &view, &mut connected);
 
-        // Whoever catches up sees to its trees itself, with each other owner: doing it twice would take twice as long.
+        // A node that is catching up synchronizes with every other owner itself, so comparing would duplicate the work.
         let catches_up = repairer.replica.gate().catching_up().is_some();
         let usable = |peer: NodeId| {
             let settled = connected.get(&peer).is_some_and(|since| since.elapsed() >= SETTLING);
@@ -79,7 +78,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Everything is compared with a peer that is back.
+/// Tracks when peers connected, and makes all comparisons with a newly connected peer due.
 fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTreeMap<NodeId, Instant>) {
     connected.retain(|peer, _| repairer.peer(*peer).is_connected());
     for peer in view.others() {
@@ -90,7 +89,7 @@ fn note_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BTr
     }
 }
 
-/// Compares some trees with a peer and brings together those that differ. Returns whether any did.
+/// Compares trees with a peer and synchronizes those that differ. Returns whether any differed.
 async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bool {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let spread = || repairer.sync.random(|rng| rng.random_range(SPREAD_SHORT));
@@ -126,7 +125,7 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
     any
 }
 
-/// One exchange, and a look whether it has made the trees equal.
+/// Runs one exchange, checks whether the trees are now equal, and schedules the next comparison.
 async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
@@ -158,12 +157,12 @@ async fn bring_together(exchange: &Exchange<'_>, tree: TreeId) {
     reschedule(&repairer.sync, peer, tree, None, verdict);
 
     if verdict != RootVerdict::Equal {
-        // Whatever was in the way, the next tree must not follow at once.
+        // Back off before the next tree, whatever the cause of the failure.
         pause((began.elapsed() * PAUSE_DIFFERENT).min(PAUSE_MAX)).await;
     }
 }
 
-/// Tells why two trees are still different, once as a warning where more tries may not help.
+/// Logs a failed exchange. Rejected records may persist across retries, so they produce a warning, but only once.
 fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
@@ -176,7 +175,7 @@ fn note_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncErr
     tracing::debug!(%peer, %partition, %copies, %error, "trees were not brought together");
 }
 
-/// Notes what became of a comparison that ends here, of this root if that is known.
+/// Schedules the next comparison according to the verdict. `root` is the compared root, if known.
 fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, verdict: RootVerdict) {
     let now = Instant::now();
     let long = sync.random(|rng| rng.random_range(SPREAD));

@@ -1,6 +1,6 @@
-//! Whom to compare which tree with next: what was verified least recently, unless there is a reason to hurry.
+//! Schedules tree comparisons. The least recently verified (peer, tree) pair goes first, unless others are expedited.
 //!
-//! Pure: time is an argument. It knows nothing of what a comparison finds, nor whether a peer can be reached.
+//! This module is pure. The caller supplies the time, the results of comparisons and the reachability of peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,41 +11,42 @@ use crate::limits;
 use crate::types::{Copies, NodeId, PartitionId};
 use crate::wire::sync::TreeId;
 
-/// Pause where nothing is wrong but one side is not ready.
+/// The retry delay when one side is not ready.
 const LATER: Duration = Duration::from_secs(1);
-/// First pause after a comparison that did not end with equal trees; doubled with each that follows.
+/// The initial backoff after a comparison that did not end with equal trees. It doubles with each further failure.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long before it is due a comparison may be made along with others.
+/// The time by which a comparison may run early to share a message with others.
 const EARLY: Duration = Duration::from_secs(8);
-/// Failures in turn after which more of them say that it will not do.
+/// The number of consecutive failures at which a comparison is reported as stuck.
 const STUCK: u32 = 24;
-/// Longest such pause, as a power of two of the first.
+/// The maximum number of times that the backoff doubles.
 const PAUSE_DOUBLED_MAX: u32 = 6;
 
-/// One tree, compared with one other owner.
+/// The state of comparing one tree with one other owner.
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
-    /// All that the peer held then is here. Trees with a key that is written all the time are never found equal.
+    /// This node has received everything that the peer held at this time. It is tracked separately from `verified`,
+    /// because a tree with a constantly written key may never be found equal.
     taken: Option<Instant>,
-    /// What both sides held then. `None` when it is to be compared, whatever this side holds.
+    /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
     root: Option<u128>,
     due: Instant,
     failures: u32,
-    /// Whether it may come a little before it is due, with others.
+    /// Whether the comparison may run up to `EARLY` before it is due.
     early: bool,
 }
 
-/// The comparisons with one peer. There may be a hundred thousand, so those that are due are found without a search.
+/// The comparisons with one peer. There can be a hundred thousand, so they are indexed by due time.
 #[derive(Debug, Default)]
 struct WithPeer {
     comparisons: BTreeMap<TreeId, Comparison>,
-    /// The same by when they are due: those that wait until then, and those that may come early.
+    /// The comparisons ordered by due time. Queue 0 must wait until it is due, and queue 1 may run early.
     queues: [BTreeSet<(Instant, TreeId)>; 2],
 }
 
 impl WithPeer {
-    /// Changes a comparison, if there is one, and its place in the queues.
+    /// Modifies a comparison, if it exists, and updates its position in the queues.
     fn change(&mut self, tree: TreeId, change: impl FnOnce(&mut Comparison)) {
         let Some(comparison) = self.comparisons.get_mut(&tree) else { return };
         self.queues[usize::from(comparison.early)].remove(&(comparison.due, tree));
@@ -57,7 +58,7 @@ impl WithPeer {
         self.queues.iter().filter_map(|queue| Some(queue.first()?.0)).min()
     }
 
-    /// The trees that are due, or almost are, most overdue first: as many as one message carries.
+    /// Returns up to one message of trees that are due or nearly due, most overdue first.
     fn soon(&self, now: Instant) -> Vec<TreeId> {
         let mut trees = Vec::new();
         for (queue, until) in self.queues.iter().zip([now, now + EARLY]) {
@@ -68,7 +69,7 @@ impl WithPeer {
         trees.into_iter().take(limits::SYNC_ROOTS_MAX).map(|&(_, tree)| tree).collect()
     }
 
-    /// Those of a partition, or all.
+    /// Returns the comparisons of one partition, or of all partitions if `None`.
     fn of(&self, partition: Option<PartitionId>) -> impl Iterator<Item = (&TreeId, &Comparison)> {
         let first = TreeId { partition: partition.unwrap_or(PartitionId(0)), copies: Copies::settled(0) };
         let from = self.comparisons.range(first..);
@@ -76,27 +77,27 @@ impl WithPeer {
     }
 }
 
-/// All comparisons that this node has to make, again and again.
+/// All recurring comparisons of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     peers: BTreeMap<NodeId, WithPeer>,
 }
 
-/// How far the comparisons of some trees have come.
+/// The progress of a set of comparisons.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// Comparisons there are.
+    /// The number of (peer, tree) pairs.
     pub(crate) pairs: u32,
-    /// Those that have found the trees equal, or made them so.
+    /// The number of pairs that have been verified as equal at least once.
     pub(crate) verified: u32,
-    /// Those since the time that was asked about.
+    /// The number of pairs verified since the requested time.
     pub(crate) done: u32,
-    /// When the least recent was; `None` while one never was.
+    /// The time of the least recent verification, or `None` if some pair has never been verified.
     pub(crate) oldest: Option<Instant>,
 }
 
 impl Schedule {
-    /// Goes on with these comparisons; new ones are due at once.
+    /// Replaces the set of comparisons. Existing ones keep their state, and new ones are due immediately.
     pub(crate) fn follow(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
         let new = Comparison { verified: None, taken: None, root: None, due: now, failures: 0, early: false };
         let before = std::mem::take(self);
@@ -119,27 +120,27 @@ impl Schedule {
         }
     }
 
-    /// The trees were equal, with this root if that is known. The next comparison comes after the interval and a bit
-    /// that spreads them.
+    /// Records that the trees were equal, with `root` if it is known. The next comparison is due after the regular
+    /// interval plus `spread`.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, spread: Duration) {
         let due = now + limits::SYNC_INTERVAL + spread;
         let verified = Comparison { verified: Some(now), taken: Some(now), root, due, failures: 0, early: true };
         self.change(peer, tree, |comparison| *comparison = verified);
     }
 
-    /// An exchange that began then has brought all that the peer held.
+    /// Records that an exchange that started at `began` received everything that the peer held.
     pub(crate) fn taken(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
         self.change(peer, tree, |comparison| comparison.taken = Some(began));
     }
 
-    /// Whether all is here that the other owners held then.
+    /// Returns whether this node has received everything that the other owners held at `since`.
     pub(crate) fn has_taken_all_since(&self, since: Instant) -> bool {
         let mut all = self.peers.values().flat_map(|with| with.comparisons.values());
         all.all(|comparison| comparison.taken.is_some_and(|taken| taken >= since))
     }
 
-    /// Passes over a comparison that is due when this side's tree is what it was when both were equal, and that is not
-    /// long ago: if the other side's is not, that one asks. Returns whether it does.
+    /// Skips a due comparison if the trees were recently equal and the local root has not changed. If the peer's tree
+    /// has changed, the peer initiates the comparison. Returns whether the comparison was skipped.
     pub(crate) fn pass_over(&mut self, peer: NodeId, tree: TreeId, root: u128, now: Instant) -> bool {
         let Some(comparison) = self.get(peer, tree) else { return false };
         let fresh = comparison.verified.is_some_and(|verified| now < verified + limits::SYNC_INTERVAL_UNCHANGED);
@@ -150,7 +151,7 @@ impl Schedule {
         passes
     }
 
-    /// They could not be compared, or are not equal yet; the more often in a row, the longer the pause.
+    /// Reschedules a failed or unequal comparison with exponential backoff.
     pub(crate) fn postpone(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
         self.change(peer, tree, |comparison| {
             comparison.due = now + PAUSE * (1 << comparison.failures.min(PAUSE_DOUBLED_MAX)) + spread;
@@ -159,7 +160,7 @@ impl Schedule {
         });
     }
 
-    /// One side is not ready to compare.
+    /// Retries a comparison shortly because one side is not ready. This does not count as a failure.
     pub(crate) fn later(&mut self, peer: NodeId, tree: TreeId, now: Instant, spread: Duration) {
         self.change(peer, tree, |comparison| {
             comparison.due = now + LATER + spread;
@@ -167,7 +168,7 @@ impl Schedule {
         });
     }
 
-    /// Makes comparisons due at once: of a partition or of all, with a peer or with all.
+    /// Makes comparisons due immediately. `peer` and `partition` are optional filters.
     pub(crate) fn hurry(&mut self, peer: Option<NodeId>, partition: Option<PartitionId>, now: Instant) {
         for (_, with) in self.peers.iter_mut().filter(|(of, _)| peer.is_none_or(|peer| peer == **of)) {
             let trees: Vec<TreeId> = with.of(partition).map(|(tree, _)| *tree).collect();
@@ -181,26 +182,26 @@ impl Schedule {
         }
     }
 
-    /// The peer with the comparison that is due longest, and the trees that are due with it or almost are, most overdue
-    /// first: one message carries many.
+    /// Returns the usable peer with the most overdue comparison, and one message of its trees that are due or nearly
+    /// due, most overdue first.
     pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
         let firsts = self.peers.iter().filter_map(|(peer, with)| Some((with.first_due()?, *peer)));
         let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;
         Some((peer, self.peers.get(&peer)?.soon(now)))
     }
 
-    /// How many comparisons have failed again and again, by peer: with the pauses between, for ten minutes or so.
+    /// Counts the stuck comparisons per peer. With the backoff, they have been failing for about ten minutes or more.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
         let count = |with: &WithPeer| with.comparisons.values().filter(|one| one.failures >= STUCK).count() as u64;
         self.peers.iter().map(|(peer, with)| (*peer, count(with))).filter(|(_, count)| *count > 0).collect()
     }
 
-    /// How far the comparisons with a peer have come.
+    /// Returns the progress of the comparisons with one peer.
     pub(crate) fn with_peer(&self, peer: NodeId) -> Progress {
         progress(self.peers.get(&peer).into_iter().flat_map(|with| with.comparisons.values()), None)
     }
 
-    /// How far those of each tree have come.
+    /// Returns the progress of the comparisons of each tree.
     pub(crate) fn by_tree(&self, partition: Option<PartitionId>, since: Instant) -> BTreeMap<TreeId, Progress> {
         let mut comparisons: BTreeMap<TreeId, Vec<&Comparison>> = BTreeMap::new();
         for (tree, comparison) in self.peers.values().flat_map(|with| with.of(partition)) {
@@ -261,7 +262,7 @@ mod tests {
         assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(0)]), "it was to wait");
     }
 
-    /// A look at all comparisons for each of these steps would be billions of looks.
+    /// Scanning all comparisons in each of these steps would take billions of operations.
     #[tokio::test(start_paused = true)]
     async fn the_most_partitions_are_hurried_one_by_one_and_each_comes_once() {
         let now = Instant::now();

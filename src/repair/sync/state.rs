@@ -1,4 +1,4 @@
-//! What anti-entropy keeps in mind between its rounds.
+//! The anti-entropy state that is kept in memory between rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,26 +14,26 @@ use crate::types::{NodeId, PartitionId};
 use crate::view::ClusterView;
 use crate::wire::sync::TreeId;
 
-/// Shared by its jobs, and by those who answer peers.
+/// The state that the anti-entropy jobs and request handlers share.
 #[derive(Debug)]
 pub(crate) struct SyncState {
     schedule: Mutex<Schedule>,
     owned: Mutex<Arc<[PartitionId]>>,
-    /// Partitions whose trees are kept: those that are owned, or all where owners have changed, since this node may
-    /// have to fetch or to hand over any.
+    /// The partitions whose trees are maintained. Initially these are the owned partitions. After any ownership change
+    /// they are all partitions, because this node may have to fetch or hand over any of them.
     known: Mutex<Arc<[PartitionId]>>,
     pub(super) busy: Busy,
-    /// Room for pages that are put together for peers.
+    /// Limits the number of pages that are assembled for peers concurrently.
     pub(super) answers: Semaphore,
     pub(super) traffic: Mutex<BTreeMap<NodeId, Traffic>>,
-    /// The last repair that an administrator asked for.
+    /// The repair that an administrator requested most recently.
     pub(super) repair: Mutex<Option<Asked>>,
-    /// Trees that could not be made equal with a peer, since records were not taken over.
+    /// The (peer, tree) pairs that remain different because records were rejected.
     pub(super) refused: Mutex<BTreeSet<(NodeId, TreeId)>>,
     rng: Mutex<StdRng>,
 }
 
-/// What went to and fro in exchanges that this node began.
+/// Traffic counters for the exchanges that this node initiated.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traffic {
     pub(crate) records_in: u64,
@@ -42,13 +42,13 @@ pub(crate) struct Traffic {
     pub(crate) bytes_out: u64,
 }
 
-/// A repair that an administrator asked for.
+/// A repair that an administrator requested.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asked {
-    /// Its beginning, in milliseconds since this process started.
+    /// The start time in milliseconds since this process started.
     pub(super) since_ms: u64,
     pub(super) partition: Option<PartitionId>,
-    /// Its beginning, in milliseconds since the Unix epoch.
+    /// The start time in Unix milliseconds.
     pub(super) wall_ms: u64,
 }
 
@@ -57,7 +57,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl SyncState {
-    /// Nothing to compare yet.
+    /// Creates a state with an empty schedule.
     pub(crate) fn new(rng: StdRng) -> Self {
         Self {
             schedule: Mutex::default(),
@@ -92,19 +92,19 @@ impl SyncState {
         draw(&mut lock(&self.rng))
     }
 
-    /// Forgets where records were not taken over, of a partition or of all.
+    /// Clears the recorded rejections of one partition, or of all partitions if `None`.
     pub(super) fn forget_refused(&self, partition: Option<PartitionId>) {
         let keep = |tree: &TreeId| partition.is_some_and(|partition| partition != tree.partition);
         lock(&self.refused).retain(|(_, tree)| keep(tree));
     }
 
-    /// With how many of its other owners a tree cannot be made equal.
+    /// Returns the number of peers with which the tree remains different because of rejected records.
     pub(super) fn refused(&self, tree: TreeId) -> u32 {
         let count = lock(&self.refused).iter().filter(|(_, of)| *of == tree).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Whether a tree was found equal with all its other owners since then.
+    /// Returns whether the tree has been verified with all of its other owners since `since`.
     pub(crate) fn agreed_since(&self, tree: TreeId, since: Instant) -> bool {
         let trees = self.schedule().by_tree(Some(tree.partition), since);
         trees.get(&tree).is_some_and(|progress| progress.done == progress.pairs)
@@ -115,8 +115,8 @@ impl SyncState {
         self.schedule().has_taken_all_since(since)
     }
 
-    /// Notes whether records were not taken over when a tree was brought together with a peer. Returns whether that is
-    /// worth a warning: it may go on for ever, once for each try.
+    /// Records whether an exchange had rejected records. Returns `true` only for a new rejection, so that one that
+    /// recurs on every retry produces a single warning.
     pub(super) fn note_refused(&self, peer: NodeId, tree: TreeId, refused: bool) -> bool {
         let mut noted = lock(&self.refused);
         if refused {
@@ -126,7 +126,7 @@ impl SyncState {
         false
     }
 
-    /// Compares what this node owns in this view, with those who own it, too.
+    /// Updates the schedule to compare each tree that this node owns in `view` with the tree's other owners.
     pub(super) fn follow(&self, own: NodeId, view: &ClusterView) {
         let mut pairs = BTreeSet::new();
         let mut owned = BTreeSet::new();
