@@ -1,6 +1,6 @@
-//! What a configuration asks of the host: files, certificates, ports, a writable data directory.
+//! Checks a configuration against the host: files, certificates, free ports and a writable data directory.
 //!
-//! Ports are tried and given back, so a port may still be taken between the check and the start.
+//! Ports are bound and then released, so another process may still take one between the check and startup.
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ use crate::certs::verify::Expected;
 use crate::config::node;
 use crate::config::settle::Settled;
 
-/// Checks a node's settings against the host, as far as they are known.
+/// Checks a node's settings against the host, skipping settings that have no value.
 pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {
     let expected = settled.parsed("node.name").map_or(Expected::AnyNode, Expected::Node);
     certificate(settled, &expected, now_ms);
@@ -44,7 +44,7 @@ pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {
     }
 
     if ports {
-        // All are held until the end, so that two settings with one address cannot both succeed.
+        // Hold every socket until the end, so that two settings with the same address cannot both succeed.
         let quic = udp(settled, "listen.quic");
         let gossip = udp(settled, "listen.gossip");
         let admin = tcp(settled, "listen.admin");
@@ -53,7 +53,7 @@ pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {
     }
 }
 
-/// Checks a client's settings against the host, as far as they are known.
+/// Checks a client's settings against the host, skipping settings that have no value.
 pub(crate) fn client(settled: &mut Settled, now_ms: u64) {
     certificate(settled, &Expected::ClientOrAdmin, now_ms);
 }
@@ -71,7 +71,7 @@ fn certificate(settled: &mut Settled, expected: &Expected, now_ms: u64) {
 
 fn udp(settled: &mut Settled, key: &str) -> Option<UdpSocket> {
     let address: SocketAddr = settled.parsed(key)?;
-    // Two settings with one address have been reported as that, which says more.
+    // A clash between two settings has already been reported, with a more useful message than a bind error.
     if settled.problems.iter().any(|problem| problem.key == key) {
         return None;
     }
@@ -89,7 +89,7 @@ fn bind_failed(settled: &mut Settled, key: &str, protocol: &str, address: Socket
             format!("{protocol} port {address} is in use"),
             "stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port",
         ),
-        // A network that comes up late, an address that moves between hosts.
+        // Transient: the network may come up late, or a floating address may move to this host.
         ErrorKind::AddrNotAvailable => {
             let what = format!("{} is not an address of this host", address.ip());
             return settled.report_transient(key, what, "use 0.0.0.0, [::], or an address it has");
@@ -102,8 +102,8 @@ fn bind_failed(settled: &mut Settled, key: &str, protocol: &str, address: Socket
     settled.report(key, what, fix);
 }
 
-/// Tries a file in the folder, or in the one in which it would be made. The folder itself is not made: the check may
-/// run as another user than the node.
+/// Creates and removes a probe file in `folder`, or in its nearest existing ancestor. The directory itself is not
+/// created, because the check may run as a different user than the node.
 fn writable(folder: &Path) -> std::io::Result<()> {
     let mut existing = folder;
     while !existing.exists() {

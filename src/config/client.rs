@@ -1,4 +1,4 @@
-//! A client's configuration, and the places where it is looked for.
+//! The client configuration and the search for its file.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -17,35 +17,35 @@ use crate::types::Consistency;
 use crate::types::Namespace;
 use crate::types::Zone;
 
-/// Everything a client is told.
+/// The complete configuration of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// The cluster to talk to.
+    /// The name of the cluster to connect to.
     pub cluster: ClusterName,
-    /// Nodes to ask first.
+    /// The nodes to contact first.
     pub nodes: Vec<HostPort>,
-    /// The client's certificate.
+    /// The client's TLS files.
     pub tls: TlsFiles,
-    /// The namespace of keys.
+    /// The namespace that requests use.
     pub namespace: Namespace,
-    /// Its nodes are asked before others.
+    /// The preferred zone, whose nodes are tried first.
     pub zone: Option<Zone>,
-    /// Deadline of one request.
+    /// The timeout of one request.
     pub timeout: Duration,
-    /// Replicas that answer a read; `None` means as the namespace says.
+    /// The read consistency level. `None` uses the namespace's default.
     pub r: Option<Consistency>,
-    /// Replicas that hold a write; `None` means as the namespace says.
+    /// The write consistency level. `None` uses the namespace's default.
     pub w: Option<Consistency>,
 }
 
-/// Where `dynamomini dev` leaves the client's configuration, relative to the working directory.
+/// The path at which `dynamomini dev` writes the client configuration, relative to the working directory.
 pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
 
-/// Finds the file: the one named by the flag, else by the environment, else the first that exists of the working
-/// directory's and the user's.
+/// Locates the client configuration file. The flag takes precedence, then the environment variable, then the file under
+/// the working directory if it exists, then the user's file if it exists.
 ///
 /// # Errors
-/// [`ConfigError::NotFound`] when there is none and settings alone do not suffice.
+/// [`ConfigError::NotFound`] if there is no file, the other settings are incomplete, and `nodes` is not set.
 pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, ConfigError> {
     if let Some(named) = flag {
         return Ok(Some(named.to_owned()));
@@ -59,7 +59,7 @@ pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, Con
         return Ok(Some(found.clone()));
     }
 
-    // Who names nodes by flags is told which flag is missing, and not to write a file.
+    // A user who has set `nodes` without a file should be told which setting is missing, not to write a file.
     let settled = Settled::new(&crate::config::settings::CLIENT, inputs);
     if settled.problems.is_empty() || settled.get("nodes").is_some() {
         return Ok(None);
@@ -75,7 +75,7 @@ fn user_file() -> Option<PathBuf> {
     Some(folder.join("dynamomini").join("client.toml"))
 }
 
-/// Makes the configuration; `None` when something essential is missing, which is then among the problems.
+/// Builds the configuration. Returns `None` if a required value is missing, which is already recorded as a problem.
 pub(crate) fn build(settled: &Settled) -> Option<ClientConfig> {
     let nodes = match settled.get("nodes").map(|found| &found.value) {
         Some(Value::List(texts)) => texts.iter().filter_map(|text| text.parse().ok()).collect(),

@@ -1,6 +1,6 @@
 //! A TOML document, flattened to dotted keys with their line numbers.
 //!
-//! Syntax, unknown keys and types are judged here; what the values mean together is not.
+//! This module checks syntax, unknown keys and individual values. Constraints between values are checked elsewhere.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -20,20 +20,20 @@ use crate::config::value::from_toml;
 use crate::limits;
 use crate::types::Namespace;
 
-/// What a file holds.
+/// The contents of a configuration file.
 #[derive(Debug, Default)]
 pub(crate) struct Document {
-    /// Full keys with their values and places.
+    /// The full dotted keys with their values and locations.
     pub(crate) values: Vec<(String, Value, Source)>,
-    /// Keys that were there but refused.
+    /// The keys that were present but whose values were rejected.
     pub(crate) refused: Vec<String>,
     /// Namespaces that have a table, even an empty one.
     pub(crate) namespaces: Vec<String>,
-    /// Where each `[[members]]` table begins.
+    /// The location of each `[[members]]` table.
     pub(crate) members: Vec<Source>,
-    /// All that is wrong.
+    /// All problems found in the file.
     pub(crate) problems: Vec<Problem>,
-    /// Whether the text could not be read or parsed, so that keys are missing for that reason alone.
+    /// Whether the file could not be read or parsed, in which case missing keys are not worth reporting.
     pub(crate) broken: bool,
 }
 
@@ -75,7 +75,7 @@ fn read_text(path: &Path) -> Result<String, Problem> {
     })
 }
 
-/// Flattens the text of a file.
+/// Parses and flattens the text of a file.
 pub(crate) fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document {
     let (table, errors) = DeTable::parse_recoverable(text);
     let mut walk = Walk { catalogue, path: path.to_owned(), text, document: Document::default() };
@@ -93,7 +93,7 @@ pub(crate) fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> D
     walk.document
 }
 
-/// Line and column, both from 1, of a byte of a text.
+/// Converts a byte offset in `text` to a line and column, both 1-based.
 fn position(text: &str, byte: usize) -> (usize, usize) {
     let before = text.get(..byte).unwrap_or(text);
     let start = before.rfind('\n').map_or(0, |at| at + 1);
@@ -113,7 +113,7 @@ impl Walk<'_> {
     }
 
     fn table(&mut self, prefix: &str, table: &DeTable<'_>) {
-        // In the order of the text, so that problems are read from top to bottom.
+        // Visit the entries in file order, so that problems are listed from top to bottom.
         let mut entries: Vec<_> = table.iter().collect();
         entries.sort_by_key(|(name, _)| name.span().start);
         for (name, value) in entries {
@@ -177,7 +177,7 @@ impl Walk<'_> {
         self.document.members.push(source);
     }
 
-    /// Paths in a file are relative to the file, so that a folder can be moved as a whole.
+    /// Resolves a path value relative to the file, so that the directory can be moved as a whole.
     fn anchored(&self, kind: &Kind, value: Value) -> Value {
         match (kind, value) {
             (Kind::Path, Value::Text(path)) => Value::Text(anchor(&self.path, &path)),
@@ -238,7 +238,7 @@ impl Walk<'_> {
     }
 }
 
-/// A path relative to the folder of a file.
+/// Resolves `path` relative to the directory that contains `file`.
 pub(crate) fn anchor(file: &Path, path: &str) -> String {
     let folder = file.parent().unwrap_or_else(|| Path::new(""));
     folder.join(path).to_string_lossy().into_owned()

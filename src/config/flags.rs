@@ -1,4 +1,4 @@
-//! Flags for every setting, made from the tables, to be flattened into the arguments of a verb.
+//! Command-line flags for every setting, generated from the settings tables and flattened into subcommand arguments.
 
 use std::path::PathBuf;
 
@@ -15,12 +15,12 @@ use crate::config::settings::Fallback;
 use crate::config::settings::NODE;
 use crate::config::settings::Setting;
 
-/// What the flags of a node's settings say.
+/// The parsed configuration flags of a node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeFlags {
     /// `--config FILE`.
     pub config: Option<PathBuf>,
-    /// Settings given as flags: key and text.
+    /// The settings given as flags, as pairs of key and unparsed value.
     pub flags: Vec<(String, String)>,
     /// `--set KEY=VALUE`.
     pub sets: Vec<String>,
@@ -28,12 +28,12 @@ pub struct NodeFlags {
     pub members: Vec<String>,
 }
 
-/// What the flags of a client's settings say.
+/// The parsed configuration flags of a client.
 #[derive(Debug, Clone, Default)]
 pub struct ClientFlags {
     /// `--config FILE`.
     pub config: Option<PathBuf>,
-    /// Settings given as flags: key and text.
+    /// The settings given as flags, as pairs of key and unparsed value.
     pub flags: Vec<(String, String)>,
 }
 

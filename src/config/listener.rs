@@ -1,4 +1,4 @@
-//! The listener for clients of Redis's protocol: whom it serves, and which namespaces they see.
+//! Configuration of the Redis protocol listener: its users and the namespaces that they see.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use crate::config::settle::Settled;
 use crate::config::value::Value;
 use crate::types::Namespace;
 
-/// How Redis clients are served.
+/// The configuration of the listener for Redis clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisListener {
-    /// TCP.
+    /// The TCP address to listen on.
     pub address: SocketAddr,
-    /// The namespaces of `SELECT 0`, `SELECT 1` and so on; at least one.
+    /// The namespaces selected by `SELECT 0`, `SELECT 1` and so on. Never empty.
     pub databases: Vec<Namespace>,
-    /// What keys begin with that are of other namespaces.
+    /// Key prefixes that route to a fixed namespace, regardless of the selected database.
     pub prefixes: Vec<(String, Namespace)>,
-    /// Who may come with a password.
+    /// The file of users who may authenticate with a password.
     pub users: Option<PathBuf>,
-    /// Whether connections are encrypted: always, where others than this host reach the address.
+    /// Whether connections use TLS. Always true unless the address is a loopback address.
     pub tls: bool,
 }
 
-/// The listener, if there is to be one. Namespaces that are not configured are reported.
+/// Builds the listener configuration if `listen.redis` is set. Reports references to unknown namespaces.
 pub(super) fn build(settled: &mut Settled) -> Option<RedisListener> {
     let address: SocketAddr = settled.parsed("listen.redis")?;
     let databases = databases(settled.text("redis.databases")?).ok()?;

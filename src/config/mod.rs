@@ -1,9 +1,9 @@
-//! Configuration: TOML, overridden by the environment, overridden by flags, and judged as a whole before anything
-//! starts.
+//! Configuration loading and validation. Flags override environment variables, which override the TOML file. The result
+//! is validated as a whole before anything starts.
 //!
-//! One table of settings ([`settings`]) is the home of every key. What comes out, [`NodeConfig`] and [`ClientConfig`],
-//! is plain and valid; all that is wrong is reported at once. Nothing below this room reads files, arguments or the
-//! environment for its settings, and nothing here starts anything.
+//! Every key is defined once, in [`settings`]. The outputs, [`NodeConfig`] and [`ClientConfig`], are plain, validated
+//! values, and all problems are reported together. Lower layers never read their settings from files, arguments or the
+//! environment, and this module starts nothing.
 
 pub mod settings;
 
@@ -46,18 +46,18 @@ use settle::ENV_CONFIG;
 use settle::Inputs;
 use settle::Settled;
 
-/// Which checks of the host are made beside those of the values themselves.
+/// The host checks to run in addition to validating the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostChecks {
-    /// Files, certificates, the data directory, and that the ports are free.
+    /// Check files, certificates, the data directory, and that the ports are free.
     All,
-    /// All but the ports: for the configuration of a node that runs.
+    /// Check everything except the ports, for a node that is already running.
     WithoutPorts,
-    /// None: only the values are judged.
+    /// Only validate the values.
     None,
 }
 
-/// A configuration that was judged: the values with their sources, and the result if nothing is wrong.
+/// The outcome of validation: the values with their sources, and the configuration if one could be built.
 #[derive(Debug)]
 pub struct Judged<T> {
     /// All values, problems and warnings.
@@ -66,10 +66,10 @@ pub struct Judged<T> {
 }
 
 impl<T> Judged<T> {
-    /// The configuration, fit to be used now.
+    /// Returns the configuration if it is usable right now.
     ///
     /// # Errors
-    /// [`ConfigError::Invalid`] with everything that is wrong.
+    /// [`ConfigError::Invalid`] with all problems, including transient ones.
     pub fn into_result(self) -> Result<T, ConfigError> {
         let title = self.settled.catalogue.title;
         match self.into_patient()? {
@@ -78,10 +78,10 @@ impl<T> Judged<T> {
         }
     }
 
-    /// The configuration, and what is wrong with the host now and may be right later: for whoever can wait.
+    /// Returns the configuration together with its transient problems, for callers that can wait for them to clear.
     ///
     /// # Errors
-    /// [`ConfigError::Invalid`] with everything that is wrong, if waiting would not mend all of it.
+    /// [`ConfigError::Invalid`] with all problems, if any of them is not transient.
     pub fn into_patient(self) -> Result<(T, Vec<Problem>), ConfigError> {
         let Settled { catalogue, problems, .. } = self.settled;
         match self.config {
@@ -91,7 +91,7 @@ impl<T> Judged<T> {
     }
 }
 
-/// Judges a node's configuration. `now_ms` is the wall clock, for the dates of certificates.
+/// Loads and validates a node's configuration. `now_ms` is the wall-clock time, used to check certificate validity.
 pub fn judge_node(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<NodeConfig> {
     let mut settled = Settled::new(&NODE, inputs);
     if settled.broken {
@@ -105,7 +105,7 @@ pub fn judge_node(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<No
     Judged { settled, config }
 }
 
-/// Judges a client's configuration. `now_ms` is the wall clock, for the dates of certificates.
+/// Loads and validates a client's configuration. `now_ms` is the wall-clock time, used to check certificate validity.
 pub fn judge_client(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<ClientConfig> {
     let mut settled = Settled::new(&CLIENT, inputs);
     if settled.broken {
@@ -120,8 +120,8 @@ pub fn judge_client(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<
 }
 
 impl NodeFlags {
-    /// The flags together with the environment of this process; the file is the flag's, the environment's, or
-    /// `./dynamomini.toml` if that exists.
+    /// Combines the flags with the process environment. The file is the one named by the flag, else by the environment,
+    /// else `./dynamomini.toml` if it exists.
     pub fn inputs(self) -> Inputs {
         let mut inputs = Inputs::from_process();
         let named = self.config.or_else(|| inputs.env.get(ENV_CONFIG).map(PathBuf::from));
@@ -134,10 +134,10 @@ impl NodeFlags {
 }
 
 impl ClientFlags {
-    /// The flags together with the environment of this process and the file that [`client::find`] names.
+    /// Combines the flags with the process environment and the file located by [`client::find`].
     ///
     /// # Errors
-    /// [`ConfigError::NotFound`] when there is no file and the flags and environment do not suffice.
+    /// [`ConfigError::NotFound`] if there is no file and the flags and environment are not sufficient.
     pub fn inputs(self) -> Result<Inputs, ConfigError> {
         let mut inputs = Inputs { flags: self.flags, ..Inputs::from_process() };
         inputs.file = client::find(self.config.as_deref(), &inputs)?;

@@ -1,6 +1,6 @@
-//! A node's configuration: plain values that are already valid, and how they are made from settled settings.
+//! The node configuration as plain, validated values, and the code that builds it from the merged settings.
 //!
-//! Serialisation is not known here; a test or `dev` may build a [`NodeConfig`] directly.
+//! These types are independent of serialization, so a test or `dev` can build a [`NodeConfig`] directly.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,149 +28,149 @@ use crate::types::Partitions;
 use crate::types::Zone;
 use crate::types::parse_span;
 
-/// Everything a node is told.
+/// The complete configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The cluster it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: ClusterName,
-    /// Parts of the hash space when the cluster is founded.
+    /// The number of partitions when the cluster is founded.
     pub partitions: Partitions,
     pub name: NodeName,
-    /// Its failure zone: replicas are spread over zones.
+    /// The node's failure zone. Replicas are distributed across zones.
     pub zone: Zone,
-    /// Its share of the data, relative to the weights of other nodes.
+    /// The node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
-    /// Where it keeps all its state.
+    /// The directory that holds the node's state.
     pub data_dir: PathBuf,
-    /// Where it listens.
+    /// The addresses to listen on.
     pub listen: Listen,
-    /// Where others reach it.
+    /// The addresses advertised to other nodes and clients.
     pub advertise: Advertise,
-    /// How it stores records.
+    /// The storage engine and its options.
     pub storage: StorageConfig,
-    /// Policies by namespace; `default` is always there.
+    /// The policy of each namespace. Always contains `default`.
     pub namespaces: BTreeMap<Namespace, NamespacePolicy>,
-    /// How it serves clients of Redis's protocol; `None` does not.
+    /// The Redis protocol listener, or `None` if it is disabled.
     pub redis: Option<RedisListener>,
-    /// Its certificate.
+    /// The node's TLS files.
     pub tls: TlsFiles,
-    /// How long it waits for things.
+    /// Timeouts and other durations.
     pub timeouts: Timeouts,
-    /// QUIC streams per connection that requests share.
+    /// The number of QUIC streams per connection that requests share.
     pub lanes: u32,
-    /// Hints that it keeps one by one for each other node.
+    /// The maximum number of individual hints stored for each other node.
     pub hints_max: u64,
-    /// Largest UDP payload that path discovery tries, in bytes.
+    /// The largest UDP payload that path MTU discovery tries, in bytes.
     pub mtu_max: u16,
-    /// Pace of gossip.
+    /// Gossip timing.
     pub gossip: GossipConfig,
-    /// What is logged.
+    /// Logging options.
     pub log: LogConfig,
-    /// Threads that serve the network; `None` means one per core.
+    /// The number of threads that serve the network. `None` means one per core.
     pub threads: Option<usize>,
-    /// Where to find the cluster: QUIC addresses of other nodes.
+    /// The QUIC addresses of other nodes, used to discover the cluster.
     pub seeds: Vec<HostPort>,
-    /// Whether a new node asks for its share of the data by itself.
+    /// Whether a new node requests its share of the data automatically, without operator approval.
     pub joins_by_itself: bool,
-    /// The founding members of the cluster, this node among them, ordered by name. Empty for a node that learns them
-    /// from its seeds, and for one that is alone and whose port the system chooses.
+    /// The founding members of the cluster, including this node, sorted by name. Empty if the node learns the members
+    /// from its seeds, or if it is a single node whose port is assigned by the operating system.
     pub members: Vec<MemberConfig>,
 }
 
 /// Addresses to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
-    /// UDP, for QUIC.
+    /// The UDP address for QUIC.
     pub quic: SocketAddr,
-    /// UDP, for gossip.
+    /// The UDP address for gossip.
     pub gossip: SocketAddr,
-    /// TCP, for administration.
+    /// The TCP address of the admin HTTP listener.
     pub admin: SocketAddr,
 }
 
-/// Addresses that others use. `None` where the listen address has port 0, so that only the running node knows.
+/// The advertised addresses. An address is `None` if its listen port is 0, so that it is only known after binding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advertise {
-    /// For QUIC.
+    /// The QUIC address.
     pub quic: Option<HostPort>,
-    /// For gossip.
+    /// The gossip address.
     pub gossip: Option<HostPort>,
 }
 
-/// Storage of records.
+/// The storage configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
-    /// Where records are kept.
+    /// The storage engine.
     pub engine: EngineConfig,
-    /// When the embedded engine syncs to disk.
+    /// The sync policy of the embedded engine.
     pub durability: Durability,
-    /// Memory of the embedded engine's cache, in bytes.
+    /// The size of the embedded engine's cache, in bytes.
     pub cache_bytes: usize,
 }
 
-/// Where records are kept.
+/// The choice of storage engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineConfig {
-    /// In files below the data directory.
+    /// Files in the data directory.
     Embedded,
-    /// In a Redis of this node's own.
+    /// A Redis server dedicated to this node.
     Redis(Box<RedisConfig>),
-    /// In memory, for tests.
+    /// Memory only, for tests.
     Memory,
 }
 
-/// When the embedded engine syncs to disk.
+/// The embedded engine's policy for syncing to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// When the system likes.
+    /// Leave flushing to the operating system.
     Off,
-    /// This often.
+    /// Sync at this interval.
     Interval(Duration),
-    /// Before each batch is acknowledged.
+    /// Sync before each batch is acknowledged.
     EveryBatch,
 }
 
-/// How long a node waits for things.
+/// A node's timeouts and related durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For a request that carries no deadline.
+    /// The timeout of a request that carries no deadline.
     pub request: Duration,
-    /// For one replica.
+    /// The timeout of a request to one replica.
     pub replica: Duration,
-    /// Before a read is sent to one replica more.
+    /// The longest delay before a read is hedged to one more replica.
     pub hedge: Duration,
-    /// Silence after which a connection counts as lost.
+    /// The period of silence after which a connection is considered lost.
     pub idle: Duration,
-    /// Between signs of life on a quiet connection.
+    /// The keepalive interval on a quiet connection.
     pub keepalive: Duration,
-    /// Age at which deleted and expired records may be dropped; `None` keeps them.
+    /// The age at which tombstones and expired records may be dropped. `None` keeps them forever.
     pub reap_after: Option<Duration>,
-    /// The 99th percentile of requests that work in the background yields to.
+    /// The p99 request latency above which background work slows down.
     pub background: Duration,
-    /// For work under way at shutdown.
+    /// The time allowed for in-flight work to finish at shutdown.
     pub shutdown: Duration,
 }
 
-/// Pace of gossip: a preset, and what differs from it.
+/// Gossip timing: a preset and optional overrides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GossipConfig {
     /// `local`, `lan` or `wan`.
     pub preset: Preset,
-    /// Between probes.
+    /// The interval between probes.
     pub interval: Option<Duration>,
-    /// For the answer to a direct probe.
+    /// The timeout of a direct probe.
     pub probe_timeout: Option<Duration>,
-    /// Members asked to probe a silent one.
+    /// The number of members asked to probe an unresponsive member.
     pub indirect_probes: Option<u32>,
-    /// What a suspect has to answer when several suspect it.
+    /// The suspicion timeout when several members suspect the same node.
     pub suspicion_min: Option<Duration>,
-    /// What it has when one does.
+    /// The suspicion timeout when only one member suspects a node.
     pub suspicion_max: Option<Duration>,
-    /// Between exchanges of full state.
+    /// The minimum interval between full state exchanges.
     pub push_pull: Option<Duration>,
 }
 
-/// How far the members are from each other.
+/// A gossip timing preset, chosen by the network distance between members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preset {
     /// On one machine.
@@ -196,18 +196,18 @@ pub struct LogConfig {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberConfig {
     pub name: NodeName,
-    /// Where it is reached by QUIC.
+    /// The member's QUIC address.
     pub quic: HostPort,
-    /// Where it is reached by gossip.
+    /// The member's gossip address.
     pub gossip: Option<HostPort>,
-    /// Its failure zone: replicas are spread over zones.
+    /// The member's failure zone. Replicas are distributed across zones.
     pub zone: Zone,
-    /// Its share of the data, relative to the weights of other nodes.
+    /// The member's share of the data, relative to the weights of other nodes.
     pub weight: u32,
 }
 
-/// Makes the configuration; `None` when something essential is missing, which is then among the problems. The caller
-/// uses the result only if there are no problems.
+/// Builds the configuration. Returns `None` if a required value is missing, which is recorded as a problem. The caller
+/// must also check `settled.problems` before using the result.
 pub(crate) fn build(settled: &mut Settled) -> Option<NodeConfig> {
     let members = members(settled);
     let own = settled.parsed::<NodeName>("node.name");
@@ -274,7 +274,7 @@ pub(crate) fn build(settled: &mut Settled) -> Option<NodeConfig> {
     })
 }
 
-/// Fewer partitions than suit the members cost movement at each join, until they are cut.
+/// Warns if there are too few partitions for the members. Every join then moves extra data, until partitions are split.
 fn warn_of_few_partitions(settled: &mut Settled, members: usize) {
     const KEY: &str = "cluster.partitions";
     let Some(partitions) = settled.parsed(KEY).and_then(|count| Partitions::new(count).ok()) else { return };
@@ -292,11 +292,11 @@ fn warn_of_few_partitions(settled: &mut Settled, members: usize) {
     }
 }
 
-/// A cluster of one, or of fewer nodes than there are to be copies, is seldom meant.
+/// Warns about a single-node cluster or one with fewer nodes than replicas, since neither is usually intended.
 fn warn_of_few_members(settled: &mut Settled, members: usize) {
     let copies = settled.number("namespaces.default.n");
     let learns = settled.get("cluster.seeds").is_some();
-    // Who sets one copy means one node.
+    // A replication factor of 1 indicates that a single node is intended.
     if members == 0 && !learns && copies > 1 {
         let what = "neither [[members]] nor cluster.seeds is given: this node is a cluster of its own";
         let fix = "list the members, or name a node of the cluster that it is to join; one that is to stay alone needs \
@@ -310,7 +310,7 @@ fn warn_of_few_members(settled: &mut Settled, members: usize) {
     }
 }
 
-/// Bounds in the table of settings keep these numbers far below the end of `u32`.
+/// Converts to `u32`. The bounds in the settings table keep these numbers far below `u32::MAX`.
 fn narrow(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -319,7 +319,7 @@ fn millis(settled: &Settled, key: &str) -> Duration {
     Duration::from_millis(settled.number(key))
 }
 
-/// The members with their numbers, ordered by name; duplicates are reported and left out.
+/// Returns the members with their indexes in the configuration, sorted by name. Duplicates are reported and skipped.
 fn members(settled: &mut Settled) -> Vec<(usize, MemberConfig)> {
     let mut found: Vec<(usize, MemberConfig)> = Vec::new();
     if settled.members.len() > limits::MEMBERS_MAX {
@@ -356,8 +356,8 @@ fn members(settled: &mut Settled) -> Vec<(usize, MemberConfig)> {
     found
 }
 
-/// Finds this node among the members, takes from there what it was not told otherwise, and reports what disagrees:
-/// all nodes must see the same zone, weight and address of it, or they would compute different rings.
+/// Fills unset settings from this node's entry in the member list, and reports settings that contradict the entry. All
+/// nodes must agree on a node's zone, weight and address, or they would compute different rings.
 fn adopt_from_members(settled: &mut Settled, own: &NodeName, members: &[(usize, MemberConfig)]) {
     if members.is_empty() {
         return;
@@ -390,8 +390,8 @@ fn adopt_from_members(settled: &mut Settled, own: &NodeName, members: &[(usize, 
     warn_of_another_port(settled, *index);
 }
 
-/// Nobody finds a node that listens at another port than its entry among the members says. Who means it, as behind a
-/// NAT, sets `advertise.quic`, too.
+/// Warns if the node listens on a different port than its member entry gives, which would make it unreachable. Setting
+/// `advertise.quic` explicitly, as behind a NAT, suppresses the warning.
 fn warn_of_another_port(settled: &mut Settled, index: usize) {
     let key = format!("members[{index}].quic");
     let told = settled.parsed::<HostPort>(&key).map(|told| told.port());
@@ -445,7 +445,7 @@ fn advertise(settled: &mut Settled) -> Advertise {
                 return None;
             }
 
-            // The host that is good for one protocol is good for the other.
+            // Gossip listens on a wildcard address, so reuse the host that is advertised for QUIC.
             let quic = settled.parsed::<HostPort>("advertise.quic")?;
             let value = quic.with_port(listen.port());
             let sourced =
@@ -525,7 +525,7 @@ fn consistency(settled: &Settled, key: &str) -> Option<crate::types::Consistency
     settled.parsed(key)
 }
 
-/// The TLS files; what is missing is reported already.
+/// Returns the TLS file paths. A missing setting has already been reported.
 pub(crate) fn tls(settled: &Settled) -> Option<TlsFiles> {
     Some(TlsFiles { ca: settled.path("tls.ca")?, cert: settled.path("tls.cert")?, key: settled.path("tls.key")? })
 }
@@ -555,10 +555,10 @@ fn timeouts(settled: &mut Settled) -> Timeouts {
     timeouts
 }
 
-/// Reports a span that is longer than another one divided by `divisor`.
+/// Reports a problem if the duration `shorter` exceeds `longer` divided by `divisor`.
 fn at_most(settled: &mut Settled, shorter: &str, longer: &str, divisor: u64) {
     let (given, bound) = (settled.number(shorter), settled.number(longer) / divisor);
-    // The blame is on the one that somebody set.
+    // Attribute the problem to a setting that the user actually set.
     let key = if settled.source(shorter) == Source::Default { longer } else { shorter };
     if given > bound {
         let half = if divisor == 2 { "half of " } else { "" };

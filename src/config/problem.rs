@@ -1,22 +1,22 @@
-//! What is wrong with a configuration: all of it at once, each with where it was set and what to do.
+//! Configuration problems. All are reported together, each with its location and a suggested fix.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::config::value::Refusal;
 
-/// Where a value came from.
+/// The origin of a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
-    /// A line of a file, counted from 1.
+    /// A file and a 1-based line number.
     File(PathBuf, usize),
     /// An environment variable.
     Env(String),
-    /// A flag, with its dashes.
+    /// A flag, including its leading dashes.
     Flag(String),
-    /// Follows from another value, named here.
+    /// Derived from the setting with this key.
     Derived(String),
-    /// Nobody set it.
+    /// The built-in default.
     Default,
 }
 
@@ -32,23 +32,23 @@ impl fmt::Display for Source {
     }
 }
 
-/// One thing that is wrong.
+/// A single configuration problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Where it was set: `file:line`, `file:line:column`, an environment variable or a flag. Empty if nowhere.
+    /// The location: `file:line`, `file:line:column`, an environment variable or a flag. Empty if there is none.
     pub place: String,
-    /// The key; empty if it is not about one.
+    /// The setting's key. Empty if the problem does not concern one setting.
     pub key: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// What to do about it; empty where `what` says it already.
+    /// The suggested fix. Empty if `what` already includes it.
     pub fix: String,
-    /// Whether it is the host's, and may be right later without anybody touching the configuration.
+    /// Whether the problem lies with the host and may clear without a configuration change.
     pub transient: bool,
 }
 
 impl Problem {
-    /// A problem of a key.
+    /// Creates a problem that concerns one key.
     pub fn new(source: &Source, key: &str, what: impl Into<String>, fix: impl Into<String>) -> Self {
         let place = match source {
             Source::Default | Source::Derived(_) => String::new(),
@@ -57,7 +57,7 @@ impl Problem {
         Self { place, key: key.to_owned(), what: what.into(), fix: fix.into(), transient: false }
     }
 
-    /// A problem of a place as a whole, such as a file.
+    /// Creates a problem that concerns a whole location, such as a file.
     pub fn at(place: impl Into<String>, what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { place: place.into(), key: String::new(), what: what.into(), fix: fix.into(), transient: false }
     }
@@ -77,23 +77,23 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why there is no configuration.
+/// An error from loading a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// There is one, and it has to be corrected: nothing was started.
+    /// The configuration is invalid. Nothing was started.
     #[error("{}", list(title, problems))]
     Invalid {
-        /// What kind of configuration it is, such as `node`.
+        /// The kind of configuration, such as `node`.
         title: &'static str,
-        /// Everything that is wrong with it.
+        /// All problems found.
         problems: Vec<Problem>,
     },
-    /// None was found where one is looked for.
+    /// No client configuration file exists in the default locations.
     #[error(
         "no client configuration found: looked for {looked}; start a cluster with `dynamomini dev`, or name one with --config FILE or DYNAMOMINI_CLIENT_CONFIG"
     )]
     NotFound {
-        /// The places that were looked at.
+        /// The paths that were searched.
         looked: String,
     },
 }

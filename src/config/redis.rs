@@ -1,6 +1,6 @@
-//! Where a node's own Redis is and how to talk to it: its URL taken apart, its credentials and certificates.
+//! Configuration of the Redis storage engine: the parsed URL, credentials and certificates.
 //!
-//! Nothing here connects.
+//! This module opens no connections.
 
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
@@ -12,22 +12,22 @@ use crate::config::settle::Settled;
 use crate::config::value::HostPort;
 use crate::types::Invalid;
 
-/// A text that is never shown.
+/// A string that is masked in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Keeps a text from being shown.
+    /// Wraps a string as a secret.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text of a file, without the end of its line.
+    /// Creates a secret from the contents of a file, stripping trailing line breaks.
     pub fn of_file(text: &str) -> Self {
         Self::new(text.trim_end_matches(['\r', '\n']))
     }
 
-    /// The text itself.
+    /// Returns the secret in plain text.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -39,32 +39,32 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// How a node talks to its Redis.
+/// The settings for a node's connection to its Redis server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisConfig {
-    /// Where it is.
+    /// The server's address.
     pub endpoint: RedisEndpoint,
-    /// The user; `None` means Redis's default user.
+    /// The user name. `None` means Redis's default user.
     pub username: Option<String>,
-    /// The password, from the URL, a key of its own or a file; `None` when none is given.
+    /// The password, if any, taken from the URL, the `password` setting or the password file.
     pub password: Option<Secret>,
-    /// The file that the password is from, if it is from one.
+    /// The file from which the password was read, if any.
     pub password_file: Option<PathBuf>,
-    /// The database number; 0 when none is given.
+    /// The database number. Defaults to 0.
     pub database: u32,
-    /// The authority that signs Redis's certificate; `None` means the public ones.
+    /// The CA certificate used to verify the server. `None` means the public CAs.
     pub ca: Option<PathBuf>,
-    /// The certificate and key shown to Redis.
+    /// The client certificate and key presented to the server.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// Longest wait for a connection.
+    /// The connection timeout.
     pub connect_timeout: Duration,
-    /// Longest wait for an answer.
+    /// The response timeout.
     pub response_timeout: Duration,
-    /// What all keys begin with.
+    /// The prefix of every key stored in Redis.
     pub prefix: String,
 }
 
-/// Where a Redis is.
+/// The address of a Redis server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RedisEndpoint {
     /// Plain TCP.
@@ -75,7 +75,7 @@ pub enum RedisEndpoint {
     Unix(PathBuf),
 }
 
-/// As a URL, without credentials.
+/// Formats the endpoint as a URL without credentials.
 impl fmt::Display for RedisEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -93,16 +93,16 @@ impl fmt::Display for RedisEndpoint {
     }
 }
 
-/// A URL taken apart.
+/// A parsed Redis URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisUrl {
-    /// Where it is.
+    /// The server's address.
     pub endpoint: RedisEndpoint,
-    /// The user, if it names one.
+    /// The user name, if present.
     pub username: Option<String>,
-    /// The password, if it has one.
+    /// The password, if present.
     pub password: Option<Secret>,
-    /// The database, if it names one.
+    /// The database number, if present.
     pub database: Option<u32>,
 }
 
@@ -110,7 +110,7 @@ impl std::str::FromStr for RedisUrl {
     type Err = Invalid;
 
     fn from_str(url: &str) -> Result<Self, Invalid> {
-        // The message must not repeat a password.
+        // The error message must not reveal the password.
         let refused = || {
             let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], the same with rediss://, or unix:///PATH";
             Invalid::new("Redis address", mask_url(url), allowed)
@@ -154,7 +154,7 @@ impl std::str::FromStr for RedisUrl {
     }
 }
 
-/// The URL without what lies between `//` and `@`, save the user's name.
+/// Returns the URL with its password masked. The user name is kept.
 pub fn mask_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return "***".to_owned() };
     match rest.rsplit_once('@') {
@@ -183,7 +183,7 @@ fn percent_decode(text: &str) -> Option<String> {
 
 const KEY: &str = "storage.redis.";
 
-/// Makes the Redis configuration if Redis is the engine, reporting what does not fit.
+/// Builds the Redis configuration if Redis is the storage engine, and reports invalid or conflicting settings.
 pub(crate) fn build(settled: &mut Settled) -> Option<RedisConfig> {
     if settled.text("storage.engine") != Some("redis") {
         return None;

@@ -1,7 +1,8 @@
-//! The tables of settings: the one home of every key, its type, default, help, and of the names derived from it.
+//! The settings tables: the single definition of each key, with its type, default, help text and derived names.
 //!
-//! Parsing, unknown-key errors, environment names, flags, provenance and the manual's table all come from here. The
-//! tables say what one value may be; how values must fit each other is checked where the configuration is built.
+//! Parsing, unknown-key errors, environment variable names, flags, provenance and the table in the manual are all
+//! driven by these tables. The tables constrain individual values. Constraints between values are checked when the
+//! configuration is built.
 
 use std::str::FromStr;
 
@@ -12,39 +13,39 @@ use crate::types::Namespace;
 use crate::types::NodeName;
 use crate::types::Zone;
 
-/// What a setting's value may be.
+/// The type of a setting and its allowed values.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
-    /// Text that passes a check; the second field names its shape in documentation.
+    /// A string accepted by a validator. The second field describes the format in documentation.
     Text(fn(&str) -> Result<(), String>, &'static str),
-    /// A whole number that passes a check; the second field names its shape in documentation.
+    /// An integer accepted by a validator. The second field describes the format in documentation.
     Number(fn(&str) -> Result<(), String>, &'static str),
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// A whole number within bounds, both included.
+    /// An integer within inclusive bounds.
     Integer(u64, u64),
-    /// Milliseconds within bounds, both included: a number, or text such as `"5s"`.
+    /// Milliseconds within inclusive bounds, given as a number or as a duration such as `"5s"`.
     Millis(u64, u64),
     /// `true` or `false`.
     Bool,
-    /// A span of time such as `"30s"` or `"7d"`, or `"never"`.
+    /// A duration such as `"30s"` or `"7d"`, or `"never"`.
     Span,
-    /// A path; in a file, relative to that file.
+    /// A path. In a configuration file, it is relative to that file.
     Path,
-    /// Text that is never shown.
+    /// A string that is masked in output.
     Secret,
     /// `one`, `quorum`, `all`, or a number of replicas.
     Consistency,
-    /// The address and port to listen on; port 0 lets the system choose.
+    /// An IP address and port to listen on. Port 0 lets the operating system choose.
     Listen,
     /// A host name or address, and a port.
     HostPort,
-    /// One or more of them.
+    /// One or more `host:port` addresses.
     HostPorts,
 }
 
 impl Kind {
-    /// The shape of a value, for documentation.
+    /// Describes the allowed values, for documentation.
     pub fn shape(&self) -> String {
         match self {
             Self::Text(_, shape) | Self::Number(_, shape) => (*shape).to_owned(),
@@ -62,7 +63,7 @@ impl Kind {
         }
     }
 
-    /// What a flag's value is called in `--help`.
+    /// Returns the placeholder for the flag's value in `--help`.
     pub fn placeholder(&self) -> &'static str {
         match self {
             Self::Text(..) => "NAME",
@@ -80,29 +81,29 @@ impl Kind {
     }
 }
 
-/// What holds when nobody sets a setting.
+/// The behavior when a setting is not given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fallback {
-    /// This value, as text.
+    /// Use this default, given as unparsed text.
     Value(&'static str),
-    /// Nothing, or what the help says.
+    /// The setting has no value, or a computed default that its help text describes.
     Absent,
-    /// The configuration is refused.
+    /// The configuration is rejected.
     Required,
 }
 
-/// One key.
+/// The definition of one setting.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// Its dotted name.
+    /// The dotted key.
     pub key: &'static str,
-    /// What its value may be.
+    /// The type and allowed values.
     pub kind: Kind,
-    /// What holds when nobody sets it.
+    /// The behavior when the setting is not given.
     pub fallback: Fallback,
-    /// One sentence or two for people.
+    /// The help text, one or two sentences long.
     pub help: &'static str,
-    /// The flag, where it is not just the key with dashes.
+    /// The flag name, if it is not derived from the key.
     flag: Option<&'static str>,
 }
 
@@ -116,27 +117,27 @@ impl Setting {
         self
     }
 
-    /// The name of its flag, without the dashes in front.
+    /// Returns the flag name without leading dashes.
     pub fn flag(&self) -> String {
         self.flag.map_or_else(|| self.key.replace(['.', '_'], "-"), str::to_owned)
     }
 }
 
-/// A program's whole set of settings.
+/// The complete set of settings for a node or a client.
 #[derive(Debug)]
 pub struct Catalogue {
-    /// What the configuration is called in messages.
+    /// The name of the configuration in messages.
     pub title: &'static str,
-    /// The settings that are single values, in the order of documentation.
+    /// The settings outside `[[members]]`, in documentation order.
     pub settings: &'static [Setting],
-    /// The settings of one `[[members]]` table; empty where there are none.
+    /// The settings of one `[[members]]` table. Empty if the configuration has no members.
     pub members: &'static [Setting],
-    /// What the environment names begin with.
+    /// The prefix of the environment variable names.
     pub env_prefix: &'static str,
 }
 
 impl Catalogue {
-    /// The setting of a full key such as `storage.engine`, `namespaces.orders.n` or `members[0].quic`.
+    /// Looks up the setting for a full key such as `storage.engine`, `namespaces.orders.n` or `members[0].quic`.
     pub fn find(&self, key: &str) -> Option<&'static Setting> {
         if let Some(found) = self.settings.iter().find(|setting| setting.key == key) {
             return Some(found);
@@ -148,16 +149,16 @@ impl Catalogue {
         self.settings.iter().find(|setting| setting.key.strip_prefix(NAMESPACE_DEFAULT) == Some(field))
     }
 
-    /// The name of a key in the environment.
+    /// Returns the name of the environment variable for a key.
     pub fn env_name(&self, key: &str) -> String {
         format!("{}{}", self.env_prefix, key.to_uppercase().replace(['.', '-'], "_"))
     }
 }
 
-/// What the keys of the default namespace begin with.
+/// The key prefix of the default namespace's settings.
 pub const NAMESPACE_DEFAULT: &str = "namespaces.default.";
 
-/// What every name of ours in the environment begins with.
+/// The prefix of all DynamoMini environment variables.
 pub const ENV_PREFIX: &str = "DYNAMOMINI_";
 
 fn told<T, E: ToString>(read: Result<T, E>) -> Result<(), String> {
@@ -173,18 +174,18 @@ fn partitions(text: &str) -> Result<(), String> {
     told(crate::types::Partitions::new(count))
 }
 
-/// Reads names of namespaces, separated by commas.
+/// Parses a comma-separated list of namespace names.
 ///
 /// # Errors
-/// When one is not allowed.
+/// Fails if a name is invalid.
 pub(super) fn databases(text: &str) -> Result<Vec<Namespace>, Invalid> {
     text.split(',').map(|name| Namespace::new(name.trim())).collect()
 }
 
-/// Reads prefixes of keys with their namespaces, as `cart:=carts`, separated by commas.
+/// Parses a comma-separated list of mappings from key prefix to namespace, such as `cart:=carts`.
 ///
 /// # Errors
-/// When one is not of that form.
+/// Fails if a mapping is malformed or its namespace name is invalid.
 pub(super) fn prefixes(text: &str) -> Result<Vec<(String, Namespace)>, Invalid> {
     let pair = |pair: &str| {
         let form = || Invalid::new("prefix", pair, "PREFIX=NAMESPACE, separated by commas, such as cart:=carts");
@@ -199,10 +200,10 @@ fn any_text(_: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Refuses log filters that are malformed, or would be taken for something else than they were meant.
+/// Validates a log filter. A bare word must be a level, because a misspelled level would be parsed as a target.
 ///
 /// # Errors
-/// What is wrong, and what is allowed.
+/// Returns a message that lists the accepted formats.
 pub fn log_level(text: &str) -> Result<(), String> {
     let allowed = "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug";
     let levels = ["off", "error", "warn", "info", "debug", "trace"];
@@ -322,7 +323,7 @@ pub static NODE: Catalogue =
 pub static CLIENT: Catalogue =
     Catalogue { title: "client", settings: CLIENT_SETTINGS, members: &[], env_prefix: "DYNAMOMINI_CLIENT_" };
 
-/// The known word that is nearest to a mistaken one, if any is near enough to be what was meant.
+/// Returns the known word closest to a misspelled one, if it is close enough to be a plausible suggestion.
 pub fn closest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distance = |word: &str| strsim::damerau_levenshtein(given, word);
     let nearest = known.into_iter().map(|word| (distance(word), word)).min()?;

@@ -1,6 +1,7 @@
-//! Layers: defaults, then the file, then the environment, then flags; each value remembers where it came from.
+//! Merges the configuration layers and records the source of each value. In increasing order of precedence, the layers
+//! are defaults, the file, the environment and flags.
 //!
-//! The environment and the flags come in as arguments, so that nothing here depends on the process.
+//! The environment and flags are passed in as arguments, so merging does not depend on process state.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -26,23 +27,23 @@ use crate::config::value::Value;
 use crate::config::value::from_text;
 use crate::types::Namespace;
 
-/// Where settings are given.
+/// The raw inputs from which settings are read.
 #[derive(Debug, Clone, Default)]
 pub struct Inputs {
-    /// The file, if there is one.
+    /// The configuration file, if any.
     pub file: Option<PathBuf>,
-    /// The environment: names that begin with `DYNAMOMINI_`.
+    /// The environment variables whose names start with `DYNAMOMINI_`.
     pub env: BTreeMap<String, String>,
-    /// Flags of settings: key and text.
+    /// The settings given as flags, as pairs of key and unparsed value.
     pub flags: Vec<(String, String)>,
     /// `--set KEY=VALUE`.
     pub sets: Vec<String>,
-    /// `--member name=...,quic=...`: replaces the members of the file.
+    /// `--member name=...,quic=...`. Replaces the members listed in the file.
     pub members: Vec<String>,
 }
 
 impl Inputs {
-    /// What the environment of this process says, and nothing else.
+    /// Returns inputs that contain only the environment of this process.
     pub fn from_process() -> Self {
         let env = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok().filter(|name| name.starts_with(ENV_PREFIX))?;
@@ -52,39 +53,39 @@ impl Inputs {
     }
 }
 
-/// A value and where it came from.
+/// A value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sourced {
     pub value: Value,
-    /// Where it came from.
+    /// The origin of the value.
     pub source: Source,
 }
 
-/// All values of a configuration, each of an allowed type; whether they fit each other is not known yet.
+/// The merged settings. Each value is valid on its own, but constraints between values are not checked on creation.
 #[derive(Debug)]
 pub struct Settled {
-    /// Whose settings these are.
+    /// The definitions of these settings.
     pub catalogue: &'static Catalogue,
-    /// The file they came from.
+    /// The configuration file, if any.
     pub file: Option<PathBuf>,
     /// Values by full key.
     pub values: BTreeMap<String, Sourced>,
     /// The namespaces that have a table.
     pub namespaces: BTreeSet<String>,
-    /// Where each member was named.
+    /// The source of each member entry.
     pub members: Vec<Source>,
-    /// What is wrong so far.
+    /// The problems found so far.
     pub problems: Vec<Problem>,
-    /// What looks like a mistake but may be meant.
+    /// Likely mistakes that may nevertheless be intentional.
     pub warnings: Vec<Problem>,
-    /// Keys that were given but refused, which therefore do not count as missing.
+    /// The keys whose values were rejected. They are not also reported as missing.
     pub refused: BTreeSet<String>,
-    /// Whether the file could not be parsed, so that nothing can be said about what is missing.
+    /// Whether the file could not be read or parsed, in which case missing keys are not reported.
     pub broken: bool,
 }
 
 impl Settled {
-    /// Puts the layers on top of each other.
+    /// Merges all layers.
     pub fn new(catalogue: &'static Catalogue, inputs: &Inputs) -> Self {
         let read = inputs.file.as_deref().map(|path| document::read(catalogue, path));
         let mut settled = Self::from_document(catalogue, inputs.file.clone(), read.unwrap_or_default());
@@ -163,7 +164,8 @@ impl Settled {
         self.warn_of_typos(env, &keys);
     }
 
-    /// An unknown variable is only a warning: schedulers such as Kubernetes add names of this form by themselves.
+    /// Warns about unknown variables that resemble known ones. This is not an error, because orchestrators such as
+    /// Kubernetes inject variables with the same prefix.
     fn warn_of_typos(&mut self, env: &BTreeMap<String, String>, keys: &[String]) {
         let mut known: BTreeSet<String> = [ENV_CONFIG, ENV_CLIENT_CONFIG, ENV_MEMBERS].map(str::to_owned).into();
         known.extend(keys.iter().map(|key| self.catalogue.env_name(key)));
@@ -250,7 +252,7 @@ impl Settled {
         match setting.fallback {
             Fallback::Value(text) => match default_value(setting, text, self.file.as_deref()) {
                 Ok(value) => drop(self.values.insert(key, Sourced { value, source: Source::Default })),
-                // A test holds every default to be allowed; should one not be, it is reported like any other value.
+                // A test checks that every default is valid. An invalid one is reported like any other value.
                 Err(refusal) => self.problems.push(Problem::refused(&Source::Default, &key, refusal)),
             },
             Fallback::Required if !self.broken && !self.refused.contains(&key) => {
@@ -276,17 +278,17 @@ impl Settled {
         (Source::Default, place)
     }
 
-    /// The value of a key, if it has one.
+    /// Returns the value of a key, if it has one.
     pub fn get(&self, key: &str) -> Option<&Sourced> {
         self.values.get(key)
     }
 
-    /// Where a key was set.
+    /// Returns the source of a key's value.
     pub fn source(&self, key: &str) -> Source {
         self.values.get(key).map_or(Source::Default, |found| found.source.clone())
     }
 
-    /// Reports a problem of a key, unless its own value was refused already.
+    /// Records a problem with a key, unless the key's value has already been rejected.
     pub fn report(&mut self, key: &str, what: impl Into<String>, fix: impl Into<String>) {
         if !self.refused.contains(key) {
             let source = self.source(key);
@@ -294,13 +296,13 @@ impl Settled {
         }
     }
 
-    /// Reports what is wrong with a key now and may be right later.
+    /// Records a problem with a key that may clear without a configuration change.
     pub fn report_transient(&mut self, key: &str, what: impl Into<String>, fix: impl Into<String>) {
         let problem = Problem::new(&self.source(key), key, what, fix);
         self.problems.push(Problem { transient: true, ..problem });
     }
 
-    /// Reports a file that a key names and that cannot be used.
+    /// Records that the file named by a key is unusable. A missing file counts as a transient problem.
     pub(crate) fn report_file(&mut self, key: &str, unusable: Unusable) {
         if unusable.is_missing {
             self.report_transient(key, unusable.what, unusable.fix);
@@ -316,7 +318,7 @@ impl Settled {
         }
     }
 
-    /// The text of a key, parsed once more into its type; `None` when it has none.
+    /// Parses the text value of a key. Returns `None` if there is no text value or it does not parse.
     pub fn parsed<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
         self.text(key).and_then(|text| text.parse().ok())
     }
@@ -325,7 +327,7 @@ impl Settled {
         self.text(key).map(PathBuf::from)
     }
 
-    /// The number of a key; 0 when it has none.
+    /// Returns the integer value of a key, or 0 if it has none.
     pub fn number(&self, key: &str) -> u64 {
         match self.values.get(key).map(|found| &found.value) {
             Some(Value::Integer(number)) => *number,

@@ -1,4 +1,4 @@
-//! Showing a configuration: every effective value and its source, and the tables of keys for documentation.
+//! Renders the effective configuration with the source of each value, and the settings reference.
 
 use std::fmt::Write;
 
@@ -12,7 +12,7 @@ use crate::config::settings::Setting;
 use crate::config::settle::Settled;
 use crate::config::settle::Sourced;
 
-/// The value as it may be shown: secrets are masked.
+/// Formats a value for display, masking secrets.
 fn shown(settled: &Settled, key: &str, sourced: &Sourced) -> String {
     match settled.catalogue.find(key) {
         Some(Setting { kind: Kind::Secret, key, .. }) if key.ends_with(".url") => mask_url(&sourced.value.to_string()),
@@ -21,7 +21,7 @@ fn shown(settled: &Settled, key: &str, sourced: &Sourced) -> String {
     }
 }
 
-/// Keys in the order of documentation, then other namespaces, then members.
+/// Returns the catalogue's keys in documentation order, followed by those of members and other namespaces.
 fn ordered(settled: &Settled) -> Vec<(String, Option<&Sourced>)> {
     let own = settled.catalogue.settings.iter().map(|setting| setting.key.to_owned());
     let mut keys: Vec<String> = own.collect();
@@ -31,7 +31,7 @@ fn ordered(settled: &Settled) -> Vec<(String, Option<&Sourced>)> {
     keys.into_iter().map(|key| (key.clone(), settled.get(&key))).collect()
 }
 
-/// Every effective value with its source, one a line.
+/// Renders every effective value with its source, one per line.
 pub fn text(settled: &Settled) -> String {
     let rows: Vec<[String; 3]> = ordered(settled)
         .into_iter()
@@ -53,7 +53,7 @@ pub fn text(settled: &Settled) -> String {
     })
 }
 
-/// The same as JSON: `{"settings": [{"key", "value", "source"}], "problems": [...]}`.
+/// Renders the effective values as JSON: `{"settings": [{"key", "value", "source"}], "problems": [...]}`.
 pub fn json(settled: &Settled) -> serde_json::Value {
     let settings = ordered(settled).into_iter().map(|(key, sourced)| match sourced {
         Some(sourced) => {
@@ -68,7 +68,7 @@ pub fn json(settled: &Settled) -> serde_json::Value {
     json!({"settings": settings.collect::<Vec<_>>(), "problems": problems})
 }
 
-/// One row of documentation.
+/// One row of the settings reference.
 struct Row {
     key: String,
     default: String,
@@ -105,7 +105,7 @@ fn rows(catalogue: &Catalogue) -> Vec<Row> {
     own.chain(members).collect()
 }
 
-/// The table of keys for people.
+/// Renders the settings reference as plain text.
 pub fn keys_text(catalogue: &Catalogue) -> String {
     let mut text = String::new();
     for row in rows(catalogue) {
@@ -117,7 +117,7 @@ pub fn keys_text(catalogue: &Catalogue) -> String {
     text
 }
 
-/// The table of keys for the manual.
+/// Renders the settings reference as a Markdown table for the manual.
 pub fn keys_markdown(catalogue: &Catalogue) -> String {
     let mut text = "| key | default | value | meaning |\n|---|---|---|---|\n".to_owned();
     for row in rows(catalogue) {
@@ -127,7 +127,7 @@ pub fn keys_markdown(catalogue: &Catalogue) -> String {
     text
 }
 
-/// The table of keys as JSON.
+/// Renders the settings reference as JSON.
 pub fn keys_json(catalogue: &Catalogue) -> serde_json::Value {
     let rows = rows(catalogue).into_iter().map(|row| {
         json!({"key": row.key, "default": row.default, "value": row.shape.replace("\\|", "|"),

@@ -1,6 +1,6 @@
-//! One value: read from a TOML document or from the text of a flag or environment variable, by what its setting allows.
+//! Parses and validates a single value from a TOML document, a flag or an environment variable.
 //!
-//! Where a value came from, and how it fits the others, is not known here.
+//! This module knows neither the source of a value nor its relation to other values.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,16 +16,16 @@ use crate::types::Consistency;
 use crate::types::Invalid;
 use crate::types::parse_span;
 
-/// A value that its setting allows.
+/// A value that is valid for its setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Text, also of paths, addresses and words.
+    /// A string. Also holds paths, addresses and choices.
     Text(String),
-    /// A whole number.
+    /// An integer.
     Integer(u64),
-    /// Yes or no.
+    /// A boolean.
     Bool(bool),
-    /// Several texts.
+    /// A list of strings.
     List(Vec<String>),
 }
 
@@ -51,12 +51,12 @@ impl Value {
     }
 }
 
-/// Why a value was refused.
+/// The reason why a value was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// What to do about it; empty where `what` says it already.
+    /// The suggested fix. Empty if `what` already includes it.
     pub fix: String,
 }
 
@@ -66,10 +66,10 @@ impl Refusal {
     }
 }
 
-/// Takes a value out of a TOML document.
+/// Converts and validates a TOML value.
 ///
 /// # Errors
-/// When it has another type, or is not allowed.
+/// Fails if the value has the wrong type or is not allowed.
 pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, Refusal> {
     match (kind, value) {
         (Kind::Integer(..) | Kind::Millis(..), DeValue::Integer(number)) => {
@@ -93,10 +93,10 @@ pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, Refusal> {
     }
 }
 
-/// Takes a value from the text of a flag, of an environment variable, or of a default.
+/// Parses and validates the text of a flag, an environment variable or a default.
 ///
 /// # Errors
-/// When it is not allowed.
+/// Fails if the value is not allowed.
 pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
     let value = Value::Text(text.to_owned());
     match kind {
@@ -124,7 +124,7 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
         Kind::Path | Kind::Secret if text.is_empty() => {
             Err(Refusal::new("is empty", "give it a value, or leave the key out"))
         }
-        // What stands for the bytes of a name that is no text would be another name.
+        // A lossy conversion replaced bytes that were not UTF-8, so the path would name a different file.
         Kind::Path if text.contains(char::REPLACEMENT_CHARACTER) => {
             Err(Refusal::new("is not UTF-8", "name another file or folder"))
         }
@@ -202,7 +202,7 @@ fn describe(value: &DeValue<'_>) -> String {
     format!("{article} {}", value.type_str())
 }
 
-/// A host name or IP address, and a port other than 0: where somebody is reached.
+/// A host name or IP address with a nonzero port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
     host: String,
@@ -210,7 +210,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// The host: a name, or an address without brackets.
+    /// Returns the host name, or the IP address without brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -219,7 +219,7 @@ impl HostPort {
         self.port
     }
 
-    /// The same host at another port.
+    /// Returns the same host with a different port.
     pub fn with_port(&self, port: u16) -> Self {
         Self { host: self.host.clone(), port }
     }

@@ -1,4 +1,4 @@
-//! Each bad configuration gets exactly one text, which says where, what and what to do.
+//! Checks the exact message for each invalid configuration: location, problem and fix.
 
 use std::net::TcpListener;
 use std::net::UdpSocket;
@@ -18,7 +18,7 @@ fn problems(inputs: &Inputs, checks: HostChecks) -> Vec<String> {
     judged.settled.problems.iter().map(|problem| without_folder(&problem.to_string())).collect()
 }
 
-/// Checks what is said of [`NODE`] with one text replaced by another.
+/// Checks the problems reported for [`NODE`] with `from` replaced by `to`. If `from` is empty, `to` is appended.
 fn check(name: &str, from: &str, to: &str, expected: &[&str]) {
     assert!(from.is_empty() || NODE.contains(from), "{from:?} is not in the configuration that is changed");
     let text = if from.is_empty() { format!("{NODE}{to}") } else { NODE.replacen(from, to, 1) };

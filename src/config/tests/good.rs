@@ -1,4 +1,4 @@
-//! Good configurations: layers, what becomes of them, and how they are shown.
+//! Valid configurations: layer precedence, the resulting values and their display.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The manual against what it speaks of: the tables of settings, and the configurations that it shows.
+//! Checks the manual's settings tables and example configurations against the code.
 
 use crate::config::HostChecks;
 use crate::config::judge_client;
@@ -11,7 +11,7 @@ use crate::config::show::keys_markdown;
 const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
 const DEPLOYMENT: &str = include_str!("../../../docs/deployment.md");
 
-/// The block of TOML in the page about deployment that holds these words, as a file.
+/// Writes the TOML block of the deployment page that contains `words` to a file.
 fn shown(words: &str) -> (tempfile::TempDir, Inputs) {
     let blocks = DEPLOYMENT.split("\n```").filter_map(|part| part.strip_prefix("toml\n"));
     let text = blocks.into_iter().find(|block| block.contains(words)).expect("the page has such a block");

@@ -1,4 +1,4 @@
-//! Bad configurations with the exact texts they get, and a whole one shown.
+//! Configuration tests and their shared fixtures.
 
 mod bad;
 
@@ -18,11 +18,11 @@ use crate::env::Env;
 use crate::env::still::at;
 use crate::types::ClusterName;
 
-/// The time all tests here take for now: in 2026.
+/// The fixed current time of these tests, in 2026.
 const NOW_MS: u64 = 1_790_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
-/// A folder with certificates of all sorts, made once: the tests only read it.
+/// Returns a directory of valid and invalid certificates. It is created once, and tests do not modify these files.
 fn folder() -> &'static Path {
     static FOLDER: OnceLock<tempfile::TempDir> = OnceLock::new();
     FOLDER.get_or_init(make_folder).path()
@@ -62,19 +62,19 @@ fn read(dir: &Path, name: &str) -> String {
     std::fs::read_to_string(dir.join(name)).unwrap()
 }
 
-/// Inputs from the text of a file in the folder; `name` keeps tests from using each other's file.
+/// Writes `text` to a file in the shared directory and returns inputs for it. `name` must be unique among tests.
 fn file(name: &str, text: &str) -> Inputs {
     let path = folder().join(format!("{name}.toml"));
     std::fs::write(&path, text).unwrap();
     Inputs { file: Some(path), ..Inputs::default() }
 }
 
-/// A text with the folder's path replaced by `D`.
+/// Replaces the path of the shared directory with `D`.
 fn without_folder(text: &str) -> String {
     text.replace(&folder().display().to_string(), "D")
 }
 
-/// A node's configuration with nothing wrong, to be changed by tests.
+/// A valid node configuration that tests modify.
 const NODE: &str = r#"[cluster]
 name = "shop"
 [node]
