@@ -1,4 +1,4 @@
-//! The authority: it is created once, issues, renews, and signs requests whose keys it never sees.
+//! The certificate authority (CA). It issues and renews certificates, and signs requests without seeing their keys.
 
 use std::path::Path;
 
@@ -38,28 +38,28 @@ use crate::net::identity::Identity;
 use crate::types::ClusterName;
 use crate::types::Invalid;
 
-/// File name of the authority's certificate, which every node and client needs.
+/// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";
-/// File name of the authority's key, which never leaves its folder.
+/// The file name of the CA's private key, which never leaves its directory.
 pub const CA_KEY: &str = "ca.key";
-/// How far before now a certificate begins, for hosts whose clocks are behind.
+/// The amount by which certificates are backdated, to tolerate hosts whose clocks are behind.
 const CLOCK_SLACK: Duration = Duration::hours(1);
 
-/// A new certificate and the key that was made for it.
+/// A new certificate and its newly generated key.
 #[derive(Debug)]
 pub struct Issued {
     /// The certificate.
     pub cert_pem: String,
-    /// Its private key (PKCS #8).
+    /// The private key (PKCS #8).
     pub key_pem: String,
 }
 
-/// A certificate request for an outside authority, and its key, which stays here.
+/// A certificate signing request for an external CA, and its private key, which is not sent to the CA.
 #[derive(Debug)]
 pub struct Requested {
     /// The request (PKCS #10).
     pub csr_pem: String,
-    /// Its private key (PKCS #8).
+    /// The private key (PKCS #8).
     pub key_pem: String,
 }
 
@@ -68,11 +68,11 @@ pub struct Requested {
 pub enum Algorithm {
     #[default]
     Ed25519,
-    /// ECDSA on the curve P-256, for authorities that do not sign Ed25519 keys.
+    /// ECDSA on the P-256 curve, for CAs that do not sign Ed25519 keys.
     Ecdsa,
 }
 
-/// A certificate authority of one cluster.
+/// The certificate authority of one cluster.
 #[derive(Debug)]
 pub struct Authority {
     cert_pem: String,
@@ -81,10 +81,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes a new authority in memory, valid for so many days from now.
+    /// Creates a CA in memory that is valid for `days` days from now.
     ///
     /// # Errors
-    /// When the days are out of bounds.
+    /// Fails if `days` is out of range.
     pub fn create(env: &Env, cluster: &ClusterName, days: u32) -> Result<Self, CertsError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let mut params = authority_params(&format!("dynamomini {cluster} authority"));
@@ -94,10 +94,10 @@ impl Authority {
         Ok(Self { cert_pem, not_after, issuer: Issuer::new(params, key) })
     }
 
-    /// Takes an authority from its two PEM texts. The paths are for error texts.
+    /// Parses a CA from its PEM certificate and key. The paths are only used in error messages.
     ///
     /// # Errors
-    /// When a text is damaged, the certificate is no authority's, or the key is not its own.
+    /// Fails if either PEM text is malformed, the certificate is not a CA certificate, or the key does not match it.
     pub fn from_pem(cert: (&Path, String), key: (&Path, &str)) -> Result<Self, CertsError> {
         let pair = KeyPair::from_pem(key.1).map_err(|error| {
             let fix = "restore it from a backup; `openssl pkcs8 -topk8 -nocrypt` converts other forms to PKCS #8";
@@ -121,10 +121,10 @@ impl Authority {
         Ok(Self { issuer: Issuer::from_ca_cert_der(&der, pair)?, cert_pem: cert.1, not_after })
     }
 
-    /// Loads the authority of a folder: `ca.crt` and `ca.key`.
+    /// Loads the CA from `ca.crt` and `ca.key` in a directory.
     ///
     /// # Errors
-    /// When there is none, its key can be read by others, or it is damaged.
+    /// Fails if the files are missing or malformed, or if other users can read the key.
     pub fn load(dir: &Path) -> Result<Self, CertsError> {
         let (cert, key) = (dir.join(CA_CERT), dir.join(CA_KEY));
         if !cert.exists() && !key.exists() {
@@ -136,34 +136,34 @@ impl Authority {
         Self::from_pem((&cert, cert_pem), (&key, &key_pem))
     }
 
-    /// Writes `ca.crt` and `ca.key` into a folder.
+    /// Writes `ca.crt` and `ca.key` to a directory.
     ///
     /// # Errors
-    /// When they exist and `force` is not given, or cannot be written.
+    /// Fails if either file exists and `force` is false, or if the files cannot be written.
     pub fn save(&self, dir: &Path, force: bool) -> Result<(), CertsError> {
         let key_pem = portable_pem(self.issuer.key());
         store::write_pair((&dir.join(CA_CERT), &self.cert_pem), (&dir.join(CA_KEY), &key_pem), force)
     }
 
-    /// The authority's certificate.
+    /// Returns the CA certificate.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// Makes a key and a certificate, valid for so many days from now, but not longer than the authority.
+    /// Generates a key and a certificate that expires after `days` days, or with the CA if that is earlier.
     ///
     /// # Errors
-    /// When the days are out of bounds or the authority has expired.
+    /// Fails if `days` is out of range or the CA has expired.
     pub fn issue(&self, env: &Env, subject: &Subject, days: u32) -> Result<Issued, CertsError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let cert_pem = self.sign(env, subject, &key, days)?;
         Ok(Issued { cert_pem, key_pem: portable_pem(&key) })
     }
 
-    /// Issues a certificate with the identity, names and key of an existing one of this authority, and new dates.
+    /// Reissues a certificate of this CA with the same identity, names and key, and a new validity period.
     ///
     /// # Errors
-    /// When the certificate cannot be read or was not issued by this authority.
+    /// Fails if the certificate cannot be parsed or was not issued by this CA.
     pub fn renew(&self, env: &Env, path: &Path, cert_pem: &str, days: u32) -> Result<String, CertsError> {
         let der = read_pem(path, cert_pem.as_bytes())?;
         let (_, old) = X509Certificate::from_der(&der)
@@ -187,7 +187,7 @@ impl Authority {
         self.sign(env, &subject, &key, days)
     }
 
-    /// Gives the authority's own certificate new dates; all that it has signed stays valid.
+    /// Reissues the CA's own certificate with a new validity period. Certificates that it has signed remain valid.
     fn renew_self(&self, env: &Env, path: &Path, old: &X509Certificate<'_>, days: u32) -> Result<String, CertsError> {
         let key = self.issuer.key();
         if old.public_key().raw != key.subject_public_key_info() {
@@ -201,10 +201,10 @@ impl Authority {
         Ok(params.self_signed(key)?.pem())
     }
 
-    /// Signs a request made elsewhere. Only its key and its names are taken; what it says of usages is not.
+    /// Signs a certificate signing request. Only its public key and names are used; requested key usages are ignored.
     ///
     /// # Errors
-    /// When the request is damaged, is not signed by its own key, or does not name exactly one role.
+    /// Fails if the request is malformed, is not signed by its own key, or does not name exactly one role.
     pub fn sign_request(
         &self,
         env: &Env,
@@ -235,18 +235,18 @@ impl Authority {
     }
 }
 
-/// Makes a key and a request for an outside authority to sign.
+/// Generates a key and a certificate signing request for an external CA.
 ///
 /// # Errors
-/// When the subject's names cannot be written into it.
+/// Fails if the subject's names cannot be encoded in the request.
 pub fn request(subject: &Subject) -> Result<Requested, CertsError> {
     request_with(subject, Algorithm::default())
 }
 
-/// The same with a key of this algorithm.
+/// Like `request`, with a key of the given algorithm.
 ///
 /// # Errors
-/// When the subject's names cannot be written into it.
+/// Fails if the subject's names cannot be encoded in the request.
 pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<Requested, CertsError> {
     let key = KeyPair::generate_for(match algorithm {
         Algorithm::Ed25519 => &PKCS_ED25519,
@@ -256,16 +256,16 @@ pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<Requested
     Ok(Requested { csr_pem, key_pem: portable_pem(&key) })
 }
 
-/// A key in the form that every program reads: version 1 of PKCS #8. Version 2, which has the public key beside the
-/// private one, cannot be read by OpenSSL before 3.5.
+/// Encodes a key as PKCS #8 version 1, which all tools can read. OpenSSL before 3.5 cannot read version 2, which also
+/// contains the public key.
 fn portable_pem(key: &KeyPair) -> String {
-    // RFC 8410, section 7: an Ed25519 key of 32 bytes, which follow.
+    // The DER header that precedes a 32-byte Ed25519 private key (RFC 8410, section 7).
     const V1: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
     let der = key.serialized_der();
     let same = der.get(5..16) == Some(&V1[5..]);
     match der.get(16..48).filter(|_| same && der.get(2..5) == Some([2, 1, 1].as_slice())) {
-        // 48 bytes fill one line of PEM.
+        // The 48 bytes encode to exactly one PEM line, so no wrapping is needed.
         Some(secret) => {
             let text = BASE64_STANDARD.encode([&V1, secret].concat());
             format!("-----BEGIN PRIVATE KEY-----\n{text}\n-----END PRIVATE KEY-----\n")
@@ -283,7 +283,7 @@ fn authority_params(name: &str) -> CertificateParams {
     params
 }
 
-/// Sets dates and a random serial number.
+/// Sets the validity period, capped at `latest`, and a random serial number.
 fn stamp(
     params: &mut CertificateParams,
     env: &Env,
@@ -310,7 +310,7 @@ fn stamp(
 
     let mut serial = [0u8; 16];
     env.rng("certificate serial").fill_bytes(&mut serial);
-    // Positive, and of full length, as X.509 wants it.
+    // X.509 requires a positive serial number. Setting the second bit also keeps it at full length.
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(())

@@ -1,4 +1,4 @@
-//! What a PEM file holds, for people and programs: certificates, requests and keys, the latter without their secret.
+//! Describes the certificates, requests and keys in a PEM file, without revealing private key material.
 
 use rcgen::KeyPair;
 use rcgen::PublicKeyData;
@@ -22,44 +22,44 @@ use crate::net::pem::separated;
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Described {
     Certificate {
-        /// Its names and role.
+        /// The certificate's names and role.
         #[serde(flatten)]
         names: Names,
-        /// Whether it is an authority's.
+        /// Whether this is a CA certificate.
         authority: bool,
-        /// Whom it is for, as a distinguished name.
+        /// The subject's distinguished name.
         subject: String,
-        /// Who issued it, as a distinguished name.
+        /// The issuer's distinguished name.
         issuer: String,
-        /// First day and second of validity, in UTC.
+        /// The start of the validity period, in UTC.
         not_before: String,
-        /// Last day and second of validity, in UTC.
+        /// The end of the validity period, in UTC.
         not_after: String,
-        /// Whole days from now to its end; negative when it has expired.
+        /// Whole days until expiry. Negative if the certificate has expired.
         days_left: i64,
         /// SHA-256 of the certificate.
         fingerprint: String,
-        /// SHA-256 of its public key; equal to that of the key that belongs to it.
+        /// SHA-256 of the public key. The matching private key reports the same value.
         public_key: String,
     },
-    /// A request for a certificate.
+    /// A certificate signing request.
     Request {
-        /// Its names and role.
+        /// The requested names and role.
         #[serde(flatten)]
         names: Names,
-        /// SHA-256 of its public key.
+        /// SHA-256 of the public key.
         public_key: String,
     },
     /// A private key.
     Key {
-        /// Its algorithm, or form if that is not known.
+        /// The key's algorithm, or its PEM label if the key is not in PKCS #8 format.
         algorithm: String,
-        /// SHA-256 of its public key; equal to that of the certificate that belongs to it.
+        /// SHA-256 of the public key. The matching certificate reports the same value.
         public_key: Option<String>,
     },
-    /// Something else, or damaged.
+    /// An unsupported or malformed block.
     Unreadable {
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
 }
@@ -69,45 +69,45 @@ pub enum Described {
 pub struct Names {
     /// `node`, `client` or `admin`.
     pub role: Option<String>,
-    /// The name within the role.
+    /// The name of the node, client or administrator.
     pub name: Option<String>,
-    /// What a client may do, as URIs.
+    /// A client's grants, as URIs.
     pub grants: Vec<String>,
     /// DNS names and IP addresses.
     pub hosts: Vec<String>,
-    /// Why it names no role that could be used.
+    /// The reason why the names do not form a valid identity, if they do not.
     pub fault: Option<String>,
 }
 
-/// First and last second of validity, in seconds since the Unix epoch.
+/// A certificate's validity period, in seconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// First second.
+    /// The first valid second.
     pub not_before: i64,
-    /// Last second.
+    /// The last valid second.
     pub not_after: i64,
 }
 
-/// When a certificate is valid; `None` when it cannot be read.
+/// Returns a certificate's validity period, or `None` if the certificate cannot be parsed.
 pub fn validity(der: &[u8]) -> Option<Validity> {
     let (_, parsed) = X509Certificate::from_der(der).ok()?;
     let dates = parsed.validity();
     Some(Validity { not_before: dates.not_before.timestamp(), not_after: dates.not_after.timestamp() })
 }
 
-/// Whether a certificate is an authority's.
+/// Returns whether `der` is a CA certificate.
 pub fn is_authority(der: &[u8]) -> bool {
     X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.is_ca())
 }
 
-/// A date for people, in UTC.
+/// Formats a Unix timestamp as a UTC date and time.
 pub fn date(seconds: i64) -> String {
     let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
     let moment = OffsetDateTime::from_unix_timestamp(seconds).ok();
     moment.and_then(|moment| moment.format(format).ok()).unwrap_or_else(|| format!("second {seconds}"))
 }
 
-/// Describes every block of a PEM text. An empty list means that there is none.
+/// Describes every block of a PEM text. Returns an empty list if the text has no blocks.
 pub fn describe(pem: &str, now_ms: u64) -> Vec<Described> {
     let mut all = Vec::new();
     for block in Pem::iter_from_buffer(separated(pem).as_bytes()) {

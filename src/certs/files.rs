@@ -1,4 +1,4 @@
-//! Small files that users name: read within a bound, private ones only if nobody else can read them.
+//! Reads small user-specified files, with a size limit and a permission check for secrets.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -6,37 +6,40 @@ use std::path::Path;
 
 use crate::limits;
 
-/// Why a file cannot be used.
+/// The reason why a file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}; {fix}")]
 pub struct Unusable {
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
-    /// What to do.
+    /// The suggested fix.
     pub fix: String,
-    /// Whether it is not there: one that is mounted, or issued by others, may come later.
+    /// Whether the file does not exist. A file that is mounted or issued externally may appear later.
     pub is_missing: bool,
 }
 
 /// Reads a text file.
 ///
 /// # Errors
-/// What is wrong with it and what to do.
+/// Fails if the file is missing, unreadable, too large or not text.
 pub fn readable(path: &Path) -> Result<String, Unusable> {
     read(path, false)
 }
 
-/// Reads a text file that must be a secret.
+/// Reads a text file that holds a secret.
 ///
 /// # Errors
-/// Also when others than its owner may read it; one that belongs to root may be read by its group, too.
+/// Like `readable`, and also fails if anyone but the owner has access. A root-owned file may be group-readable.
 pub fn private(path: &Path) -> Result<String, Unusable> {
     read(path, true)
 }
 
-/// Whether more can get at a secret than should. Its owner alone may, and the group of one that the system provides:
-/// secrets of Kubernetes and credentials of systemd belong to root, their reader's group may read them, and the reader
-/// can change neither. So does a key that root has given to the group of a service, also when root itself looks at it.
+/// Returns whether a secret's permissions are too broad. `own` is whether the current user owns the file.
+///
+/// Normally only the owner may have access. Group read access is also allowed for secrets provided by the system:
+/// Kubernetes secrets and systemd credentials are owned by root and readable by the service's group, and the service
+/// can change neither. The same applies to a key that root has shared with a service's group, even if root runs the
+/// check.
 fn is_exposed(mode: u32, owner: u32, group: u32, own: bool) -> bool {
     let provided = owner == 0 && (!own || group != 0 || mode & 0o200 == 0);
     mode & if provided { 0o037 } else { 0o077 } != 0
@@ -56,7 +59,7 @@ fn read(path: &Path, private: bool) -> Result<String, Unusable> {
         _ => refuse(format!("{shown} cannot be read: {error}"), "let the user that runs this read it"),
     };
 
-    // Mode and content are taken from the one open file, so that they cannot be of different ones.
+    // Read the mode and the contents from one open handle, so that both belong to the same file.
     let mut file = std::fs::File::open(path).map_err(failed)?;
     let found = file.metadata().map_err(failed)?;
     if !found.is_file() {
@@ -67,7 +70,7 @@ fn read(path: &Path, private: bool) -> Result<String, Unusable> {
     let own = found.uid() == rustix::process::geteuid().as_raw();
     if private && is_exposed(mode, found.uid(), found.gid(), own) {
         let what = format!("{shown} can be read by others than its owner (mode {mode:04o})");
-        // Where a secret is mounted to be read only, its owner cannot change it either.
+        // On a read-only mount not even the owner can run `chmod`, so do not suggest it.
         let is_fixed = rustix::fs::fstatvfs(&file)
             .is_ok_and(|system| system.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY));
         let fix = if own && mode & 0o200 != 0 && !is_fixed {

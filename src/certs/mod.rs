@@ -1,9 +1,9 @@
-//! Certificates: a small authority of one's own, requests for an outside one, and a look at what a file holds.
+//! Certificate tooling: a small built-in CA, signing requests for an external CA, and inspection of PEM files.
 //!
-//! An identity is a role in a URI name (see [`crate::net::identity`]). Keys are Ed25519, private from the moment they
-//! exist, and never overwritten unless that is asked for. This room issues and describes; who is let in at run time is
-//! decided by [`crate::net::tls`]. There is no revocation list: certificates are short-lived, or the authority is
-//! changed.
+//! An identity is a role encoded in a URI name (see [`crate::net::identity`]). Keys are Ed25519 by default, are created
+//! with owner-only permissions, and are only overwritten on request. This module issues and describes certificates;
+//! [`crate::net::tls`] authenticates peers at run time. There is no revocation list: use short-lived certificates or
+//! replace the CA.
 
 pub mod authority;
 
@@ -28,30 +28,30 @@ pub use subject::Subject;
 
 use crate::types::Invalid;
 
-/// Why a certificate could not be made or read.
+/// An error from creating or reading a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertsError {
-    /// A file is in the way, and was left as it is.
+    /// The target file already exists and was left unchanged.
     #[error("{} exists already and was left as it is; use another name or folder, or --force to replace it", .0.display())]
     Exists(PathBuf),
     /// A file cannot be used.
     #[error("{}: {what}; {fix}", .path.display())]
     File {
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
-        /// What to do.
+        /// The suggested fix.
         fix: String,
     },
-    /// What was asked for is not allowed.
+    /// The operation was rejected.
     #[error("{what}; {fix}")]
     Refused {
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
-        /// What to do.
+        /// The suggested fix.
         fix: String,
     },
-    /// A client's certificate was asked for without any grant.
+    /// A client certificate was requested without any grant.
     #[error(
         "client {0} would be allowed nothing; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
     )]
@@ -59,7 +59,7 @@ pub enum CertsError {
     /// A name or number is not valid.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// The certificate library failed for a reason that is not in the input.
+    /// The certificate library failed for a reason unrelated to the input.
     #[error("the certificate could not be made: {0}; this is a bug, please report it")]
     Generate(#[from] rcgen::Error),
 }

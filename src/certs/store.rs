@@ -1,4 +1,4 @@
-//! Keys and certificates on disk: written whole or not at all, keys readable by their owner alone from the start.
+//! Stores keys and certificates on disk. Each file is written atomically, and keys are created with mode 0600.
 
 use std::fs;
 use std::fs::OpenOptions;
@@ -18,7 +18,7 @@ const PUBLIC: u32 = 0o644;
 /// Reads a certificate file.
 ///
 /// # Errors
-/// When it is missing, unreadable or too large.
+/// Fails if the file is missing, unreadable or too large.
 pub fn read(path: &Path) -> Result<String, CertsError> {
     files::readable(path).map_err(|unusable| CertsError::refused(unusable.what, unusable.fix))
 }
@@ -26,26 +26,26 @@ pub fn read(path: &Path) -> Result<String, CertsError> {
 /// Reads a key file.
 ///
 /// # Errors
-/// Also when others than its owner may read it.
+/// Like `read`, and also fails if the file's permissions are too broad.
 pub fn read_private(path: &Path) -> Result<String, CertsError> {
     files::private(path).map_err(|unusable| CertsError::refused(unusable.what, unusable.fix))
 }
 
-/// Writes a certificate (or request) and its key. Neither is written if one of them exists, unless `force` is given.
+/// Writes a certificate (or request) and its key. Unless `force` is set, neither is written if either exists.
 ///
 /// # Errors
-/// [`CertsError::Exists`], or [`CertsError::File`] when the folder cannot be written.
+/// [`CertsError::Exists`], or [`CertsError::File`] if the directory is not writable.
 pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Result<(), CertsError> {
     if !force && let Some(taken) = [key.0, cert.0].into_iter().find(|path| path.symlink_metadata().is_ok()) {
         return Err(CertsError::Exists(taken.to_owned()));
     }
 
-    // Both have their room before either takes the place of another: a full disk must not part an old key from its
+    // Write both temporary files before replacing either target, so that a full disk cannot leave a mismatched key and
     // certificate.
     let key = Draft::write(key.0, key.1, PRIVATE)?;
     let cert = Draft::write(cert.0, cert.1, PUBLIC)?;
 
-    // The key comes first: a certificate without its key is of no use, and would have to be issued again.
+    // Install the key first: a certificate without its key is useless and would have to be reissued.
     key.place(force)?;
     cert.place(force)
 }
@@ -53,7 +53,7 @@ pub fn write_pair(cert: (&Path, &str), key: (&Path, &str), force: bool) -> Resul
 /// Writes a certificate.
 ///
 /// # Errors
-/// [`CertsError::Exists`] unless `force` is given, or [`CertsError::File`] when the folder cannot be written.
+/// [`CertsError::Exists`] unless `force` is set, or [`CertsError::File`] if the directory is not writable.
 pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
     Draft::write(path, text, PUBLIC)?.place(force)
 }
@@ -61,7 +61,7 @@ pub fn write_public(path: &Path, text: &str, force: bool) -> Result<(), CertsErr
 /// Writes a key that only its owner can read.
 ///
 /// # Errors
-/// [`CertsError::Exists`] unless `force` is given, or [`CertsError::File`] when the folder cannot be written.
+/// [`CertsError::Exists`] unless `force` is set, or [`CertsError::File`] if the directory is not writable.
 pub fn write_private(path: &Path, text: &str, force: bool) -> Result<(), CertsError> {
     Draft::write(path, text, PRIVATE)?.place(force)
 }
@@ -79,7 +79,7 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A file under a temporary name, removed when it is not needed any more.
+/// A temporary file next to its target, removed on drop.
 struct Draft<'a> {
     path: PathBuf,
     target: &'a Path,
@@ -91,7 +91,7 @@ impl<'a> Draft<'a> {
         let path = target.with_added_extension(format!("draft-{}", std::process::id()));
         fs::create_dir_all(folder_of(target)).map_err(failed)?;
 
-        // What a killed process of the same number left behind is nobody's.
+        // A killed process with the same PID may have left a stale temporary file.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
@@ -104,7 +104,7 @@ impl<'a> Draft<'a> {
     }
 
     fn place(self, force: bool) -> Result<(), CertsError> {
-        // A hard link fails if the name is taken, so that nothing is overwritten even if it appeared just now.
+        // A hard link fails if the target exists, so even a file created concurrently is not overwritten.
         let placed = if force { fs::rename(&self.path, self.target) } else { fs::hard_link(&self.path, self.target) };
         let synced = placed.and_then(|()| fs::File::open(folder_of(self.target))?.sync_all());
         synced.map_err(|error| unwritable(self.target, &error))

@@ -1,4 +1,4 @@
-//! Whom a certificate is for: an identity, and for nodes the host names and addresses that belong to it.
+//! Certificate subjects: an identity and, for nodes, host names and IP addresses.
 
 use std::net::IpAddr;
 
@@ -20,14 +20,14 @@ use crate::types::Invalid;
 use crate::types::Namespace;
 use crate::types::NodeName;
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
     identity: Identity,
     hosts: Vec<Host>,
 }
 
-/// A name or address of a host.
+/// A DNS name or IP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Host {
     Dns(String),
@@ -47,10 +47,10 @@ impl Host {
 }
 
 impl Subject {
-    /// A node; its own name is always among its host names.
+    /// Creates a node subject. The node's name is always included in its host names.
     ///
     /// # Errors
-    /// When a host is neither a DNS name nor an IP address, or there are too many.
+    /// Fails if a host is neither a DNS name nor an IP address, or if there are too many hosts.
     pub fn node<S: AsRef<str>>(name: NodeName, hosts: &[S]) -> Result<Self, CertsError> {
         if hosts.len() > limits::CERTIFICATE_HOSTS_MAX {
             let allowed = format!("at most {} in one certificate", limits::CERTIFICATE_HOSTS_MAX);
@@ -67,10 +67,10 @@ impl Subject {
         Ok(Self { identity: Identity::Node(name), hosts: all })
     }
 
-    /// A client with its grants.
+    /// Creates a client subject with the given grants.
     ///
     /// # Errors
-    /// When the name is not allowed, or there is no grant, so that it could do nothing.
+    /// Fails if the name is invalid, or if `grants` is empty, since such a client could do nothing.
     pub fn client(name: &str, grants: Vec<Grant>) -> Result<Self, CertsError> {
         if grants.is_empty() {
             return Err(CertsError::NoGrant(name.to_owned()));
@@ -78,18 +78,18 @@ impl Subject {
         Ok(Self { identity: Identity::client(name, Grants::new(grants)?)?, hosts: Vec::new() })
     }
 
-    /// An administrator.
+    /// Creates an administrator subject.
     ///
     /// # Errors
-    /// When the name is not allowed.
+    /// Fails if the name is invalid.
     pub fn admin(name: &str) -> Result<Self, CertsError> {
         Ok(Self { identity: Identity::admin(name)?, hosts: Vec::new() })
     }
 
-    /// Takes the names out of an existing certificate or request.
+    /// Builds a subject from the subject alternative names of an existing certificate or request.
     ///
     /// # Errors
-    /// When they do not name exactly one role, or hold a kind of name that is not used here.
+    /// Fails if the names do not specify exactly one role, or include an unsupported type of name.
     pub(crate) fn from_sans(sans: &[SanType]) -> Result<Self, CertsError> {
         let mut uris: Vec<&str> = Vec::new();
         let mut hosts = Vec::new();
@@ -114,13 +114,13 @@ impl Subject {
         Ok(Self { identity, hosts })
     }
 
-    /// Who it is.
+    /// Returns the subject's identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// What a request to another authority says. The node's bare name is left out: nothing needs it, and an authority
-    /// that is bound to a domain may not sign it.
+    /// Returns the parameters of a request to an external CA. The node's bare name is omitted from the hosts: nothing
+    /// needs it, and a CA that is restricted to a domain may refuse to sign it.
     pub(crate) fn request_params(&self) -> Result<CertificateParams, CertsError> {
         let mut asked = self.clone();
         if let Identity::Node(name) = &self.identity {
@@ -129,7 +129,7 @@ impl Subject {
         asked.params()
     }
 
-    /// What the certificate says, save its dates and serial number.
+    /// Returns the certificate parameters, except for the validity period and serial number.
     pub(crate) fn params(&self) -> Result<CertificateParams, CertsError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -148,7 +148,7 @@ impl Subject {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match self.identity {
-            // Nodes connect to each other, so each is both.
+            // Nodes connect to each other, so each is both a server and a client.
             Identity::Node(_) => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
             Identity::Client { .. } | Identity::Admin(_) => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
@@ -156,11 +156,11 @@ impl Subject {
     }
 }
 
-/// Reads a grant as people write it: `NAMESPACE:VERBS[:PREFIX]`, with `*` for every namespace or verb and verbs joined
-/// by `+`. The prefix is taken as it is, colons included.
+/// Parses a grant written as `NAMESPACE:VERBS[:PREFIX]`. Verbs are joined by `+`, and `*` matches every namespace or
+/// verb. The prefix is taken literally, including any colons.
 ///
 /// # Errors
-/// When it is not of that form.
+/// Fails if the text does not have that format.
 pub fn parse_grant(text: &str) -> Result<Grant, Invalid> {
     let form = || Invalid::new("grant", text, "NAMESPACE:VERBS[:PREFIX], such as orders:get+put:user/ or *:get");
     let (namespace, rest) = text.split_once(':').ok_or_else(form)?;

@@ -1,4 +1,4 @@
-//! Certificates from their making to their renewal, in memory and on disk, also with another authority.
+//! Tests of issuing, storing, verifying and renewing certificates, with the built-in CA and an external one.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::net::TlsFiles;
 use crate::types::ClusterName;
 use crate::types::NodeName;
 
-/// The world at the moment of the first test, for all of them.
+/// Returns an environment whose clock is fixed at the time of the first call, shared by all tests.
 fn now() -> Env {
     static NOW_MS: LazyLock<u64> = LazyLock::new(|| Env::real().wall_ms());
     at(*NOW_MS)
@@ -43,7 +43,7 @@ fn one(pem: &str) -> Described {
     all.remove(0)
 }
 
-/// Role, grants, hosts, days left and public key of a certificate.
+/// Returns a certificate's identity, grants, hosts, days until expiry and public key fingerprint.
 fn parts(pem: &str) -> (String, Vec<String>, Vec<String>, i64, String) {
     match one(pem) {
         Described::Certificate { names, days_left, public_key, authority: false, .. } => {
@@ -198,22 +198,22 @@ fn damaged_files_are_described_as_such() {
     assert!(matches!(one(made.cert_pem()), Described::Certificate { authority: true, .. }));
 }
 
-/// Runs openssl in a folder; `None` when there is none on this host.
+/// Runs openssl in a directory. Returns `None` if openssl is not installed.
 fn openssl(dir: &Path, arguments: &[&str]) -> Option<()> {
     let output = Command::new("openssl").args(arguments).current_dir(dir).output().ok()?;
     assert!(output.status.success(), "openssl {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     Some(())
 }
 
-/// The commands of certs/README.md for an outside authority, with openssl in its part, sign `n1.csr`. False when it is
-/// not there.
+/// Signs `n1.csr` with openssl acting as the external CA, using the commands from certs/README.md. Returns false if
+/// openssl is not installed.
 fn is_signed_outside(dir: &Path) -> bool {
     let root = "req -x509 -newkey ed25519 -noenc -keyout root.key -out ca.crt -days 30 -subj /CN=root \
         -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign,cRLSign";
     let sign =
         "x509 -req -in n1.csr -CA ca.crt -CAkey root.key -CAcreateserial -days 30 -copy_extensions copy -out n1.crt";
     if openssl(dir, &split(root)).is_none() {
-        // Loud, so that a run without openssl is not taken for a passed one.
+        // Print a notice, so that a run without openssl is not mistaken for a pass.
         eprintln!("SKIPPED: openssl is not installed: signing by an outside authority was not tested");
         return false;
     }
@@ -225,10 +225,10 @@ fn split(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// What is wrong with a folder's `n1.crt` and its key, for that node.
+/// Verifies `n1.crt` and its key in `dir` for node n1, and returns the problems.
 fn faults(dir: &Path) -> Vec<verify::Fault> {
     let [ca, cert, key] = ["ca.crt", "n1.crt", "n1.key"].map(|name| dir.join(name));
-    // What a program outside has just made is valid from now on, and not from the first test.
+    // Use the real clock: a certificate that openssl has just created is not yet valid at the fixed test time.
     let now_ms = Env::real().wall_ms();
     verify::check(&TlsFiles { ca, cert, key }, &Expected::Node(NodeName::new("n1").unwrap()), now_ms)
 }
@@ -250,7 +250,7 @@ fn an_outside_authority_can_sign_our_requests() {
     }
 }
 
-/// As cert-manager makes them: the older forms of RSA and ECDSA keys, and no subject.
+/// Mimics cert-manager, which produces RSA and ECDSA keys in the traditional formats and an empty subject.
 #[test]
 fn keys_of_others_are_read_in_their_own_forms() {
     for (kind, form) in [("rsa:2048", "RSA"), ("ec -pkeyopt ec_paramgen_curve:P-384", "EC")] {
@@ -272,7 +272,7 @@ fn keys_of_others_are_read_in_their_own_forms() {
 #[test]
 fn keys_are_of_the_form_that_old_programs_read() {
     let requested = authority::request(&node("n1")).unwrap();
-    // Version 1 of PKCS #8, Ed25519.
+    // This prefix identifies an Ed25519 key in PKCS #8 version 1.
     assert!(
         requested.key_pem.starts_with("-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEI"),
         "{}",
@@ -288,7 +288,7 @@ fn keys_are_of_the_form_that_old_programs_read() {
     );
 }
 
-/// A chain of root, intermediate and leaf, each valid for so many days from now.
+/// Returns a root, a chain of leaf and intermediate, and the leaf's key. The arguments are days until expiry.
 fn chain(intermediate: i64, leaf: i64) -> (String, String, String) {
     let now = time::OffsetDateTime::now_utc();
     let valid = |mut params: rcgen::CertificateParams, days: i64| {

@@ -1,6 +1,6 @@
-//! Whether the certificate files of a configuration will do: all that is wrong, before anything is started.
+//! Verifies the TLS files of a configuration before startup and reports all problems together.
 //!
-//! The rules are those of [`crate::net::tls`], which judges again at run time; here each gets a text of its own.
+//! The rules are those that [`crate::net::tls`] enforces at run time. Here, each violation has its own message.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,28 +29,28 @@ use crate::net::tls::TlsMaterial;
 use crate::net::tls::ring_provider;
 use crate::types::NodeName;
 
-/// Whose certificate is expected.
+/// The identity that a certificate is expected to have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expected {
-    /// This node's.
+    /// The node with this name.
     Node(NodeName),
-    /// Some node's.
+    /// Any node.
     AnyNode,
-    /// Any client's or administrator's.
+    /// Any client or administrator.
     ClientOrAdmin,
 }
 
-/// One thing that is wrong.
+/// A problem with a TLS file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The key of the file it is about: `tls.ca`, `tls.cert` or `tls.key`.
+    /// The setting that names the file: `tls.ca`, `tls.cert` or `tls.key`.
     pub key: &'static str,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// What to do.
+    /// The suggested fix.
     pub fix: String,
-    /// Whether it may become right by itself: the file is not there yet, the clock of this host is not set, or others
-    /// have not renewed the certificate.
+    /// Whether the problem may clear by itself: for example, the file does not exist yet, the host's clock is not set
+    /// yet, or an external renewal is pending.
     pub transient: bool,
 }
 
@@ -82,7 +82,7 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
     let key = key_text.clone().and_then(|text| key(&tls.key, &text));
 
     if let Ok(chain) = &chain {
-        // A chain ends with the first of its certificates that does.
+        // A chain expires as soon as any of its certificates does.
         keep(chain.iter().try_for_each(|der| dates("tls.cert", &tls.cert, der, now_ms)));
         keep(identity(&tls.cert, &chain[0], expected));
         if let Ok(key) = &key {
@@ -100,7 +100,7 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
     if faults.is_empty()
         && let (Ok(ca), Ok(cert), Ok(key)) = (ca_text, cert_text, key_text)
     {
-        // What the program itself will do with the files has the last word.
+        // As a final check, load the files exactly as the program will at run time.
         let name = |path: &Path| path.display().to_string();
         let loaded = TlsMaterial::from_pem(
             PemFile { name: &name(&tls.cert), bytes: cert.as_bytes() },
@@ -113,7 +113,7 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
         }
     }
 
-    // In the order in which they are configured.
+    // List the problems in the order of the settings.
     faults.sort_by_key(|fault| ["tls.ca", "tls.cert", "tls.key"].iter().position(|key| *key == fault.key));
     faults
 }
@@ -121,7 +121,7 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
 fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, Unusable>) -> Result<String, Fault> {
     let text = read(path).map_err(Fault::of(key))?;
     if text.trim().is_empty() {
-        // Whoever provides it makes the file first, and fills it once the authority has answered.
+        // Transient: a provisioner may create the file first and fill it once the CA has responded.
         let fault = Fault::new(key, format!("{} is empty", path.display()), "copy or issue it again");
         return Err(Fault { transient: true, ..fault });
     }
@@ -144,7 +144,7 @@ fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDe
 
 fn key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, Fault> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
-        // Nobody is there to type a password when a node starts.
+        // A node starts unattended, so it cannot prompt for a passphrase.
         if text.contains("ENCRYPTED") {
             let what = format!("{} is encrypted", path.display());
             return Fault::new(
@@ -172,7 +172,7 @@ fn roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, Fault> {
         })?;
     }
 
-    // Several may be listed while one takes over from another; one that is valid is enough.
+    // Several CAs may be listed during a rotation, so a date problem is only reported if there is a single CA.
     let dated: Vec<Fault> = found.iter().filter_map(|root| dates("tls.ca", path, root, now_ms).err()).collect();
     match dated.into_iter().next() {
         Some(fault) if found.len() == 1 => Err(fault),
@@ -249,13 +249,13 @@ fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKe
         let what = format!("{key_file} does not belong to the certificate in {cert}");
         let fault =
             Fault::new("tls.key", what, "name the key that was made with this certificate, or issue both again");
-        // Whoever renews them writes one after the other.
+        // Transient: a renewal replaces the two files one after the other.
         Fault { transient: true, ..fault }
     })
 }
 
-/// Checks signatures and usages now, or at the nearest time when all of the chain is valid: dates have texts of their
-/// own.
+/// Checks signatures and key usages at the time closest to now at which the whole chain is valid. Date problems are
+/// reported separately.
 fn signed(
     tls: &TlsFiles,
     chain: &[CertificateDer<'static>],
@@ -307,7 +307,7 @@ fn verify_server(
     verify_server_cert_signed_by_trust_anchor(&parsed, roots, rest, when, algorithms)
 }
 
-/// The time nearest to now at which all of these certificates are valid; `None` where there is none.
+/// Returns the time closest to now at which all of the certificates are valid, or `None` if there is no such time.
 fn time_within(chain: &[CertificateDer<'_>], now_ms: u64) -> Option<UnixTime> {
     let dates: Option<Vec<_>> = chain.iter().map(|der| describe::validity(der)).collect();
     let dates = dates?;
@@ -318,7 +318,8 @@ fn time_within(chain: &[CertificateDer<'_>], now_ms: u64) -> Option<UnixTime> {
     Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
 }
 
-/// Whether an authority has signed a certificate directly, whatever its usages and dates.
+/// Returns whether `root` directly signed the certificate, even if the certificate has expired. The certificate must be
+/// usable for client authentication.
 pub(crate) fn is_signed_by(der: &CertificateDer<'_>, root: &CertificateDer<'static>) -> bool {
     let mut roots = RootCertStore::empty();
     let when = time_within(std::slice::from_ref(der), u64::MAX);
