@@ -1,4 +1,4 @@
-//! Certificates that have ended or will soon: a node's own, and any that stands for it.
+//! Detects expired or soon-to-expire certificates: a node's own, and the CA certificates in its chain.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,29 @@ use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::types::NodeName;
 use crate::wire::examine::CertificateEnd;
 
-/// How long before its end a certificate is told of, at most.
+/// The earliest that an upcoming expiry is reported, in seconds before it.
 const ENDS_SOON_S: i64 = 14 * 86_400;
-/// How long before its end that becomes urgent.
+/// The remaining validity below which the finding is critical, in seconds.
 const URGENT_S: i64 = 2 * 86_400;
 
-/// When a certificate should have been renewed, in the unit of its first and last moment, seconds since the Unix epoch:
-/// two weeks before its end, or in the last quarter of its life if that begins later. Some live for hours, and what
-/// renews them does so when about a third is left.
+/// Returns the time by which a certificate should have been renewed. All times are in seconds since the Unix epoch.
+///
+/// This is two weeks before expiry, or the start of the last quarter of the validity period if that is later. Some
+/// certificates are only valid for hours, and automatic renewal happens when about a third of the period is left.
 pub fn renewed_by(begins_s: i64, ends_s: i64) -> i64 {
     let life_s = ends_s.saturating_sub(begins_s);
     ends_s.saturating_sub((life_s / 4).clamp(0, ENDS_SOON_S))
 }
 
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
-    // The asker's clock may be the wrong one.
+    // The caller's clock may be wrong, so correct it by the median offset of the nodes.
     let middle = clocks::median(&clocks::offsets(answers));
     let mut ending: BTreeMap<&CertificateEnd, (Vec<&NodeName>, i64)> = BTreeMap::new();
     for (answer, checkup) in well(answers) {
         let now_s = i64::try_from(answer.at_ms).unwrap_or(i64::MAX).saturating_add(middle) / 1_000;
         for certificate in &checkup.certificates {
             let left_s = certificate.ends_s.saturating_sub(now_s);
-            // The node goes by its own clock.
+            // The node selected these certificates by its own clock, so check them against the corrected time.
             if left_s < ENDS_SOON_S {
                 ending.entry(certificate).or_insert((Vec::new(), left_s)).0.push(&answer.node);
             }
@@ -40,7 +41,7 @@ pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
 
 fn finding(certificate: &CertificateEnd, nodes: &[&NodeName], left_s: i64) -> Finding {
     let CertificateEnd { subject, own, .. } = certificate;
-    // Those of cert-manager have none, only names.
+    // Certificates from cert-manager have an empty subject and only alternative names.
     let subject = if subject.is_empty() { "it" } else { subject };
     let of = names(nodes.iter().copied());
     let left = span(left_s.unsigned_abs().saturating_mul(1_000));

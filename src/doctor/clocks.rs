@@ -1,15 +1,15 @@
-//! Clocks that are wrong: which one is, where enough others agree.
+//! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
 
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::types::NodeName;
 
-/// Clocks further apart than this are told of.
+/// Clock skew above this is reported.
 const OFF_MS: i64 = 1_000;
-/// From here on the stamps of a node are not followed by the others.
+/// Beyond this skew, other nodes no longer advance their clocks to a node's timestamps.
 const FAR_OFF_MS: i64 = 60_000;
 
-/// How far a clock is from the others, if that is to be told.
+/// Describes a clock's offset from the other clocks, if it is large enough to report.
 pub fn wrong_clock(offset_ms: i32) -> Option<String> {
     (i64::from(offset_ms).abs() > OFF_MS).then(|| distance(offset_ms.into()))
 }
@@ -19,7 +19,7 @@ fn distance(offset_ms: i64) -> String {
     format!("{} s {way}", offset_ms.unsigned_abs() / 1_000)
 }
 
-/// How far each clock is ahead of the asker's, and how sure that is.
+/// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
 pub(super) fn offsets(answers: &[Answer]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     let offset = |(answer, said): (&'_ Answer, &'_ crate::wire::examine::Checkup)| {
@@ -28,7 +28,7 @@ pub(super) fn offsets(answers: &[Answer]) -> Vec<(&NodeName, i64, i64)> {
     well(answers).map(|both| (&both.0.node, offset(both), signed(both.0.within_ms))).collect()
 }
 
-/// What most clocks say, against the asker's: the median.
+/// Returns the median offset from the caller's clock, which serves as the cluster's reference time.
 pub(super) fn median(offsets: &[(&NodeName, i64, i64)]) -> i64 {
     let mut sorted: Vec<i64> = offsets.iter().map(|(_, offset, _)| *offset).collect();
     sorted.sort_unstable();
@@ -73,7 +73,7 @@ fn severity(off_ms: i64) -> Severity {
     if off_ms.abs() > FAR_OFF_MS { Severity::Critical } else { Severity::Warning }
 }
 
-/// Those whose clocks agree with most.
+/// Describes the nodes whose clocks agree with the median.
 fn agreeing(offsets: &[(&NodeName, i64, i64)], middle: i64) -> String {
     let agree = offsets.iter().filter(|(_, offset, sure)| offset.saturating_sub(middle).abs() <= OFF_MS + sure);
     let agree: Vec<(&NodeName, i64)> = agree.map(|(node, offset, _)| (*node, *offset)).collect();

@@ -1,18 +1,18 @@
-//! One thing that is wrong, and what to do about it.
+//! A finding: one diagnosed problem with its evidence and remedy.
 
 use crate::types::NodeName;
 
-/// How bad it is, worst first.
+/// The severity of a finding. The most severe sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// Requests fail or data is in danger, now or soon.
+    /// Requests are failing or data is at risk, now or soon.
     Critical,
-    /// The cluster works, and should not be left so.
+    /// The cluster works but needs attention.
     Warning,
 }
 
 impl Severity {
-    /// In a word.
+    /// Returns the lowercase name of the severity.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Critical => "critical",
@@ -21,41 +21,41 @@ impl Severity {
     }
 }
 
-/// What kind of thing, in the order in which those of one severity are told.
+/// The category of a finding. Findings of equal severity are reported in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A member that is gone.
+    /// A member has failed or was stopped.
     MemberDown,
-    /// A member that comes and goes.
+    /// A member repeatedly fails and recovers.
     MemberFlaps,
-    /// A member that lives, and nobody is at the address that it advertises.
+    /// A member is alive, but nothing responds at its advertised address.
     AddressSilent,
-    /// A member that could not be asked.
+    /// A member could not be queried.
     NotAsked,
-    /// A member that cannot do its part.
+    /// A member is not ready to serve requests.
     NotReady,
     StorageFails,
-    /// A disk that is almost full.
+    /// A disk is almost full.
     DiskFills,
-    /// A Redis server that may lose data.
+    /// A Redis server may lose data.
     RedisLosesData,
-    /// A certificate that has ended, or will soon.
+    /// A certificate has expired or will expire soon.
     CertificateEnds,
     ClockWrong,
-    /// Packets that do not get from one member to another.
+    /// Packets from one member to another are blocked.
     PortBlocked,
-    /// Replicas that never become equal.
+    /// Replicas do not converge.
     ReplicasDiffer,
-    /// Settings that should be the same, and are not.
+    /// Settings that must match differ between nodes.
     SettingsDiffer,
-    /// A key with too many siblings.
+    /// A key has too many siblings.
     SiblingsPileUp,
-    /// A process that may open too few files.
+    /// A process's open file limit is too low or almost reached.
     FewOpenFiles,
 }
 
 impl Kind {
-    /// All there are, in order.
+    /// All kinds, in reporting order.
     pub const ALL: [Self; 15] = [
         Self::MemberDown,
         Self::MemberFlaps,
@@ -74,7 +74,7 @@ impl Kind {
         Self::FewOpenFiles,
     ];
 
-    /// Its name for programs.
+    /// Returns the machine-readable name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::MemberDown => "member_down",
@@ -96,19 +96,19 @@ impl Kind {
     }
 }
 
-/// Something that is wrong.
+/// A diagnosed problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// What kind of thing.
+    /// The category of the problem.
     pub kind: Kind,
-    /// How bad.
+    /// The severity of the problem.
     pub severity: Severity,
-    /// The nodes that it is about.
+    /// The affected nodes.
     pub nodes: Vec<NodeName>,
-    /// What is wrong, in a sentence.
+    /// A one-sentence summary.
     pub what: String,
-    /// How that shows.
+    /// The observations that support the finding.
     pub evidence: String,
-    /// What to do about it.
+    /// The recommended action.
     pub remedy: String,
 }

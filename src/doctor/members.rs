@@ -1,4 +1,4 @@
-//! Members that are gone, come and go, cannot be reached by anybody, or cannot do their part.
+//! Detects members that are down, flapping, unreachable or not ready.
 
 use crate::doctor::words::{names, span, verb};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
@@ -6,16 +6,16 @@ use crate::types::NodeName;
 use crate::wire::examine::{Checkup, PeerSight, Unreached};
 use crate::wire::gossip::MemberState;
 
-/// Losses of late from which on a member is said to come and go.
+/// The number of recent losses at which a member counts as flapping.
 const LOSSES: u32 = 3;
-/// How long a connection is missing before that is told: after a restart it takes a moment.
+/// The time a peer must be unreachable before it is reported. Reconnecting after a restart takes a moment.
 pub(super) const UNREACHED_MS: u64 = 10_000;
 
-/// What the others say of a member.
+/// The other members' observations of one member.
 struct Sights<'a> {
-    /// How many others answered.
+    /// The number of other members that responded.
     others: usize,
-    /// Those to whom it is not simply well.
+    /// The observers that report something unusual about the member, with their observations.
     of: Vec<(&'a NodeName, &'a PeerSight)>,
 }
 
@@ -37,7 +37,7 @@ impl<'a> Sights<'a> {
         self.of.iter().filter_map(|(by, sight)| Some((*by, sight.unreached.as_ref()?))).collect()
     }
 
-    /// Whether gossip hears it and no connection to it comes about, by all accounts.
+    /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
     fn is_cut_off(&self) -> bool {
         let is_late =
             |sight: &PeerSight| sight.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHED_MS);
@@ -46,7 +46,7 @@ impl<'a> Sights<'a> {
     }
 }
 
-/// Members that are gone, or that nobody reaches; and those that could not be asked, though others reach them.
+/// Finds members that are down, that no peer can reach, or that only the caller failed to query.
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
     answers.iter().filter_map(|answer| lost(answer, answers)).collect()
 }
@@ -56,11 +56,11 @@ fn lost(answer: &Answer, answers: &[Answer]) -> Option<Finding> {
     let sights = Sights::new(&answer.node, answers);
     let gone = sights.gone();
     let unreached = sights.unreached();
-    // Half of the others may be those that are cut off.
+    // Require a strict majority: if only half of the others see a failure, they may be the partitioned side.
     if answer.said.is_err() && 2 * gone.len() > sights.others {
         return Some(down(node, &gone, &unreached));
     }
-    // Of two that answer, either may be the one that is cut off.
+    // If only two nodes responded, either of them could be the one that is cut off.
     if sights.is_cut_off() && (sights.others > 1 || answer.said.is_err()) {
         return Some(silent(node, &unreached));
     }
@@ -118,7 +118,7 @@ fn silent(node: &NodeName, unreached: &[(&NodeName, &Unreached)]) -> Finding {
     }
 }
 
-/// Members that come and go. Those that are `lost` now are told of already.
+/// Finds flapping members. Members in `lost` are skipped because they already have a finding.
 pub(super) fn flapping(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
     let flaps = |answer: &Answer| {
         let node = &answer.node;
@@ -144,7 +144,7 @@ pub(super) fn flapping(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
     answers.iter().filter_map(flaps).collect()
 }
 
-/// Members that cannot do their part for a reason that no other finding about them gives.
+/// Finds members that are not ready, except those in `explained`, which already have a critical finding.
 pub(super) fn not_ready(answers: &[Answer], explained: &[NodeName]) -> Vec<Finding> {
     let waits =
         well(answers).filter(|(answer, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&answer.node));

@@ -1,7 +1,7 @@
-//! What is wrong with a cluster, from what its nodes say: findings with evidence and remedy, worst first.
+//! Diagnoses a cluster from its nodes' health reports, producing findings with evidence and a remedy, worst first.
 //!
-//! Pure: it asks nobody. The command line and every node hand in what they were told, so that all of them find the
-//! same.
+//! This module does no I/O. The command line and the nodes pass in the reports that they collected, so they all apply
+//! the same rules.
 
 mod certificates;
 mod clocks;
@@ -22,20 +22,20 @@ pub use finding::{Finding, Kind, Severity};
 use crate::types::NodeName;
 use crate::wire::examine::Checkup;
 
-/// What a node said when it was asked how it is.
+/// The result of requesting a health report from one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answer {
-    /// Who was asked.
+    /// The node that was queried.
     pub node: NodeName,
-    /// What it said, or why it did not answer.
+    /// The node's report, or the reason why the request failed.
     pub said: Result<Checkup, String>,
-    /// The asker's wall clock at that moment, in milliseconds since the Unix epoch.
+    /// The caller's wall-clock time when the report was made, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// How far that moment may be off.
+    /// The uncertainty of `at_ms`, in milliseconds.
     pub within_ms: u64,
 }
 
-/// Finds what is wrong, worst first. `answers` are those of all members, one each.
+/// Returns all findings, worst first. `answers` must hold exactly one entry per member.
 pub fn examine(answers: &[Answer]) -> Vec<Finding> {
     let mut findings = members::find(answers);
     let lost: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
@@ -57,7 +57,7 @@ fn critical(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
     findings.iter().filter(|finding| finding.severity == Severity::Critical)
 }
 
-/// Those that answered, with what they said.
+/// Iterates over the nodes that responded, with their reports.
 fn well(answers: &[Answer]) -> impl Iterator<Item = (&Answer, &Checkup)> {
     answers.iter().filter_map(|answer| Some((answer, answer.said.as_ref().ok()?)))
 }

@@ -1,4 +1,4 @@
-//! Packets that do not get from one member to another, though others reach both.
+//! Detects blocked network paths between two members that other members can both reach.
 
 use crate::doctor::members::UNREACHED_MS;
 use crate::doctor::words::{names, span};
@@ -7,11 +7,12 @@ use crate::types::NodeName;
 use crate::wire::examine::{Checkup, PeerSight, Unreached};
 use crate::wire::gossip::MemberState;
 
-/// Probes in turn that were answered by detours only, and how long no datagram came, before that is told.
+/// Gossip is reported as blocked once `DETOURS` consecutive probes have only succeeded indirectly and no datagram has
+/// arrived for `SILENT_MS`.
 const DETOURS: u32 = 3;
 const SILENT_MS: u64 = 30_000;
 
-/// Finds them. What is wrong with members that are `lost` altogether is told already.
+/// Finds blocked paths. Members in `lost` are skipped because they already have a finding.
 pub(super) fn find(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
     let usable: Vec<(&NodeName, &Checkup)> = well(answers)
         .map(|(answer, checkup)| (&answer.node, checkup))
@@ -29,7 +30,7 @@ pub(super) fn find(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
         };
         let (one_way, both): (Vec<_>, Vec<_>) = missed.into_iter().partition(|(peer, _)| reached(&peer.name));
         findings.extend(blocked(node, &one_way, true));
-        // The other one says the same.
+        // Both ends observe a two-way block, so report it only for the node with the lower name.
         let both: Vec<_> = both.into_iter().filter(|(peer, _)| **node < peer.name).collect();
         findings.extend(blocked(node, &both, false));
         findings.extend(deaf(node, checkup, lost));
@@ -66,7 +67,7 @@ fn blocked(node: &NodeName, missed: &[(&PeerSight, &Unreached)], one_way: bool) 
     })
 }
 
-/// Members whose datagrams of gossip do not reach this one.
+/// Reports the members whose gossip datagrams do not reach `node`.
 fn deaf(node: &NodeName, checkup: &Checkup, lost: &[NodeName]) -> Option<Finding> {
     let unheard = |peer: &&PeerSight| {
         let alive = peer.state == MemberState::Alive && !lost.contains(&peer.name);

@@ -1,4 +1,4 @@
-//! Replicas that never become equal, and keys whose siblings pile up.
+//! Detects replicas that do not converge and keys that accumulate siblings.
 
 use crate::doctor::words::{list, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
@@ -43,7 +43,7 @@ fn refused(checkup: &Checkup) -> Option<Finding> {
 }
 
 fn stuck(checkup: &Checkup) -> Option<Finding> {
-    // Those that are refused are told with a better reason.
+    // Skip peers with rejected records: `refused` already reports them with a more specific cause.
     let refused = &checkup.repair.refused;
     let is_new = |(peer, _): &&(NodeName, u64)| !refused.iter().any(|(told, _)| told == peer);
     let with: Vec<(NodeName, u64)> = checkup.repair.stuck.iter().filter(is_new).cloned().collect();

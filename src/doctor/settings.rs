@@ -1,4 +1,4 @@
-//! Settings that must be the same on all nodes, and are not.
+//! Detects differences in settings that must be the same on all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use crate::doctor::words::names;
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::types::NodeName;
 
-/// What a node that lacks a setting has.
+/// The value shown for a node that does not have a setting.
 const MISSING: &str = "not there";
 
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {

@@ -1,14 +1,14 @@
-//! Storages that fail or may lose data, disks that fill, and processes that may open too few files.
+//! Detects failing storage, risks of data loss, low disk space and low open file limits.
 
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::limits;
 use crate::meter::quantity::bytes;
 use crate::wire::examine::{Checkup, DiskSpace, OpenFiles, StorageState};
 
-/// Free parts of a hundred of a disk below which it is told of, and below which that is urgent.
+/// The percentages of free disk space below which a warning and a critical finding are reported.
 const FREE_LOW: u64 = 10;
 const FREE_URGENT: u64 = 3;
-/// Parts of a hundred of the files that may be open from which on that is told of.
+/// The percentage of the open file limit above which usage is reported.
 const FILES_HIGH: u64 = 80;
 
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
@@ -62,7 +62,7 @@ fn of_node(checkup: &Checkup) -> Vec<Finding> {
     findings
 }
 
-/// What a grade of health means, if it is to be told.
+/// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
 fn judge(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
     let kind = Kind::StorageFails;
     let urgent = Severity::Critical;

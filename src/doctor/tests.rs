@@ -1,4 +1,4 @@
-//! Each finding from what nodes would say, and none from a healthy cluster.
+//! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
 use crate::doctor::{Answer, Finding, Kind, Severity, examine};
 use crate::types::NodeName;
@@ -44,14 +44,14 @@ fn well(node: &str) -> Answer {
     Answer { node: name(node), said: Ok(checkup), at_ms: NOW_MS, within_ms: 3 }
 }
 
-/// A cluster of three, after something was done to it.
+/// Examines a healthy three-node cluster after applying `change` to its reports.
 fn ward(change: impl FnOnce(&mut [Answer])) -> Vec<Finding> {
     let mut answers = ["n1", "n2", "n3"].map(well);
     change(&mut answers);
     examine(&answers)
 }
 
-/// The same where one thing is wrong with the first node.
+/// Like `ward`, but changes only the first node's report and expects exactly one finding.
 fn ill(change: impl FnOnce(&mut Checkup)) -> Finding {
     only(ward(|answers| change(checkup(&mut answers[0]))))
 }
@@ -82,7 +82,7 @@ fn unreached(node: &str, state: MemberState) -> PeerSight {
     PeerSight { state, unreached: Some(unreached), ..sight(node) }
 }
 
-/// The same since a moment ago.
+/// Makes the peer unreachable for only the last two seconds.
 fn fresh(mut peer: PeerSight) -> PeerSight {
     peer.unreached.iter_mut().for_each(|unreached| unreached.for_ms = 2_000);
     peer
@@ -123,7 +123,7 @@ fn a_member_that_was_stopped_is_not_said_to_have_died() {
 
 #[test]
 fn a_member_that_lives_where_nobody_reaches_it_has_a_wrong_address() {
-    // Whether or not it could be asked from where this runs.
+    // The finding is the same whether or not the caller could query the node.
     for said in [None, Some("no answer".to_owned())] {
         let found = only(ward(|answers| {
             if let Some(error) = said {
@@ -190,7 +190,7 @@ fn packets_that_are_blocked_one_way_are_told_from_a_wrong_address() {
 fn gossip_that_comes_by_detours_only_is_blocked() {
     let found = ill(|checkup| checkup.peers.push(PeerSight { detours: 5, silent_ms: 90_000, ..sight("n2") }));
     expect(&found, Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["gossip of n2 does not reach n1", "n1:7401"]);
-    // Some datagrams got through: the network is slow, or the machine busy.
+    // Some datagrams arrived recently, so the network is merely slow or the machine is busy.
     assert_eq!(ward(|answers| checkup(&mut answers[0]).peers.push(PeerSight { detours: 5, ..sight("n2") })), []);
 }
 
@@ -200,12 +200,12 @@ fn of_three_clocks_the_wrong_one_is_named_and_of_two_both() {
     let words = ["the clock of n1 is wrong", "90 s ahead of", "n2 and n3 agree"];
     expect(&found, Kind::ClockWrong, Severity::Critical, &["n1"], &words);
     assert_eq!(ill(|checkup| checkup.wall_ms -= 5_000).severity, Severity::Warning);
-    // The asker's own clock is nobody's measure.
+    // The caller's own clock is not used as the reference.
     assert_eq!(ward(|answers| answers.iter_mut().for_each(|answer| answer.at_ms += 3_600_000)), []);
     let mut two = ["n1", "n2"].map(well);
     checkup(&mut two[1]).wall_ms += 5_000;
     expect(&only(examine(&two)), Kind::ClockWrong, Severity::Warning, &["n1", "n2"], &["5 s behind", "nobody knows"]);
-    // An answer that was long on its way says little.
+    // A slow response makes the measured offset too uncertain to report.
     assert_eq!(
         ward(|answers| { (answers[0].within_ms, checkup(&mut answers[0]).wall_ms) = (4_000, NOW_MS + 4_500) }),
         []
@@ -232,7 +232,7 @@ fn storages_that_fail_fill_or_lose_data_are_told() {
     let state = |health: &'static str, why: &'static str| {
         move |checkup: &mut Checkup| {
             (checkup.storage.health, checkup.storage.why) = (health.to_owned(), why.to_owned());
-            // What follows from it is not told again.
+            // The node is not ready as a consequence, which must not produce a second finding.
             checkup.not_ready.push(format!("storage takes no writes: {why}"));
         }
     };

@@ -1,19 +1,19 @@
-//! How findings speak of nodes and of time.
+//! Formats node lists and durations for the text of findings.
 
 use std::time::Duration;
 
 use crate::meter::quantity;
 use crate::types::NodeName;
 
-/// Most names in a row; beyond, how many more there are.
+/// The number of names kept when a long list is truncated. The rest are shown as a count.
 const NAMES_MAX: usize = 6;
 
-/// Names in a row: `n1, n2 and n3`.
+/// Formats node names as a list: `n1, n2 and n3`.
 pub(super) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> String {
     list(nodes.into_iter().map(ToString::to_string))
 }
 
-/// The same of any words.
+/// Like `names`, for arbitrary strings.
 pub(super) fn list(words: impl IntoIterator<Item = String>) -> String {
     let mut all: Vec<String> = words.into_iter().collect();
     if all.len() > NAMES_MAX + 1 {
@@ -28,12 +28,12 @@ pub(super) fn list(words: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// A span of time.
+/// Formats a duration given in milliseconds.
 pub(super) fn span(ms: u64) -> String {
     quantity::span(Duration::from_millis(ms))
 }
 
-/// A verb that agrees with how many there are.
+/// Chooses the singular or plural form of a verb to agree with `count`.
 pub(super) fn verb<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
     if count == 1 { one } else { several }
 }
