@@ -1,4 +1,4 @@
-//! What is answered to which request.
+//! Routes admin HTTP requests and builds the responses.
 
 use hyper::HeaderMap;
 use hyper::Method;
@@ -34,19 +34,19 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
 const SCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
 
-/// What the page may load: its own files, and nothing that somebody has put into a text.
+/// The Content Security Policy of the web page. It allows only the page's own files, which blocks injected content.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
      form-action 'none'; frame-ancestors 'none'",
 );
 
-/// Whether a client shows pages, by what it accepts. One that takes anything, as curl does, is told in plain text.
+/// Returns whether the client explicitly accepts HTML. A client that accepts anything, like curl, gets plain text.
 pub(crate) fn shows_pages(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
 }
 
-/// Answers one request of a client that shows pages or does not.
+/// Handles one request. `shows_pages` is whether the client accepts HTML.
 pub(crate) async fn answer(method: &Method, path: &str, shows_pages: bool, desk: &Desk) -> Response<String> {
     if method != Method::GET && method != Method::HEAD {
         let text = "only GET is answered here; nodes are changed by the dynamomini program\n";
@@ -91,14 +91,14 @@ fn document(status: StatusCode, value: &Value) -> Response<String> {
     response(status, JSON, format!("{value}\n"))
 }
 
-/// A file of the page.
+/// Builds the response for one of the web page's files, with security headers.
 fn page(kind: HeaderValue, text: &str) -> Response<String> {
     let mut response = response(StatusCode::OK, kind, text.to_owned());
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
         (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-        // Another version of the program has other files.
+        // The files change when the program is upgraded.
         (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
     ] {
         response.headers_mut().insert(name, value);

@@ -1,4 +1,4 @@
-//! What the answers are about: a node that is being started, then the node.
+//! The state shared by the admin handlers: startup progress at first, then the running node.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -7,24 +7,24 @@ use std::sync::PoisonError;
 
 use crate::node::Observer;
 
-/// Where the answers come from: nowhere while the node is being started, then from the node.
+/// A handle to the state of the admin listener. It has no node until startup completes.
 #[derive(Debug, Clone, Default)]
 pub struct Desk(Arc<State>);
 
 #[derive(Debug, Default)]
 struct State {
     node: OnceLock<Observer>,
-    /// What the start waits for.
+    /// The condition that startup is waiting for, if any.
     waits_for: Mutex<Option<String>>,
 }
 
 impl Desk {
-    /// From now on answers are about this node. To be called once; later calls change nothing.
+    /// Attaches the running node. Only the first call has an effect.
     pub fn open(&self, node: Observer) {
         drop(self.0.node.set(node));
     }
 
-    /// Says what the start waits for, until it says something else.
+    /// Sets or clears the condition that startup is waiting for.
     pub fn waits_for(&self, what: Option<String>) {
         *self.0.waits_for.lock().unwrap_or_else(PoisonError::into_inner) = what;
     }
@@ -33,7 +33,7 @@ impl Desk {
         self.0.node.get()
     }
 
-    /// Why there is no node yet.
+    /// Returns the reasons why the node is not available yet.
     pub(crate) fn start(&self) -> Vec<String> {
         let waits_for = self.0.waits_for.lock().unwrap_or_else(PoisonError::into_inner).clone();
         std::iter::once("the node is starting".to_owned()).chain(waits_for).collect()

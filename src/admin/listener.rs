@@ -1,4 +1,4 @@
-//! The TCP listener: bounded in connections, in the size of a request, and in the time that each may take.
+//! The admin TCP listener. It limits the number of connections, the request size and the time per connection.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,35 +25,35 @@ use crate::admin::desk::Desk;
 use crate::env::Env;
 use crate::limits;
 
-/// Pause after the system refused a connection, as when no file is left to open.
+/// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 
-/// Why there is no admin listener.
+/// An error from binding the admin listener.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// Something else listens there.
+    /// The address is already in use.
     #[error("TCP port {0} is in use: stop what listens there, or set listen.admin to another address")]
     InUse(SocketAddr),
-    /// The system does not allow it.
+    /// Binding failed for another reason.
     #[error("listen.admin {address}: {source}")]
     Socket {
         address: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
 }
 
-/// A listener that does not answer yet.
+/// A bound listener that is not serving requests yet.
 #[derive(Debug)]
 pub struct Admin {
     listener: TcpListener,
 }
 
 impl Admin {
-    /// Takes the address; connections wait until [`Admin::serve`].
+    /// Binds the address. Incoming connections are queued until [`Admin::serve`] is called.
     ///
     /// # Errors
-    /// [`AdminError`] says what to do.
+    /// Returns an [`AdminError`] if the address cannot be bound.
     pub async fn bind(address: SocketAddr) -> Result<Self, AdminError> {
         let listener = TcpListener::bind(address).await.map_err(|source| match source.kind() {
             io::ErrorKind::AddrInUse => AdminError::InUse(address),
@@ -62,15 +62,16 @@ impl Admin {
         Ok(Self { listener })
     }
 
-    /// The address it is bound to.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// When the system does not say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Answers in the scope of `env` until it is stopped. Until the desk is opened, the node lives but is not ready.
+    /// Serves requests until `env` is stopped. Until `Desk::open` is called, the node is reported as live but not
+    /// ready.
     pub fn serve(self, env: &Env) -> Desk {
         let desk = Desk::default();
         env.spawn("admin/accept", accept(self.listener, desk.clone(), env.clone()));
@@ -78,7 +79,7 @@ impl Admin {
     }
 }
 
-/// Accepts one connection after another, as many at once as the limit allows.
+/// Runs the accept loop, limiting the number of concurrent connections.
 async fn accept(listener: TcpListener, desk: Desk, env: Env) {
     let room = Arc::new(Semaphore::new(limits::ADMIN_CONNECTIONS_MAX));
     loop {
@@ -95,7 +96,7 @@ async fn accept(listener: TcpListener, desk: Desk, env: Env) {
             Ok((stream, _)) => {
                 let desk = desk.clone();
                 env.spawn("admin/connection", async move {
-                    // Whoever is slower has had time enough.
+                    // The timeout keeps a slow client from holding a connection slot indefinitely.
                     if timeout(limits::ADMIN_PATIENCE, serve(stream, desk)).await.is_err() {
                         tracing::debug!("a connection to the admin listener took too long");
                     }
@@ -110,14 +111,14 @@ async fn accept(listener: TcpListener, desk: Desk, env: Env) {
     }
 }
 
-/// Answers the one request of a connection.
+/// Serves a single request on a connection.
 async fn serve(stream: TcpStream, desk: Desk) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(limits::ADMIN_HEADERS_PATIENCE)
         .max_buf_size(limits::ADMIN_REQUEST_MAX)
         .max_headers(limits::ADMIN_HEADERS_MAX)
-        // A scrape now and then is no reason to keep connections that have to be bounded.
+        // Scrapes are infrequent, so idle connections are not worth the limited connection slots.
         .keep_alive(false);
     let service = service_fn(|request: Request<Incoming>| {
         let desk = desk.clone();

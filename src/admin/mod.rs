@@ -1,8 +1,7 @@
-//! Metrics, health and status of a node over HTTP: for Prometheus, for what starts and stops nodes, for people with
-//! curl.
+//! Serves a node's metrics, health and status over HTTP, for Prometheus, orchestrators and operators.
 //!
-//! Nothing can be changed here, since nobody is asked who he is; what changes a node goes through the QUIC listener
-//! with an administrator's certificate. It knows neither how metrics come about nor what they mean.
+//! The endpoints are read-only because they are unauthenticated. Administrative changes go through the QUIC listener
+//! and require an administrator certificate. This module only renders metrics; it neither collects nor interprets them.
 
 mod answer;
 mod desk;

@@ -1,4 +1,4 @@
-//! The cluster as JSON, for the page.
+//! The cluster overview as JSON, for the web page.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::wire::gossip::MemberStatus;
 use crate::wire::tasks::Task;
 use crate::wire::tasks::TaskKind;
 
-/// All that the page shows.
+/// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
     let Overview { cluster, partitions, members, shares, examination, activity } = overview;
     let answers: BTreeMap<&str, &Answer> =
@@ -59,7 +59,7 @@ fn member(member: &MemberStatus, answer: Option<&Answer>, share: Option<&Share>)
     object
 }
 
-/// What only the member itself knows.
+/// Returns the fields that come from the member's own health report.
 fn told(checkup: &Checkup) -> [(String, Value); 8] {
     [
         ("ready", json!(checkup.not_ready.is_empty())),
@@ -74,11 +74,11 @@ fn told(checkup: &Checkup) -> [(String, Value); 8] {
     .map(|(name, value)| (name.to_owned(), value))
 }
 
-/// What is under way: each task once, whatever nodes have a part in it.
+/// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
 fn tasks(answers: &[Answer]) -> Vec<Value> {
     let mut together: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
     let all = answers.iter().filter_map(|answer| answer.said.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
-    // Copying is told as the progress of the change that it is a part of.
+    // Copy tasks are skipped because they show up as the progress of their ownership change.
     for task in all.filter(|task| task.kind != TaskKind::Copy) {
         match together.get_mut(task.id.as_str()) {
             Some((whole, nodes)) => {

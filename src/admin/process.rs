@@ -1,4 +1,4 @@
-//! What this process takes of its machine, and what that has left, where the system says.
+//! Reads the process's resource usage and the free disk space from the operating system.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::getrlimit;
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
-/// What this process takes now. `None` where the system does not say: it is asked for on Linux only.
+/// Returns the current resource usage of this process, or `None` if it is unavailable. Only Linux is supported.
 pub fn usage() -> Option<ProcessUsage> {
     match read() {
         Ok(usage) => Some(usage),
@@ -21,12 +21,12 @@ pub fn usage() -> Option<ProcessUsage> {
     }
 }
 
-/// Room on the disk with this folder.
+/// Returns the free and total space of the file system that contains `folder`.
 pub fn disk(folder: &Path) -> Option<DiskSpace> {
     match rustix::fs::statvfs(folder) {
         Ok(found) => {
             let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-            // What is kept for the system's own use is no room for a node.
+            // Blocks reserved for root are not available to the node, so they count as neither free nor total space.
             let used = found.f_blocks.saturating_sub(found.f_bfree);
             Some(DiskSpace { free: bytes(found.f_bavail), total: bytes(used.saturating_add(found.f_bavail)) })
         }
@@ -39,9 +39,9 @@ pub fn disk(folder: &Path) -> Option<DiskSpace> {
 
 fn read() -> Result<ProcessUsage, String> {
     let stat = fs::read_to_string("/proc/self/stat").map_err(|error| error.to_string())?;
-    // Before the numbers is the name of the program, which may contain anything.
+    // The numeric fields follow the parenthesized program name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    // Counted as in proc(5): the first after the name is the third.
+    // Fields are numbered as in proc(5): the first one after the name is field 3.
     let number = |field: usize| {
         let text = fields.get(field - 3).ok_or("/proc/self/stat is short")?;
         text.parse::<u64>().map_err(|error| format!("field {field} of /proc/self/stat: {error}"))
@@ -62,8 +62,8 @@ fn read() -> Result<ProcessUsage, String> {
     })
 }
 
-/// The word after a name at the beginning of a line, in a file of the system such as `/proc/meminfo`. `None` where
-/// there is none.
+/// Returns the first word after `name` on a line that starts with `name`, in a system file such as `/proc/meminfo`.
+/// Returns `None` if the file is unreadable or has no such line.
 pub fn said(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next().map(str::to_owned))

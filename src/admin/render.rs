@@ -1,4 +1,4 @@
-//! Metrics in the text format of Prometheus, version 0.0.4.
+//! Renders metrics in the Prometheus text format, version 0.0.4.
 
 use std::fmt::Display;
 
@@ -6,7 +6,7 @@ use crate::meter::Family;
 use crate::meter::Sample;
 use crate::meter::Value;
 
-/// The text of all families, in their order.
+/// Renders the metric families in the given order.
 pub fn text(families: &[Family]) -> String {
     let mut text = String::new();
     for Family { name, help, samples } in families {
@@ -21,7 +21,7 @@ pub fn text(families: &[Family]) -> String {
     text
 }
 
-/// Adds the lines of one sample: one, or those of a histogram.
+/// Appends one sample: a single line for a counter or gauge, or several lines for a histogram.
 fn write(name: &str, sample: &Sample, text: &mut String) {
     let label = |(name, value): &(&str, String)| format!("{name}=\"{}\"", escaped(value).replace('"', "\\\""));
     let labels: Vec<String> = sample.labels.iter().map(label).collect();

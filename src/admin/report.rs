@@ -1,4 +1,4 @@
-//! The status of a node as JSON: the same at `/status` and in `dynamomini status --json`.
+//! A node's status as JSON, shared by `/status` and `dynamomini status --json`.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::wire::status::LayoutStatus;
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::SyncStatus;
 
-/// The status as one JSON object.
+/// Converts a node's status to a JSON object.
 pub fn report(status: &NodeStatus) -> Value {
     let peers = status
         .peers
@@ -58,7 +58,7 @@ pub fn report(status: &NodeStatus) -> Value {
     })
 }
 
-/// What is wrong, worst first.
+/// Converts findings to a JSON array, preserving their order.
 pub fn findings(findings: &[Finding]) -> Value {
     let object = |finding: &Finding| {
         json!({
@@ -73,7 +73,7 @@ pub fn findings(findings: &[Finding]) -> Value {
     findings.iter().map(object).collect()
 }
 
-/// The hints that a node keeps for another one.
+/// Converts the summary of the hints stored for one peer to JSON.
 pub fn hints_for(hints: &HintsFor) -> Value {
     json!({
         "id": hints.name.as_str(), "count": hints.count, "bytes": hints.bytes, "oldest_ms": hints.oldest_ms,
@@ -81,7 +81,7 @@ pub fn hints_for(hints: &HintsFor) -> Value {
     })
 }
 
-/// Which layout a node works by, and the change that is under way.
+/// Converts the node's layout version and any ownership change in progress to JSON.
 fn layout(layout: &LayoutStatus) -> Value {
     let change = layout.change.as_ref().map(|change| {
         json!({
@@ -92,7 +92,7 @@ fn layout(layout: &LayoutStatus) -> Value {
     json!({"version": layout.version, "change": change, "overruled": layout.overruled})
 }
 
-/// How a node's anti-entropy stands.
+/// Converts a node's anti-entropy status to JSON.
 pub fn sync(sync: &SyncStatus) -> Value {
     let peers = sync.peers.iter().map(|peer| {
         json!({
@@ -104,12 +104,12 @@ pub fn sync(sync: &SyncStatus) -> Value {
     json!({"partitions": sync.partitions, "known": sync.known, "peers": peers.collect::<Vec<_>>()})
 }
 
-/// Count and latencies of each kind.
+/// Maps the name of each distribution to its count and latency percentiles.
 fn latencies(distributions: &[(String, Distribution)]) -> Map<String, Value> {
     distributions.iter().map(|(name, held)| (name.clone(), latency(held))).collect()
 }
 
-/// Count and latencies of one distribution, in microseconds.
+/// Returns the count and latency percentiles of one distribution, in microseconds.
 pub(crate) fn latency(held: &Distribution) -> Value {
     let micros = |took: Duration| u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     let share = |per_mille| held.per_mille(per_mille).map(micros);
