@@ -1,8 +1,13 @@
-//! The bytes of a file: a head, then blocks, each packed and with checksums of its own, and the end as the last.
+//! The backup file format: a file header followed by individually compressed and checksummed blocks, the last of which
+//! is an end marker.
 //!
-//! A head of 24 bytes stands before each block: what it is, how long it is packed and unpacked, all little endian; the
-//! first 8 bytes of the SHA-256 of the block as it lies there; and the first 4 of that of these 20 bytes. So where only
-//! a block is damaged, the next one is found.
+//! Each block starts with a 24-byte header:
+//!
+//! - the kind, the stored length and the uncompressed length, each a little-endian `u32`;
+//! - the first 8 bytes of the SHA-256 of the body as stored;
+//! - the first 4 bytes of the SHA-256 of the preceding 20 header bytes.
+//!
+//! Because the header has its own checksum, a reader can skip a corrupt body and continue with the next block.
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256, digest};
@@ -11,45 +16,45 @@ use serde::{Deserialize, Serialize};
 use crate::limits;
 use crate::wire::blob::{self, Blob};
 
-/// What a file begins with.
+/// The magic bytes at the start of a file.
 const MAGIC: &[u8; 8] = b"DMBACKUP";
-/// The version of the form that is written.
+/// The format version that this release writes.
 const VERSION: u32 = 1;
-/// Bytes before the first block.
+/// The size of the file header, in bytes.
 pub const FILE_HEAD: usize = MAGIC.len() + size_of::<u32>();
-/// Bytes before each block.
+/// The size of a block header, in bytes.
 pub const HEAD: usize = 24;
-/// Those of them that their checksum covers.
+/// The number of block header bytes covered by the header checksum.
 const COVERED: usize = HEAD - 4;
 
-/// Why bytes are not what they should be.
+/// An error from decoding a backup file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// They begin otherwise.
+    /// The file does not start with a backup header.
     #[error("it is no file of a backup")]
     Foreign,
-    /// A later version of the program wrote them.
+    /// The file was written in a newer format version.
     #[error("its form is {0}, and this program knows {VERSION}: read it with a later version")]
     Newer(u32),
-    /// Only this block is lost.
+    /// A block's body is corrupt. Only that block is lost.
     #[error("a block is damaged")]
     Block,
-    /// Where the next block begins is not known.
+    /// A block header is corrupt, so the next block cannot be located.
     #[error("what leads from block to block is damaged")]
     Lost,
-    /// There is less than there should be.
+    /// The file is truncated.
     #[error("it ends early")]
     Short,
 }
 
-/// What a block is.
+/// The type of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// What the file belongs to, as JSON.
+    /// JSON metadata that identifies the backup to which the file belongs.
     About,
     /// Keys with their records.
     Records,
-    /// The last one: how much there was.
+    /// The final block, which holds the entry counts.
     End,
 }
 
@@ -65,34 +70,34 @@ impl Kind {
     }
 }
 
-/// How much a file holds.
+/// The entry counts of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// Keys with records.
+    /// The number of keys with records.
     pub keys: u64,
-    /// Keys that were there in the backup before, and are no more.
+    /// The number of keys that existed in the previous backup and no longer exist.
     pub gone: u64,
 }
 
-/// A key, as storages have it, with its record in the stored form; without one it is gone since the backup before.
+/// A storage key and its encoded record. An entry without a record marks a key removed since the previous backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Namespace, a zero byte, key.
+    /// The namespace, a zero byte and the key.
     pub key: Blob,
-    /// The record, with the checksums of the cluster that it was read from.
+    /// The encoded record, whose checksums are specific to the source cluster.
     pub record: Option<Blob>,
 }
 
 impl Entry {
-    /// Bytes that it takes in a block, at most.
+    /// Returns an upper bound on the entry's encoded size, in bytes.
     pub fn size(&self) -> usize {
-        /// Two lengths, and whether there is a record.
+        /// The encoding overhead: two lengths and the `Option` tag.
         const AROUND: usize = 12;
         AROUND + self.key.len() + self.record.as_ref().map_or(0, |record| record.len())
     }
 }
 
-/// The checksum of a whole file, taken as it is written or read.
+/// The checksum of a whole file, computed incrementally while it is written or read.
 #[derive(Clone)]
 pub struct Digest(Context);
 
@@ -103,12 +108,12 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// Takes the next bytes.
+    /// Adds bytes to the checksum.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The SHA-256 of all, in hexadecimal, as `sha256sum` prints it.
+    /// Returns the SHA-256 in hexadecimal, as `sha256sum` prints it.
     pub fn text(self) -> String {
         self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -119,7 +124,7 @@ fn sum<const N: usize>(bytes: &[u8]) -> [u8; N] {
     std::array::from_fn(|at| whole.as_ref()[at])
 }
 
-/// What a file begins with.
+/// Returns the file header.
 pub fn file_head() -> [u8; FILE_HEAD] {
     let mut head = [0; FILE_HEAD];
     head[..MAGIC.len()].copy_from_slice(MAGIC);
@@ -127,10 +132,10 @@ pub fn file_head() -> [u8; FILE_HEAD] {
     head
 }
 
-/// Checks what a file begins with.
+/// Validates a file header.
 ///
 /// # Errors
-/// [`Fault::Foreign`] and [`Fault::Newer`].
+/// [`Fault::Foreign`] if it is not a backup header, or [`Fault::Newer`] if its format version is newer.
 pub fn check_file_head(head: &[u8; FILE_HEAD]) -> Result<(), Fault> {
     let version = head.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
     match version {
@@ -140,7 +145,7 @@ pub fn check_file_head(head: &[u8; FILE_HEAD]) -> Result<(), Fault> {
     }
 }
 
-/// A block as it is written, its head included. It is packed unless that saves nothing.
+/// Encodes a block, including its header. The body is compressed with LZ4 if that makes it smaller.
 pub fn seal(kind: Kind, plain: &[u8]) -> Vec<u8> {
     let packed = lz4_flex::block::compress(plain);
     let body = if packed.len() < plain.len() { &packed[..] } else { plain };
@@ -158,21 +163,21 @@ fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).expect("blocks are bounded: see limits::BACKUP_BLOCK_MAX")
 }
 
-/// What stands before a block.
+/// A block header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     pub kind: Kind,
-    /// Bytes that follow.
+    /// The stored length of the body, in bytes.
     pub packed: usize,
     plain: usize,
     sum: [u8; 8],
 }
 
 impl Head {
-    /// Reads a head.
+    /// Parses and validates a block header.
     ///
     /// # Errors
-    /// [`Fault::Lost`] when it is damaged.
+    /// [`Fault::Lost`] if the header is corrupt.
     pub fn read(bytes: &[u8; HEAD]) -> Result<Self, Fault> {
         let (covered, own) = bytes.split_at(COVERED);
         if sum::<4>(covered) != own {
@@ -193,10 +198,10 @@ impl Head {
         if is_bounded { Ok(head) } else { Err(Fault::Lost) }
     }
 
-    /// Checks and unpacks the bytes that follow.
+    /// Verifies the body's checksum and decompresses the body if necessary.
     ///
     /// # Errors
-    /// [`Fault::Block`] when they are damaged.
+    /// [`Fault::Block`] if the body is corrupt.
     pub fn open(&self, body: Bytes) -> Result<Bytes, Fault> {
         if body.len() != self.packed || sum::<8>(&body) != self.sum {
             return Err(Fault::Block);
@@ -209,10 +214,10 @@ impl Head {
     }
 }
 
-/// The keys in a block of records.
+/// Decodes the entries of a `Records` block.
 ///
 /// # Errors
-/// [`Fault::Block`] when it holds something else.
+/// [`Fault::Block`] if the block does not contain valid entries.
 pub fn entries(plain: &Bytes) -> Result<Vec<Entry>, Fault> {
     blob::decode(plain).map_err(|_| Fault::Block)
 }

@@ -1,4 +1,4 @@
-//! What a backup says of itself: JSON, so that people can read it.
+//! The backup manifest, stored as JSON so that operators can read it.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,78 +7,78 @@ use crate::types::{Bucket, ClusterName, Namespace, Partitions};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 
-/// The name of the file that it is in.
+/// The file name of the manifest.
 pub const FILE: &str = "manifest.json";
-/// The version of the form that is written.
+/// The format version that this release writes.
 const VERSION: u32 = 1;
 
-/// Why a manifest cannot be used.
+/// An error from decoding a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     #[error("it is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
-    /// A later version of the program wrote it.
+    /// The manifest was written in a newer format version.
     #[error("its form is {0}, and this program knows {VERSION}: read it with a later version")]
     Newer(u32),
 }
 
-/// What was saved, and from where. It stands at the beginning of each file, too.
+/// Metadata about a backup's contents and source. It is also stored at the start of each data file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// The cluster, whose name is in the checksums of records.
+    /// The source cluster. Its name is an input to the record checksums.
     pub cluster: ClusterName,
-    /// The numbers by which its storages know it, in hexadecimal: records that come back to them are recognised.
+    /// The cluster's lineage IDs in hexadecimal, used to recognize a restore into the same cluster.
     pub lineages: Vec<String>,
-    /// Buckets of its storages, by which keys are sorted.
+    /// The number of storage buckets, which determines the order of keys.
     pub partitions: Partitions,
-    /// The namespaces, in order.
+    /// The namespaces, in sorted order.
     pub namespaces: Vec<Namespace>,
-    /// When it was begun, in milliseconds since 1970.
+    /// The start time, in milliseconds since the Unix epoch.
     pub begun_ms: u64,
 }
 
 impl About {
-    /// Whether records of it come from a cluster that is known by one of these numbers.
+    /// Returns whether the source cluster has any of these lineage IDs.
     pub fn is_of(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
     }
 }
 
-/// What a backup was asked to hold.
+/// The data that a backup was requested to cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
-    /// Whatever there is.
+    /// All namespaces.
     All,
     Namespace(Namespace),
 }
 
-/// One file of a backup, which is on disk.
+/// A completed data file of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
     pub name: String,
-    /// Its length.
+    /// The file's size in bytes.
     pub bytes: u64,
-    /// Its SHA-256, in hexadecimal.
+    /// The file's SHA-256, in hexadecimal.
     pub sha256: String,
-    /// Keys with records in it.
+    /// The number of keys with records.
     pub keys: u64,
-    /// Keys that are gone since the backup before.
+    /// The number of keys removed since the previous backup.
     pub gone: u64,
 }
 
-/// Where a backup goes on.
+/// The position from which an incomplete backup resumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     pub namespace: Namespace,
-    /// The part of the hash space.
+    /// The bucket of the hash space.
     pub bucket: u32,
-    /// The last key that was saved of it, byte for byte.
+    /// The last key saved from the bucket, as raw bytes.
     pub after: Option<Vec<u8>>,
 }
 
 impl Place {
-    /// The place behind a page of a namespace.
+    /// Creates a position from a scan cursor. Without a cursor, the position is the start of the namespace.
     pub fn new(namespace: &Namespace, cursor: Option<&ScanCursor>) -> Self {
         let (bucket, after) = match cursor {
             Some(cursor) => (cursor.bucket.0, cursor.after.as_ref().map(|after| after.to_vec())),
@@ -87,71 +87,71 @@ impl Place {
         Self { namespace: namespace.clone(), bucket, after }
     }
 
-    /// Whether a key lies before this place.
+    /// Returns whether the key at `position` precedes the resume position.
     pub fn includes(&self, position: &Position) -> bool {
         let of_key = (&*position.namespace, position.bucket.0);
         let own = (self.namespace.as_str(), self.bucket);
         of_key < own || of_key == own && self.after.as_ref().is_some_and(|after| position.key <= *after)
     }
 
-    /// What a page that begins here is asked with.
+    /// Returns the scan cursor that resumes from this position.
     pub fn cursor(&self) -> ScanCursor {
         ScanCursor { bucket: Bucket(self.bucket), after: self.after.as_deref().map(Blob::copy) }
     }
 }
 
-/// A backup: one folder, and this file in it.
+/// The description of a backup. Each backup is a directory that contains one manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The version of the form.
+    /// The format version.
     form: u32,
-    /// What was saved.
+    /// The backup's contents and source.
     #[serde(flatten)]
     pub about: About,
-    /// What was asked for.
+    /// The requested scope.
     pub scope: Scope,
-    /// The backup of whose keys this one has only what is different; `None` for a whole one.
+    /// The number of the backup that this incremental backup builds on. `None` for a full backup.
     pub after: Option<u32>,
-    /// When it was complete, in milliseconds since 1970.
+    /// The completion time, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
-    /// Where it goes on, while it is not.
+    /// The resume position while the backup is incomplete.
     pub next: Option<Place>,
-    /// Its files, in the order of their keys.
+    /// The data files, in key order.
     pub files: Vec<Done>,
 }
 
 impl Manifest {
-    /// A backup that begins.
+    /// Creates the manifest of a new, empty backup.
     pub fn new(about: About, scope: Scope, after: Option<u32>) -> Self {
         Self { form: VERSION, about, scope, after, ended_ms: None, next: None, files: Vec::new() }
     }
 
-    /// Keys with records.
+    /// Returns the number of keys with records.
     pub fn keys(&self) -> u64 {
         self.files.iter().map(|file| file.keys).sum()
     }
 
-    /// Keys that are gone since the backup before.
+    /// Returns the number of keys removed since the previous backup.
     pub fn gone(&self) -> u64 {
         self.files.iter().map(|file| file.gone).sum()
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of the data files, in bytes.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// The bytes of the file.
+    /// Encodes the manifest as pretty-printed JSON.
     pub fn encode(&self) -> Vec<u8> {
         let mut text = serde_json::to_vec_pretty(self).expect("names and numbers always encode into memory");
         text.push(b'\n');
         text
     }
 
-    /// Reads the bytes of the file.
+    /// Decodes a manifest.
     ///
     /// # Errors
-    /// [`ManifestError`].
+    /// Returns a [`ManifestError`] if the manifest is malformed or has a newer format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct Form {

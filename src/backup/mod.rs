@@ -1,6 +1,6 @@
-//! The form of backups: what their files hold, how damage is told, and which of several backups of a key counts.
+//! The backup format: file contents, corruption detection, and the merge order of incremental backups.
 //!
-//! Nothing here reads or writes: bytes go in and come out. `docs/backup.md` describes the form for people.
+//! This module does no I/O; it only encodes and decodes bytes. `docs/backup.md` documents the format.
 
 mod block;
 mod manifest;

@@ -1,4 +1,4 @@
-//! The order of keys in a backup, and which of several backups that build on each other counts for a key.
+//! The order of keys in a backup, and the choice of a key's latest entry in a chain of incremental backups.
 
 use bytes::Bytes;
 
@@ -6,18 +6,18 @@ use crate::hash::ClusterHash;
 use crate::record;
 use crate::types::{Bucket, Partitions};
 
-/// The place of a key among all: by namespace, then bucket, then key, as clusters are read.
+/// A key's position in scan order: by namespace, then by bucket, then by key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub namespace: String,
-    /// The part of the hash space.
+    /// The bucket of the hash space.
     pub bucket: Bucket,
-    /// The key alone.
+    /// The key without its namespace.
     pub key: Bytes,
 }
 
 impl Position {
-    /// Of a key as storages have it. `None` when it is no such key.
+    /// Computes the position of a namespaced storage key. Returns `None` if the key is malformed.
     pub fn of(hash: &ClusterHash, partitions: Partitions, stored: &Bytes) -> Option<Self> {
         let (namespace, key) = record::split_namespaced_key(stored)?;
         let bucket = partitions.bucket_of(hash.position(&namespace, &key));
@@ -25,8 +25,10 @@ impl Position {
     }
 }
 
-/// Which of several backups, the latest first, have the first key of all that are left; the first of them counts.
-/// `heads` are the next key of each. Empty at the end.
+/// Performs one step of a merge. `heads` holds the next key of each backup, newest backup first.
+///
+/// Returns the indexes of the backups whose next key is the smallest. The entry of the first of them wins. The result
+/// is empty once all backups are exhausted.
 pub fn newest(heads: &[Option<&Position>]) -> Vec<usize> {
     let first = heads.iter().flatten().min();
     let has_it = |(at, head): (usize, &Option<&Position>)| (head.is_some() && head.as_ref() == first).then_some(at);

@@ -1,4 +1,4 @@
-//! The form is pinned, survives a round trip, and tells damage wherever it is.
+//! Tests that the format is stable, round-trips, and detects corruption at any offset.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -126,7 +126,7 @@ proptest! {
         drop(entries(&bytes.clone().into()));
         drop(Manifest::decode(&bytes));
         drop(Manifest::decode(text.as_bytes()));
-        // With checksums that hold.
+        // Also decode arbitrary bytes inside a block with valid checksums.
         let block = seal(Kind::Records, &bytes);
         drop(open(&block).map(|(_, plain)| entries(&plain)));
     }
