@@ -1,8 +1,7 @@
-//! Redis's dump files (RDB): keys with strings, hashes, sets, lists and sorted sets are read, in every form that Redis
-//! 2.6 to 8 and Valkey give them, and written in the plainest one. Streams and values of modules are told, and passed
-//! over.
+//! Redis dump files (RDB). Strings, hashes, sets, lists and sorted sets are read in the encodings used by Redis 2.6 to
+//! 8 and Valkey, and written in the simplest encoding. Streams and module values are reported and skipped.
 //!
-//! Bytes go in and come out here; whoever reads a file gives more whenever [`Fault::Short`] asks for it.
+//! This module does no I/O. The caller supplies more input whenever the parser returns [`Fault::Short`].
 
 mod packed;
 mod read;
@@ -13,14 +12,14 @@ mod write;
 pub use read::{Dump, Fault, Found, Item};
 pub use write::Writer;
 
-/// What a file begins with, before the digits of its version.
+/// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";
-/// The same since Valkey 9.
+/// The magic bytes used since Valkey 9.
 const MAGIC_OF_VALKEY: &[u8; 6] = b"VALKEY";
-/// Bytes of either with its version.
+/// The length of the header: either magic plus its version digits.
 const HEAD: usize = 9;
 
-/// What stands before something that is no key, or says more of the next one.
+/// Opcodes, which introduce file metadata or attributes of the next key.
 mod code {
     pub(super) const SLOT_INFO: u8 = 0xf4;
     pub(super) const FUNCTION: u8 = 0xf5;
@@ -35,7 +34,7 @@ mod code {
     pub(super) const END: u8 = 0xff;
 }
 
-/// The forms of values.
+/// Value type bytes, which also determine the encoding.
 mod form {
     pub(super) const STRING: u8 = 0;
     pub(super) const LIST: u8 = 1;
@@ -61,13 +60,13 @@ mod form {
     pub(super) const HASH_PACK_EXPIRING: u8 = 25;
 }
 
-/// The checksum at the end of a file: CRC-64 as Redis has it.
+/// The Redis variant of CRC-64, used for the checksum at the end of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Crc(u64);
 
 impl Crc {
     const TABLE: [u64; 256] = {
-        /// The polynomial of Jones, least bit first.
+        /// The Jones polynomial, bit-reversed.
         const POLYNOMIAL: u64 = 0x95ac_9329_ac4b_c9b5;
         let mut table = [0; 256];
         let mut byte = 0;
@@ -84,13 +83,13 @@ impl Crc {
         table
     };
 
-    /// Takes the next bytes.
+    /// Adds bytes to the checksum.
     pub fn add(&mut self, bytes: &[u8]) {
         let next = |crc: u64, byte: &u8| Self::TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)] ^ (crc >> 8);
         self.0 = bytes.iter().fold(self.0, next);
     }
 
-    /// The checksum.
+    /// Returns the checksum.
     pub fn value(self) -> u64 {
         self.0
     }

@@ -1,10 +1,10 @@
-//! Members that Redis packs into one string: ziplists, listpacks, sets of integers; and strings that are compressed.
+//! Decoders for Redis's compact encodings: ziplists, listpacks, intsets and LZF-compressed strings.
 //!
-//! All of them return `None` where the bytes are not what they should be.
+//! Every decoder returns `None` on malformed input.
 
 use bytes::Bytes;
 
-/// Walks bytes from the front.
+/// A forward cursor over a byte buffer.
 pub(super) struct Walk<'a> {
     from: &'a Bytes,
     at: usize,
@@ -28,7 +28,7 @@ impl<'a> Walk<'a> {
         Some(byte)
     }
 
-    /// A whole number of so many bytes, least first, with a sign.
+    /// Reads a signed little-endian integer of `width` bytes.
     fn integer(&mut self, width: usize) -> Option<i64> {
         let mut bytes = [0; 8];
         bytes.get_mut(..width)?.copy_from_slice(&self.take(width)?);
@@ -36,7 +36,7 @@ impl<'a> Walk<'a> {
         Some(i64::from_le_bytes(bytes) << unused >> unused)
     }
 
-    /// A length of so many bytes, least first.
+    /// Reads an unsigned little-endian length of `width` bytes.
     fn length(&mut self, width: usize) -> Option<usize> {
         let bytes = self.take(width)?;
         Some(bytes.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte)))
@@ -47,12 +47,12 @@ fn text(number: i64) -> Bytes {
     number.to_string().into()
 }
 
-/// The members of a ziplist, as Redis wrote them until version 6.
+/// Decodes a ziplist, the encoding used up to Redis 6.
 pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut walk = Walk::new(packed, 10);
     let mut members = Vec::new();
     loop {
-        // The length of the one before.
+        // Skip the length of the previous entry, or stop at the end marker.
         match walk.byte()? {
             0xff => return (walk.at == packed.len()).then_some(members),
             0xfe => drop(walk.take(4)?),
@@ -82,7 +82,7 @@ pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
     }
 }
 
-/// The members of a listpack, as Redis writes them since version 7.
+/// Decodes a listpack, the encoding used since Redis 7.
 pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut walk = Walk::new(packed, 6);
     let mut members = Vec::new();
@@ -112,14 +112,14 @@ pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
             0xf4 => text(walk.integer(8)?),
             _ => return None,
         });
-        // Its own length again, seven bits a byte, for whoever comes from behind.
+        // Skip the trailing entry length (seven bits per byte), which exists for reverse traversal.
         let length = walk.at - began;
         let width = [128, 16_383, 2_097_151, 268_435_455].iter().filter(|most| length >= **most).count() + 1;
         walk.take(width)?;
     }
 }
 
-/// The members of a set of integers.
+/// Decodes an intset.
 pub(super) fn integers(packed: &Bytes) -> Option<Vec<Bytes>> {
     let mut walk = Walk::new(packed, 0);
     let (width, count) = (walk.length(4)?, walk.length(4)?);
@@ -127,9 +127,9 @@ pub(super) fn integers(packed: &Bytes) -> Option<Vec<Bytes>> {
     fits.then(|| (0..count).map(|_| walk.integer(width).map(text)).collect())?
 }
 
-/// Unpacks a string that was compressed with LZF.
+/// Decompresses an LZF string whose uncompressed size is `length`.
 pub(super) fn unpack(packed: &[u8], length: usize) -> Option<Bytes> {
-    // Nothing is packed by more than this; a length that claims so is no reason to take the memory.
+    // LZF never expands by more than this factor, so a bogus `length` cannot force a huge allocation.
     let mut plain: Vec<u8> = Vec::with_capacity(length.min(packed.len().saturating_mul(132)));
     let mut rest = packed.iter().copied();
     while let Some(head) = rest.next() {
@@ -142,7 +142,7 @@ pub(super) fn unpack(packed: &[u8], length: usize) -> Option<Bytes> {
             let more = if head >> 5 == 7 { usize::from(rest.next()?) } else { 0 };
             let back = (head & 0x1f) << 8 | usize::from(rest.next()?);
             let from = plain.len().checked_sub(back + 1)?;
-            // What is copied may begin before it is written.
+            // Copy byte by byte, because a back-reference may overlap the bytes that it produces.
             (from..from + (head >> 5) + more + 2).for_each(|at| plain.push(plain[at]));
         }
         (plain.len() <= length).then_some(())?;

@@ -1,4 +1,4 @@
-//! Reading a dump, one thing after the other.
+//! An incremental parser for RDB files.
 
 use bytes::Bytes;
 
@@ -6,70 +6,71 @@ use crate::collection::{Value, by_score};
 use crate::rdb::packed::{Walk, integers, listpack, unpack, ziplist};
 use crate::rdb::{HEAD, MAGIC, MAGIC_OF_VALKEY, code, form};
 
-/// Why there is nothing to be had of the bytes that are there.
+/// An error from parsing a dump.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// The rest of them has to be read first; at the end of the file, it is cut off.
+    /// More input is needed. At the end of the file, this means that the dump is truncated.
     #[error("the dump ends early")]
     Short,
-    /// They begin otherwise.
+    /// The input does not start with an RDB header.
     #[error("it is no dump of Redis")]
     Foreign,
-    /// They break the rules of a dump.
+    /// The dump is malformed.
     #[error("the dump is damaged")]
     Damaged,
-    /// Redis before 2.6, or a version that is not known here.
+    /// A value has an unknown type, from Redis before 2.6 or from an unsupported version.
     #[error("the dump has a value of form {0}, which is not known: save it with another version of Redis")]
     Unknown(u8),
 }
 
-/// What was found under a key.
+/// The value of a key in a dump.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Found {
     Value(Value),
-    /// What there is nothing like here, in a word.
+    /// An unsupported value, with the name of its type.
     Other(&'static str),
 }
 
-/// One thing in a dump.
+/// One item of a dump.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
     Key {
-        /// The number of its database.
+        /// The number of the key's database.
         database: u64,
         key: Bytes,
-        /// What is under it.
+        /// The key's value.
         found: Found,
-        /// Milliseconds since 1970 from which on it is gone.
+        /// The expiry time, in milliseconds since the Unix epoch.
         expires_at: Option<u64>,
     },
-    /// Something that matters to Redis only.
+    /// A header or metadata item that the caller can ignore.
     Nothing,
-    /// The end, with the checksum of all before it; 0 where Redis did not take one.
+    /// The end marker, with the checksum of all preceding bytes. The checksum is 0 if Redis did not compute one.
     End(u64),
 }
 
-/// A dump that is being read.
+/// The state of the parser between items.
 #[derive(Debug, Default)]
 pub struct Dump {
     database: u64,
     expires_at: Option<u64>,
     begun: bool,
-    /// Whether Valkey wrote it, which gives its own meaning to some forms.
+    /// Whether the dump has a Valkey header. Valkey assigns different meanings to some type bytes.
     valkey: bool,
 }
 
-/// Reads from the front of what is there; [`Fault::Short`] wherever it ends.
+/// A cursor over the available input. Reading past its end returns [`Fault::Short`].
 struct Reader<'a> {
     walk: Walk<'a>,
     left: usize,
 }
 
 impl Dump {
-    /// The next thing, and how many bytes it took. After [`Fault::Short`] it is to be called again with more of them.
+    /// Parses the next item and returns it with the number of bytes consumed. After [`Fault::Short`], call again with
+    /// the same input extended by more bytes.
     ///
     /// # Errors
-    /// [`Fault`].
+    /// Returns a [`Fault`] if the input is incomplete, malformed or unsupported.
     pub fn next(&mut self, from: &Bytes) -> Result<(Item, usize), Fault> {
         let mut reader = Reader { walk: Walk::new(from, 0), left: from.len() };
         let item = if self.begun { self.item(&mut reader)? } else { self.begin(&mut reader)? };
@@ -119,12 +120,12 @@ impl Reader<'_> {
         Ok(self.bytes(1)?[0])
     }
 
-    /// A number of so many bytes, least first.
+    /// Reads an unsigned little-endian integer of `width` bytes.
     fn number(&mut self, width: usize) -> Result<u64, Fault> {
         Ok(self.bytes(width)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
-    /// A length; inside an error, what the string is instead that follows.
+    /// Reads a length. An inner `Err` is not a failure: it holds the special encoding of the string that follows.
     fn length_or_kind(&mut self) -> Result<Result<u64, u8>, Fault> {
         let first = self.byte()?;
         let most_first = |bytes: Bytes| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
@@ -161,10 +162,10 @@ impl Reader<'_> {
         }
     }
 
-    /// As many things as a length says that stands first.
+    /// Reads a count followed by that many elements.
     fn many<T>(&mut self, mut one: impl FnMut(&mut Self) -> Result<T, Fault>) -> Result<Vec<T>, Fault> {
         let count = self.count()?;
-        // Their number is not believed before they are there.
+        // The count is untrusted, so do not preallocate.
         let mut many = Vec::new();
         for _ in 0..count {
             many.push(one(self)?);
@@ -199,7 +200,7 @@ impl Reader<'_> {
             form::HASH_PACK => Value::Hash(pairs(self.packed(listpack)?)?),
             form::SORTED_SET_ZIP => scored(self.packed(ziplist)?)?,
             form::SORTED_SET_PACK => scored(self.packed(listpack)?)?,
-            // Fields cannot end by themselves here: those that are there stay.
+            // Per-field expiry is not supported. All fields are kept and their expiry times are discarded.
             form::HASH_EXPIRING => {
                 self.bytes(8)?;
                 Value::Hash(self.many(|reader| {
@@ -225,7 +226,7 @@ impl Reader<'_> {
         }))
     }
 
-    /// A value in one of the forms that only Valkey has.
+    /// Reads a value of a Valkey-specific type.
     fn of_valkey(&mut self, form: u8) -> Result<Found, Fault> {
         if form != form::HASH_EXPIRING_OF_VALKEY {
             return Err(Fault::Unknown(form));
@@ -238,7 +239,7 @@ impl Reader<'_> {
         Ok(Found::Value(Value::Hash(self.many(field)?)))
     }
 
-    /// A part of a list: one element, or several that are packed.
+    /// Reads a quicklist node, which is either a single element or a listpack.
     fn node(&mut self) -> Result<Vec<Bytes>, Fault> {
         match self.length()? {
             1 => Ok(vec![self.string()?]),
@@ -247,7 +248,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A score as text, with its length before it.
+    /// Reads a score in the old encoding: length-prefixed text, with special lengths for NaN and the infinities.
     fn old_score(&mut self) -> Result<f64, Fault> {
         match self.byte()? {
             253 => Err(Fault::Damaged),
@@ -257,7 +258,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Passes over what a module wrote: parts of known kinds, and an end.
+    /// Skips module data: a module ID, then typed fields up to an end marker.
     fn module(&mut self) -> Result<(), Fault> {
         self.length()?;
         loop {
@@ -272,7 +273,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Passes over a stream: its entries, numbers, and groups of consumers with what they have not acknowledged.
+    /// Skips a stream: its entries, its metadata, and its consumer groups with their pending entries.
     fn stream(&mut self, form: u8) -> Result<(), Fault> {
         let numbers = |reader: &mut Self, count: usize| (0..count).try_for_each(|_| reader.length().map(drop));
         self.many(|reader| {

@@ -1,4 +1,4 @@
-//! What is written is read back, packed forms are read as Redis describes them, and nothing panics.
+//! Tests that dumps round-trip, that compact encodings decode as Redis documents them, and that no input panics.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use super::packed::{integers, listpack, unpack, ziplist};
 use super::*;
 use crate::collection::{Value, by_score};
 
-/// All keys of a dump, which arrives in pieces of this size.
+/// Parses all keys and the end marker of a dump, supplying the input in chunks of `piece` bytes.
 fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, Fault> {
     let mut reader = Dump::default();
     let mut items = Vec::new();
@@ -43,7 +43,7 @@ fn the_checksum_is_that_of_redis() {
 
 #[test]
 fn packed_members_are_unpacked() {
-    // As Redis's own description has it: 2 and 5 as numbers of their own, then "Hello World".
+    // The example from Redis's description of ziplists: 2 and 5, encoded as immediate integers.
     let zip = b"\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff";
     assert_eq!(texts(ziplist(&Bytes::from_static(zip))), ["2", "5"]);
     let zip = b"\0\0\0\0\0\0\0\0\0\0\0\xfe\xff\0\xc0\x00\x80\0\xf0\xff\xff\x7f\0\x02hi\xfe\0\0\0\0\x40\x01x\xff";

@@ -1,14 +1,14 @@
-//! Writing a dump, in the forms that every version of Redis since 4 reads.
+//! Writes RDB files, using only plain encodings that Redis 5 and later can read.
 
 use bytes::BufMut;
 
 use crate::collection::Value;
 use crate::rdb::{Crc, MAGIC, code, form};
 
-/// The version that is written: Redis 5, the first in which all of these forms are.
+/// The RDB version that is written, introduced by Redis 5.
 const VERSION: &[u8; 4] = b"0009";
 
-/// A dump that is being written: its bytes are taken away now and then.
+/// An incremental dump writer. The caller drains the buffered output periodically with `take`.
 #[derive(Debug)]
 pub struct Writer {
     ready: Vec<u8>,
@@ -24,7 +24,7 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Adds a key. `expires_at` is in milliseconds since 1970.
+    /// Appends a key. `expires_at` is in milliseconds since the Unix epoch.
     pub fn key(&mut self, key: &[u8], value: &Value, expires_at: Option<u64>) {
         let to = &mut self.ready;
         if let Some(at) = expires_at {
@@ -62,13 +62,13 @@ impl Writer {
         }
     }
 
-    /// The bytes that are ready.
+    /// Removes and returns the buffered output.
     pub fn take(&mut self) -> Vec<u8> {
         self.crc.add(&self.ready);
         std::mem::take(&mut self.ready)
     }
 
-    /// The last bytes.
+    /// Finishes the dump and returns the remaining output, including the end marker and checksum.
     pub fn end(mut self) -> Vec<u8> {
         self.ready.push(code::END);
         let mut last = self.take();
