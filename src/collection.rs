@@ -1,9 +1,9 @@
-//! Values with members: hashes, sets, lists and sorted sets, as clients of the Redis protocol write them, in the one
-//! form in which they are stored under a key.
+//! The storage encoding of Redis collections: hashes, sets, lists and sorted sets, each stored as a single value.
 //!
-//! A string is stored as it is, so that every client reads the same bytes. A collection begins with [`MAGIC`], the
-//! version of the form and what it is; then come the number of its members and each of them with its length in front. A
-//! string that happens to read as such a form is stored in it, too. This knows nothing of keys, expiry or commands.
+//! A string is stored verbatim, so that every client reads the same bytes. A collection starts with [`MAGIC`], the
+//! format version and its kind, followed by the member count and the length-prefixed members. A string that would be
+//! mistaken for an encoded value is wrapped in the same format. This module knows nothing about keys, expiry or
+//! commands.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -14,52 +14,52 @@ use bytes::BytesMut;
 
 use crate::limits;
 
-/// What every stored collection begins with. No text does: its first byte begins no character of UTF-8.
+/// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
-/// The version of the form that is written.
+/// The format version that this release writes.
 const VERSION: u8 = 1;
 
-/// What a key holds.
+/// A decoded value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     String(Bytes),
-    /// Fields with their values, in the order in which they were first set.
+    /// Fields and their values, in insertion order.
     Hash(Vec<(Bytes, Bytes)>),
-    /// Different members, in the order in which they came.
+    /// Distinct members, in insertion order.
     Set(Vec<Bytes>),
-    /// Elements.
+    /// A sequence of elements.
     List(Vec<Bytes>),
-    /// Different members with their scores, in the order of scores, then of members.
+    /// Distinct members with their scores, sorted by score and then by member.
     SortedSet(Vec<(f64, Bytes)>),
 }
 
-/// Why a stored value cannot be read or written.
+/// An error from encoding or decoding a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CollectionError {
-    /// A later version of the program wrote it.
+    /// The value was written in a newer format version.
     #[error("the value is a collection of form {0}, which this version does not know: upgrade it")]
     Newer(u8),
-    /// There are too many members.
+    /// The collection has too many members.
     #[error("the collection would have {0} members, the limit is {most}", most = limits::COLLECTION_MEMBERS_MAX)]
     Members(usize),
-    /// It is too large.
+    /// The encoded collection would exceed the value size limit.
     #[error("the collection would have {0} bytes, the limit is {most}", most = limits::VALUE_MAX)]
     Bytes(usize),
 }
 
 impl Value {
-    /// Reads what is stored under a key. What only seems to be a collection is a string.
+    /// Decodes a stored value. Bytes that start like a collection but are malformed are treated as a string.
     ///
     /// # Errors
-    /// [`CollectionError::Newer`] when a later version wrote it.
+    /// [`CollectionError::Newer`] if the value has a newer format version.
     pub fn decode(stored: &Bytes) -> Result<Self, CollectionError> {
         Ok(Stored::new(stored)?.read())
     }
 
-    /// The form in which it is stored. Empty collections are not stored: their key is deleted.
+    /// Encodes the value for storage. Callers delete the key instead of storing an empty collection.
     ///
     /// # Errors
-    /// When it is beyond a limit.
+    /// Fails if the value exceeds the member or size limit.
     pub fn encode(&self) -> Result<Bytes, CollectionError> {
         if let Self::String(bytes) = self
             && (!bytes.starts_with(&MAGIC) || Self::decode(bytes).as_ref() == Ok(self))
@@ -95,12 +95,12 @@ impl Value {
         Ok(to.freeze())
     }
 
-    /// What it is, in one word, as Redis calls it.
+    /// Returns the Redis type name.
     pub fn name(&self) -> &'static str {
         self.kind().name()
     }
 
-    /// How many members it has; a string counts as one.
+    /// Returns the number of members. A string counts as one.
     pub fn len(&self) -> usize {
         match self {
             Self::String(_) => 1,
@@ -110,7 +110,7 @@ impl Value {
         }
     }
 
-    /// Whether nothing is left of it.
+    /// Returns whether the value is a collection with no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -125,9 +125,9 @@ impl Value {
         }
     }
 
-    /// Bytes that its stored form takes at most.
+    /// Returns an upper bound on the encoded size, in bytes.
     fn size(&self) -> usize {
-        /// Most bytes of a length.
+        /// The maximum size of a varint length, in bytes.
         const LENGTH: usize = 5;
         let members: usize = match self {
             Self::String(bytes) => bytes.len() + LENGTH,
@@ -139,17 +139,17 @@ impl Value {
     }
 }
 
-/// The order of a sorted set: by score, then by member.
+/// Compares sorted set entries by score, then by member.
 pub fn by_score(one: &(f64, Bytes), other: &(f64, Bytes)) -> Ordering {
     order((one.0, &one.1), (other.0, &other.1))
 }
 
 fn order(one: (f64, &[u8]), other: (f64, &[u8])) -> Ordering {
-    // Zero is one score, whatever its sign.
+    // Unlike `total_cmp`, `partial_cmp` treats -0.0 and 0.0 as the same score.
     one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
 }
 
-/// A line for people: what it is, and its members, with what is not printable escaped.
+/// Formats the type and the members on one line, escaping unprintable bytes.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let escaped = |bytes: &Bytes| bytes.escape_ascii().to_string();
@@ -182,18 +182,18 @@ fn put_bytes(to: &mut BytesMut, bytes: &[u8]) {
     to.put_slice(bytes);
 }
 
-/// What a value is. The numbers are stored.
+/// The type of a value. The discriminants are part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Bytes.
+    /// A byte string.
     String = 0,
-    /// Fields with their values.
+    /// Fields and their values.
     Hash = 1,
-    /// Different members.
+    /// Distinct members.
     Set = 2,
-    /// Elements.
+    /// A sequence of elements.
     List = 3,
-    /// Different members with their scores.
+    /// Distinct members with their scores.
     SortedSet = 4,
 }
 
@@ -204,7 +204,7 @@ impl Kind {
             .find(|kind| *kind as u8 == number)
     }
 
-    /// As Redis calls it.
+    /// Returns the Redis type name.
     pub fn name(self) -> &'static str {
         match self {
             Self::String => "string",
@@ -216,32 +216,32 @@ impl Kind {
     }
 }
 
-/// A value whose members are looked at where they are stored: most questions about a large collection concern few of
-/// them, and to make a [`Value`] of it takes far longer than to pass over the others.
+/// A zero-copy view of an encoded value. Most commands on a large collection touch only a few members, and skipping the
+/// others is much faster than decoding a whole [`Value`].
 #[derive(Debug, Clone)]
 pub struct Stored {
     kind: Kind,
     count: usize,
-    /// The members one after the other; a string as it is.
+    /// The encoded members without the header, or the contents of a string.
     bytes: Bytes,
 }
 
 /// A member of a stored collection.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Member<'a> {
-    /// The member; of a hash, the field.
+    /// The member itself, or the field name in a hash.
     pub name: &'a [u8],
-    /// What the field of a hash holds.
+    /// The field's value in a hash. Empty for other types.
     pub value: &'a [u8],
     /// The score in a sorted set.
     pub score: f64,
 }
 
 impl Stored {
-    /// Finds out what is stored under a key. What only seems to be a collection is a string.
+    /// Validates a stored value. Bytes that start like a collection but are malformed are treated as a string.
     ///
     /// # Errors
-    /// [`CollectionError::Newer`] when a later version wrote it.
+    /// [`CollectionError::Newer`] if the value has a newer format version.
     pub fn new(stored: &Bytes) -> Result<Self, CollectionError> {
         match stored.strip_prefix(&MAGIC) {
             Some([VERSION, kind, form @ ..]) => {
@@ -257,7 +257,7 @@ impl Stored {
         Self { kind: Kind::String, count: 1, bytes }
     }
 
-    /// `None` wherever the form is not what it should be.
+    /// Validates `form`, the bytes that follow the kind. Returns `None` if they are malformed.
     fn checked(stored: &Bytes, kind: Kind, form: &[u8]) -> Option<Self> {
         let mut reader = Reader { kind, rest: form };
         let count = reader.length().filter(|count| *count <= limits::COLLECTION_MEMBERS_MAX)?;
@@ -284,43 +284,43 @@ impl Stored {
         self.kind
     }
 
-    /// How many members it has; a string counts as one.
+    /// Returns the number of members. A string counts as one.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether it has none.
+    /// Returns whether the value is a collection with no members.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Its members in their order; a string has none.
+    /// Iterates over the members in stored order. Yields nothing for a string.
     pub fn members(&self) -> impl Iterator<Item = Member<'_>> {
         let mut reader = Reader { kind: self.kind, rest: if self.kind == Kind::String { &[] } else { &self.bytes } };
         std::iter::from_fn(move || reader.member())
     }
 
-    /// The member with this name.
+    /// Finds a member by name, using a linear scan.
     pub fn member(&self, name: &[u8]) -> Option<Member<'_>> {
         self.members().find(|member| member.name == name)
     }
 
-    /// A part of one of its members as bytes of its own.
+    /// Converts a slice borrowed from one of the members into `Bytes`, without copying.
     ///
     /// # Panics
-    /// When it is a part of something else.
+    /// Panics if `part` does not point into this value.
     pub fn part(&self, part: &[u8]) -> Bytes {
         self.bytes.slice_ref(part)
     }
 
-    /// The bytes of a string; `None` of what is none.
+    /// Returns the contents of a string, or `None` for a collection.
     pub fn into_string(self) -> Option<Bytes> {
         (self.kind == Kind::String).then_some(self.bytes)
     }
 
-    /// All of it.
+    /// Decodes the whole value.
     pub fn read(&self) -> Value {
-        // The number was checked.
+        // Preallocating is safe because `count` was validated on construction.
         fn all<T>(count: usize, members: impl Iterator<Item = T>) -> Vec<T> {
             let mut all = Vec::with_capacity(count);
             all.extend(members);
@@ -341,7 +341,7 @@ impl Stored {
     }
 }
 
-/// Reads members one after the other. `None` at the end, and wherever they are not what they should be.
+/// A cursor over encoded members. Its methods return `None` at the end of the input or on malformed input.
 struct Reader<'a> {
     kind: Kind,
     rest: &'a [u8],
