@@ -534,6 +534,9 @@ impl Batch<'_, '_> {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.cell(key)?.0.is_accepted = true;
+                // Not needed for this vote, but it lets this node propose later without writing first, even if its disk
+                // is full by then.
+                self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
                 self.replaced.extend(displaced.map(|request| sent_twice::name(hash, key, *request)));
                 Ok(Vote::Accepted)
