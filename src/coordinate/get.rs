@@ -452,6 +452,7 @@ impl<'a> Asking<'a> {
             trip,
             asked: Vec::new(),
             records: Vec::new(),
+            is_unconfirmed: false,
         };
 
         for (place, node) in first.into_iter().enumerate() {
