@@ -195,6 +195,7 @@ struct Attempt {
 }
 
 /// The result of a round that did not fail.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the common one, and is never stored")]
 enum Progress {
     Decided(Decision),
     /// The fast round met a write in progress and has sent no proposal.
