@@ -259,7 +259,7 @@ async fn unreadable_block_in_a_value_costs_only_its_record() {
     let epoch = engine.epoch();
     let value = [&[b'.'; 5_000][..], b"bad sector", &[b'.'; 5_000]].concat();
     for (key, value) in [("before", &b"intact"[..]), ("victim", &value), ("after", b"intact")] {
-        engine.write(epoch, vec![put(1, key, value.to_vec())]).await.unwrap();
+        engine.write(epoch, vec![put(1, key, value)]).await.unwrap();
     }
     let (name, at) = locate(&disk, b"bad sector");
     disk.lock().files.break_sector(&name, at);
