@@ -47,11 +47,11 @@ fn commands_take_few_round_trips() {
             ("SET of a new key", "SET k# 1", Reply::ok(), 1.0),
             ("SET of an existing key", "SET k# 5", Reply::ok(), 1.0),
             ("GET", "GET k#", Reply::bulk("5"), 1.0),
-            ("INCR", "INCR k#", Reply::Integer(6), 2.0),
+            ("INCR", "INCR k#", Reply::Integer(6), 1.0),
             ("GET after INCR", "GET k#", Reply::bulk("6"), 1.0),
             ("SET after INCR", "SET k# 7", Reply::ok(), 1.0),
-            ("DEL", "DEL k#", Reply::Integer(1), 2.0),
-            ("SET NX", "SET lock# 1 NX", Reply::ok(), 2.0),
+            ("DEL", "DEL k#", Reply::Integer(1), 1.0),
+            ("SET NX", "SET lock# 1 NX", Reply::ok(), 1.0),
         ];
         let mut slow = Vec::new();
         for (name, template, expected, limit) in commands {
