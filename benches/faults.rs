@@ -18,10 +18,8 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ClientMetrics, Hedging, PutOptions};
 use dynamomini::net::{TlsFiles, TlsMaterial};
-use futures_util::StreamExt;
-use futures_util::future::Either;
-use futures_util::future::select;
-use futures_util::stream;
+use futures_util::future::{Either, select};
+use futures_util::{StreamExt, stream};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 

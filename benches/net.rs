@@ -7,27 +7,16 @@
 mod certs;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use bytes::BufMut;
-use bytes::Bytes;
-use dynamomini::env::Env;
-use dynamomini::net::BindConfig;
-use dynamomini::net::Connection;
-use dynamomini::net::Endpoint;
-use dynamomini::net::EndpointKeys;
-use dynamomini::net::Expect;
-use dynamomini::net::Handler;
-use dynamomini::net::Incoming;
-use dynamomini::net::PemFile;
-use dynamomini::net::Socket;
-use dynamomini::net::TlsMaterial;
-use dynamomini::net::TransportSettings;
+use bytes::{BufMut, Bytes};
+use dynamomini::common::env::Env;
 use dynamomini::net::tls::ring_provider;
+use dynamomini::net::{
+    BindConfig, Connection, Endpoint, EndpointKeys, Expect, Handler, Incoming, PemFile, Socket, TlsMaterial,
+    TransportSettings,
+};
 
 #[derive(Clone)]
 struct Echo;

@@ -15,17 +15,12 @@
 mod nodes;
 
 use bytes::Bytes;
-use dynamomini::client::Client;
-use dynamomini::client::PutOptions;
-use dynamomini::store::Durability;
-use dynamomini::store::StoreConfig;
-use dynamomini::types::ConflictPolicy;
-use dynamomini::types::NamespacePolicy;
+use dynamomini::client::{Client, PutOptions};
+use dynamomini::storage::{Durability, StoreConfig};
+use dynamomini::types::{ConflictPolicy, NamespacePolicy};
 use mimalloc::MiMalloc;
 
-use crate::nodes::Founded;
-use crate::nodes::LINKS;
-use crate::nodes::PATIENCE;
+use crate::nodes::{Founded, LINKS, PATIENCE};
 
 /// As in the program.
 #[global_allocator]

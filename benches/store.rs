@@ -5,24 +5,13 @@
 //! (user and system, all threads, until the embedded engine has come to rest after writes); for Redis the server's own
 //! is reported apart. At the end, the space on disk and the time to open after a sudden end.
 
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::env::Env;
-use dynamomini::store::Durability;
-use dynamomini::store::Engine;
-use dynamomini::store::Mutation;
-use dynamomini::store::RedisConfig;
-use dynamomini::store::StorageKey;
-use dynamomini::store::StoreConfig;
-use dynamomini::store::StoreIdentity;
-use dynamomini::types::Bucket;
-use dynamomini::types::ClusterName;
-use dynamomini::types::NodeName;
-use dynamomini::types::Partitions;
+use dynamomini::common::env::Env;
+use dynamomini::storage::{Durability, Engine, Mutation, RedisConfig, StorageKey, StoreConfig, StoreIdentity};
+use dynamomini::types::{Bucket, ClusterName, NodeName, Partitions};
 use tokio::time::Instant;
 
 const PARTITIONS: u32 = 64;

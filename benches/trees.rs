@@ -8,8 +8,8 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use dynamomini::hash::ClusterHash;
-use dynamomini::merkle::{Change, Forest, Item};
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::replication::merkle::{Change, Forest, Item};
 use dynamomini::types::{ClusterName, Copies, Epoch, Partitions};
 
 const RECORDS: u32 = 1_000_000;

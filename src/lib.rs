@@ -33,80 +33,42 @@
 //! The API documented here stays compatible in later releases. Modules that are public but undocumented are internal
 //! and may change in any release.
 
-#[doc(hidden)]
-pub mod limits;
+// The modules in layer order: each one uses only those above it. ARCHITECTURE.md has the map.
 
 #[doc(hidden)]
-pub mod hash;
-#[doc(hidden)]
-pub mod meter;
-pub mod types;
+pub mod common;
 
 #[doc(hidden)]
-pub mod collection;
+pub mod model;
+
 #[doc(hidden)]
-pub mod layout;
-#[doc(hidden)]
-pub mod record;
-#[doc(hidden)]
-pub mod ring;
-#[doc(hidden)]
-pub mod version;
+pub mod placement;
+
 #[doc(hidden)]
 pub mod wire;
-
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod merkle;
-#[doc(hidden)]
-pub mod quorum;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod seal;
-#[doc(hidden)]
-pub mod swim;
-#[doc(hidden)]
-pub mod view;
-
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod doctor;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod plan;
-
-#[doc(hidden)]
-pub mod env;
 
 /// The client's TLS certificates and connection settings.
 #[cfg(feature = "client")]
 pub mod net;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod store;
-
-#[cfg(feature = "server")]
-mod stats;
-
-#[cfg(feature = "server")]
-mod replica;
-
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod members;
-
-#[cfg(feature = "server")]
-mod base;
-#[cfg(feature = "server")]
-mod coordinate;
-#[cfg(feature = "server")]
-mod repair;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod transfer;
 
 #[cfg(feature = "client")]
 pub mod client;
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod doctor;
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod storage;
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod membership;
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod replication;
 
 #[cfg(feature = "server")]
 #[doc(hidden)]
@@ -114,40 +76,59 @@ pub mod node;
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub mod admin;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod backup;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod certs;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
 pub mod config;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod rdb;
+
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod resp;
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
+pub mod backup;
+
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod daemon;
+
+#[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod cli;
+
+#[doc(inline)]
+pub use model::types;
+// The paths under which earlier releases exported these modules.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub use {backup::rdb, net::certs, node::admin};
+#[doc(hidden)]
+pub use {
+    common::{env, limits, meter},
+    model::{hash, version},
+    placement::{layout, ring, view},
+};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use {
+    membership::{members, seal, swim},
+    model::{collection, record},
+    placement::plan,
+    replication::{merkle, quorum, transfer},
+    storage as store,
+};
 
 /// Types for inspecting and administering a cluster through a [`Client`](client::Client).
 #[cfg(feature = "client")]
 pub mod cluster {
     #[doc(inline)]
-    pub use crate::layout::{Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage};
+    pub use crate::common::meter::Distribution;
     #[doc(inline)]
-    pub use crate::meter::Distribution;
+    pub use crate::model::version::{Actor, Dot, Stamp};
     #[doc(inline)]
-    pub use crate::ring::{Balance, NodeLoad, Ring};
+    pub use crate::placement::layout::{Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage};
     #[doc(inline)]
-    pub use crate::version::{Actor, Dot, Stamp};
+    pub use crate::placement::ring::{Balance, NodeLoad, Ring};
     #[doc(inline)]
-    pub use crate::view::{ClusterView, ViewError};
+    pub use crate::placement::view::{ClusterView, ViewError};
     #[doc(inline)]
     pub use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport, MemberState, MemberStatus, MembersReport};
     #[doc(inline)]

@@ -10,37 +10,19 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dynamomini::env::Env;
-use dynamomini::layout::Layout;
-use dynamomini::limits;
-use dynamomini::net::BindConfig;
-use dynamomini::net::Endpoint;
-use dynamomini::net::EndpointKeys;
-use dynamomini::net::LinkSettings;
-use dynamomini::net::PemFile;
-use dynamomini::net::Socket;
-use dynamomini::net::TlsMaterial;
-use dynamomini::net::TransportSettings;
+use dynamomini::common::env::Env;
+use dynamomini::common::limits;
+use dynamomini::membership::swim;
 use dynamomini::net::endpoint::BindError;
 use dynamomini::net::tls::ring_provider;
-use dynamomini::node::Bounds;
-use dynamomini::node::Node;
-use dynamomini::node::OwnershipParts;
-use dynamomini::node::Parts;
-use dynamomini::node::ProcessHost;
-use dynamomini::node::Timeouts;
-use dynamomini::store::Engine;
-use dynamomini::store::StoreConfig;
-use dynamomini::store::StoreIdentity;
-use dynamomini::swim;
-use dynamomini::types::ClusterName;
-use dynamomini::types::Namespace;
-use dynamomini::types::NamespacePolicy;
-use dynamomini::types::NodeName;
-use dynamomini::types::Partitions;
-use dynamomini::types::Zone;
-use dynamomini::wire::rpc::ClusterInfo;
-use dynamomini::wire::rpc::MemberInfo;
+use dynamomini::net::{
+    BindConfig, Endpoint, EndpointKeys, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
+};
+use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
+use dynamomini::placement::layout::Layout;
+use dynamomini::storage::{Engine, StoreConfig, StoreIdentity};
+use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
+use dynamomini::wire::rpc::{ClusterInfo, MemberInfo};
 
 use self::certs::Authority;
 

@@ -1,16 +1,12 @@
 //! The programs under test: how each is configured and started, and how it is asked what it holds.
 
-use std::io::Read as _;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Command;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::net::address;
-use crate::net::inside;
+use crate::net::{address, inside};
 
 /// Longest wait for an answer over HTTP.
 const PATIENCE: Duration = Duration::from_millis(500);

@@ -1,21 +1,14 @@
 //! One cluster of processes: started, stopped, killed, waited for.
 
 use std::fs::File;
-use std::io::BufRead as _;
-use std::io::BufReader;
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::time::Duration;
-use std::time::Instant;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
 
 use crate::agent;
-use crate::agent::Finding;
-use crate::agent::Kind;
-use crate::log::Event;
-use crate::log::Log;
-use crate::log::State;
+use crate::agent::{Finding, Kind};
+use crate::log::{Event, Log, State};
 use crate::net::Net;
 use crate::options::Options;
 use crate::wait::within;

@@ -1,8 +1,6 @@
 //! What members said about each other, stamped when it was read.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 /// What a member says of another.

@@ -20,9 +20,7 @@ mod trouble;
 mod wait;
 
 use std::os::unix::process::CommandExt;
-use std::process::Command;
-use std::process::ExitCode;
-use std::process::Stdio;
+use std::process::{Command, ExitCode, Stdio};
 
 use self::lab::Lab;
 use self::net::Net;

@@ -1,10 +1,8 @@
 //! What the machine did meanwhile: figures of a machine that does not keep up say nothing about membership.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 /// How long each sleep of the watcher is meant to be.
 const NAP: Duration = Duration::from_millis(10);

@@ -5,8 +5,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 /// The address of the harness itself, whose packets are never lost.
 const OWN: usize = 254;

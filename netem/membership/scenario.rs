@@ -1,14 +1,12 @@
 //! Starts, ends and rest: joining, kills, hosts that fall silent, restarts, an idle cluster.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::agent::Finding;
 use crate::lab::Lab;
 use crate::log::State;
-use crate::meter;
 use crate::outcome::Outcome;
-use crate::trouble;
+use crate::{meter, trouble};
 
 /// All scenarios.
 pub(crate) const NAMES: [&str; 10] =

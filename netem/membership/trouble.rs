@@ -1,11 +1,9 @@
 //! Networks and members that work badly for a while: loss, members that hardly run, cuts.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::lab::Lab;
-use crate::log::Event;
-use crate::log::State;
+use crate::log::{Event, State};
 use crate::outcome::Outcome;
 use crate::wait::within;
 

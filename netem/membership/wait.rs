@@ -1,7 +1,6 @@
 //! Waiting for a condition, by looking again and again. The lab of bad networks uses this file, too.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Pause between looks.
 const PAUSE: Duration = Duration::from_millis(20);

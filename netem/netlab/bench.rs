@@ -1,7 +1,6 @@
 //! Runs of `dynamomini bench` inside a lab, and what they say.
 
-use std::process::Child;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
 use serde_json::Value;
 

@@ -4,23 +4,15 @@
 
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::BufRead as _;
-use std::io::BufReader;
-use std::io::Write as _;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
-use std::time::Duration;
-use std::time::Instant;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
-use crate::groups;
-use crate::log::Log;
-use crate::log::State;
+use crate::log::{Log, State};
 use crate::net::inside;
-use crate::shell;
 use crate::wait::within;
+use crate::{groups, shell};
 
 /// How long anything is waited for.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);

@@ -4,27 +4,19 @@
 //! namespaces: whoever started it moves the devices there. What it could not do as it should is counted and told: how
 //! late packets were, and what the kernel took no more.
 
-use std::io::ErrorKind;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use rustix::event::PollFd;
-use rustix::event::PollFlags;
-use rustix::event::Timespec;
-use rustix::event::poll;
-use tun_rs::DeviceBuilder;
-use tun_rs::SyncDevice;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tun_rs::{DeviceBuilder, SyncDevice};
 
-use crate::fabric::Counts;
-use crate::fabric::Fabric;
-use crate::groups;
-use crate::table;
+use crate::fabric::{Counts, Fabric};
 use crate::words::Impairment;
+use crate::{groups, table};
 
 /// Packets that a device holds before the kernel drops them.
 const QUEUE: u32 = 10_000;

@@ -3,15 +3,11 @@
 //! Pure: packets and times in, packets out when they are due. It opens no device and reads no clock.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::collections::BinaryHeap;
-use std::net::IpAddr;
-use std::net::Ipv4Addr;
-use std::net::Ipv6Addr;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use crate::link::Fate;
-use crate::link::Link;
+use crate::link::{Fate, Link};
 use crate::table::Table;
 use crate::words::Impairment;
 

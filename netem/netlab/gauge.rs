@@ -8,18 +8,14 @@
 use std::fs::File;
 use std::net::UdpSocket;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use rustix::thread::LinkNameSpaceType;
-use rustix::thread::move_into_link_name_space;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::Common;
-use crate::actions;
 use crate::cluster::Storage;
-use crate::groups;
 use crate::lab::Lab;
 use crate::place::say;
+use crate::{Common, actions, groups};
 
 /// What is tried unless something else is asked for: each word once, and those whose mixtures the kernel has an opinion
 /// on.

@@ -5,12 +5,10 @@
 //! packets, so that the kernel takes large sends apart and loses single datagrams, not all that one call has sent. A
 //! change of a link loses what is under way on it.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use crate::groups;
-use crate::shell;
+use crate::{groups, shell};
 
 /// The fastest a link can be, since all of its packets pass the token bucket.
 const FASTEST: &str = "1gbit";

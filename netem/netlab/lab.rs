@@ -1,21 +1,15 @@
 //! A lab: its network and its cluster, and all that can be done to both.
 
 use std::os::unix::fs::symlink;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::actions::Action;
-use crate::actions::Deed;
-use crate::cluster::Cluster;
-use crate::cluster::Plan;
-use crate::groups;
-use crate::net;
-use crate::net::Account;
-use crate::net::Net;
-use crate::net::Way;
+use crate::actions::{Action, Deed};
+use crate::cluster::{Cluster, Plan};
+use crate::net::{Account, Net, Way};
 use crate::place::say;
+use crate::{groups, net};
 
 /// Time that connections get to get used to a link: only after twenty seconds do they take a path that was near for a
 /// far one.

@@ -6,21 +6,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::Write as _;
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use crate::Common;
-use crate::actions;
-use crate::bench;
 use crate::cluster::Storage;
-use crate::groups;
-use crate::lab::Lab;
-use crate::lab::SETTLE;
-use crate::lab::pause;
+use crate::lab::{Lab, SETTLE, pause};
 use crate::place::say;
-use crate::plot;
+use crate::{Common, actions, bench, groups, plot};
 
 /// The columns of the table.
 const COLUMNS: [&str; 18] = [

@@ -5,14 +5,11 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
-use rand::RngExt as _;
-use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 use crate::table::Table;
-use crate::words::Impairment;
-use crate::words::Loss;
+use crate::words::{Impairment, Loss};
 
 /// The kernel counts the header of Ethernet against the rate; packets of TUN have none.
 const HEADER: usize = 14;

@@ -31,15 +31,13 @@ mod trips;
 mod wait;
 mod words;
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser as _;
 
-use crate::cluster::Plan;
-use crate::cluster::Storage;
+use crate::cluster::{Plan, Storage};
 use crate::lab::Wanted;
 use crate::net::Way;
 use crate::place::Place;

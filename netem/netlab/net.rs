@@ -5,26 +5,18 @@
 //! into a bridge, whose far end shapes what the node receives, sender by sender. Which way is the caller's choice: none
 //! is taken instead of the other.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io::BufRead as _;
-use std::io::BufReader;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::actions::Action;
-use crate::emulator;
 use crate::emulator::Report;
-use crate::groups;
 use crate::groups::Set;
-use crate::kernel;
 use crate::remote::Remote;
-use crate::shell;
+use crate::{emulator, groups, kernel, shell};
 
 /// The longest wait for the emulator's answer.
 const PATIENCE: Duration = Duration::from_secs(10);

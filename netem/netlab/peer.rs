@@ -6,16 +6,11 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use tokio::io::AsyncBufReadExt as _;
-use tokio::io::AsyncWriteExt as _;
-use tokio::io::BufReader;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::JoinError;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio::time::sleep_until;
-use tokio::time::timeout_at;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// What is to be asked.
 #[derive(Debug, Clone, clap::Args)]

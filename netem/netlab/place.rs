@@ -6,14 +6,9 @@
 //! folder, which the next lab there, or `down`, takes away.
 
 use std::fs::File;
-use std::io::ErrorKind;
-use std::io::Read as _;
-use std::io::Write as _;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Command;
-use std::process::ExitCode;
-use std::process::Stdio;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use crate::shell;
@@ -138,8 +133,7 @@ pub(crate) fn enter(place: &Place, arguments: &[String]) -> Result<ExitCode, Str
 }
 
 async fn wait(place: &Place, command: Command) -> Result<ExitCode, String> {
-    use tokio::signal::unix::SignalKind;
-    use tokio::signal::unix::signal;
+    use tokio::signal::unix::{SignalKind, signal};
     let say = |error: std::io::Error| error.to_string();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(say)?;
     let mut end = signal(SignalKind::terminate()).map_err(say)?;

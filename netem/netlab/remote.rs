@@ -1,8 +1,7 @@
 //! Questions and answers as Unix datagrams, of the lab to its emulator, and of verbs to the lab.
 
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The longest answer.

@@ -1,18 +1,13 @@
 //! A lab that runs until it is ended, and does what other processes ask of it by datagrams.
 
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use crate::actions;
 use crate::actions::Step;
-use crate::gauge;
-use crate::groups;
-use crate::lab;
-use crate::lab::Lab;
-use crate::lab::Wanted;
+use crate::lab::{Lab, Wanted};
 use crate::place::say;
+use crate::{actions, gauge, groups, lab};
 
 /// The longest question.
 const QUESTION_MAX: usize = 4_096;

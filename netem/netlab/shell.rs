@@ -2,8 +2,7 @@
 //! `tc`.
 
 use std::io::Write as _;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 /// Runs a command to its end, with this as its input.
 ///

@@ -2,27 +2,16 @@
 //! and beside them Redis over TCP, which is given the same links, the same moments and the same number of copies.
 
 use std::io::Write as _;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use crate::Common;
-use crate::actions;
-use crate::bench;
 use crate::bench::Measured;
-use crate::cluster;
 use crate::cluster::Storage;
-use crate::groups;
-use crate::lab::Lab;
-use crate::lab::SETTLE;
-use crate::lab::Wanted;
-use crate::lab::pause;
-use crate::net;
+use crate::lab::{Lab, SETTLE, Wanted, pause};
 use crate::place::say;
-use crate::shell;
 use crate::wait::within;
+use crate::{Common, actions, bench, cluster, groups, net, shell};
 
 /// Time that connections get to get used to another loss.
 const PAUSE: Duration = Duration::from_secs(4);

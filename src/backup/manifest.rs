@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backup::order::Position;
-use crate::types::{Bucket, ClusterName, Namespace, Partitions};
+use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 

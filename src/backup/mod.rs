@@ -5,6 +5,7 @@
 mod block;
 mod manifest;
 mod order;
+pub mod rdb;
 #[cfg(test)]
 mod tests;
 

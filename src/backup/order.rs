@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::hash::ClusterHash;
-use crate::record;
-use crate::types::{Bucket, Partitions};
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Bucket, Partitions};
 
 /// A key's position in scan order: by namespace, then by bucket, then by key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::hash::ClusterHash;
-use crate::record;
-use crate::types::{Bucket, ClusterName, Namespace, Partitions};
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
 use crate::wire::blob::Blob;
 
 fn entry(key: &str, record: Option<&[u8]>) -> Entry {

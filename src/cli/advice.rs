@@ -3,16 +3,10 @@
 use std::io;
 use std::io::Write;
 
-use clap::CommandFactory;
-use clap::Parser;
-use clap::error::ContextKind;
-use clap::error::ContextValue;
-use clap::error::Error;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
+use clap::{CommandFactory, Parser};
 
-use crate::cli::Cli;
-use crate::cli::Failure;
-use crate::cli::program;
+use crate::cli::{Cli, Failure, program};
 
 /// Words of other stores, with what does the same here.
 const WORDS: &[(&[&str], &str)] = &[

@@ -2,35 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::IsTerminal;
-use std::io::Read;
+use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::cli::Context;
-use crate::cli::connect::escape;
-use crate::cli::connect::from_base64;
-use crate::cli::output;
-use crate::cli::write::Detail;
-use crate::cli::write::ttl;
-use crate::client::BatchPut;
-use crate::client::BatchSet;
-use crate::client::CausalContext;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::client::PutOptions;
-use crate::client::SetOptions;
-use crate::client::Written;
-use crate::limits;
+use crate::cli::connect::{escape, from_base64};
+use crate::cli::write::{Detail, ttl};
+use crate::cli::{Context, output};
+use crate::client::{BatchPut, BatchSet, CausalContext, Client, ClientError, PutOptions, SetOptions, Written};
+use crate::common::limits;
 
 /// What some programs write at the beginning of a text in UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";

@@ -1,25 +1,17 @@
 //! `dynamomini certs`: an authority of one's own, requests for an outside one, renewal, and a look into files.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::certs::Authority;
-use crate::certs::CertsError;
-use crate::certs::Subject;
-use crate::certs::authority;
-use crate::certs::authority::Algorithm;
-use crate::certs::describe::Described;
-use crate::certs::describe::Names;
-use crate::certs::describe::describe;
-use crate::certs::store;
-use crate::certs::subject::parse_grant;
 use crate::cli::Context;
+use crate::model::types::{ClusterName, NodeName};
+use crate::net::certs::authority::Algorithm;
+use crate::net::certs::describe::{Described, Names, describe};
+use crate::net::certs::subject::parse_grant;
+use crate::net::certs::{Authority, CertsError, Subject, authority, store};
 use crate::net::grants::Grant;
-use crate::types::ClusterName;
-use crate::types::NodeName;
 
 /// Arguments of `certs`.
 #[derive(Debug, clap::Args)]

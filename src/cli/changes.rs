@@ -1,29 +1,17 @@
 //! `dynamomini watch`: prints what changes, as it changes.
 
 use std::io::ErrorKind;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::Context;
-use crate::cli::Usage;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::connect::escape;
-use crate::cli::out_file;
-use crate::cli::output;
-use crate::cli::scan;
-use crate::client::Change;
-use crate::client::Client;
-use crate::client::Resume;
-use crate::client::Watch;
-use crate::client::WatchOptions;
+use crate::cli::connect::{Connect, KeyForm, escape};
+use crate::cli::{Context, Usage, out_file, output, scan};
+use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 
 /// When a change is kept once more: by then all nodes have told of it, and it need not be told again.
 const SETTLED: Duration = Duration::from_secs(1);

@@ -3,8 +3,7 @@
 use clap::CommandFactory;
 use clap_complete::Shell;
 
-use crate::cli::Cli;
-use crate::cli::Context;
+use crate::cli::{Cli, Context};
 
 /// Arguments of `completions`.
 #[derive(Debug, clap::Args)]

@@ -4,16 +4,9 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::cli::Context;
-use crate::config::ClientFlags;
-use crate::config::ConfigError;
-use crate::config::HostChecks;
-use crate::config::NodeFlags;
-use crate::config::judge_client;
-use crate::config::judge_node;
-use crate::config::settings::CLIENT;
-use crate::config::settings::NODE;
+use crate::config::settings::{CLIENT, NODE};
 use crate::config::settle::Settled;
-use crate::config::show;
+use crate::config::{ClientFlags, ConfigError, HostChecks, NodeFlags, judge_client, judge_node, show};
 
 /// Arguments of `config`.
 #[derive(Debug, clap::Args)]

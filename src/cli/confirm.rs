@@ -1,12 +1,10 @@
 //! Asking whether to go on with what cannot be taken back, or has others work for it.
 
-use std::io::IsTerminal;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use anyhow::bail;
 
-use crate::cli::Context;
-use crate::cli::Usage;
+use crate::cli::{Context, Usage};
 
 /// Refuses an order that must be confirmed where nobody can be asked, before anything is done for it. `does` says what
 /// it does.

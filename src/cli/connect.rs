@@ -3,27 +3,16 @@
 use std::path::PathBuf;
 
 use anyhow::anyhow;
-use base64::Engine;
-use base64::alphabet;
-use base64::engine::DecodePaddingMode;
-use base64::engine::GeneralPurpose;
-use base64::engine::GeneralPurposeConfig;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine, alphabet};
 use bytes::Bytes;
 
-use crate::cli::Context;
-use crate::cli::Usage;
-use crate::cli::program;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::client::Hedging;
-use crate::config::ClientConfig;
-use crate::config::ClientFlags;
-use crate::config::HostChecks;
-use crate::config::judge_client;
+use crate::cli::{Context, Usage, program};
+use crate::client::{Client, ClientError, Hedging};
 use crate::config::settings::CLIENT;
+use crate::config::{ClientConfig, ClientFlags, HostChecks, judge_client};
+use crate::model::types::{Namespace, NodeName};
 use crate::net::TlsMaterial;
-use crate::types::Namespace;
-use crate::types::NodeName;
 
 /// Which cluster, as whom, and through which node.
 #[derive(Debug, clap::Args)]

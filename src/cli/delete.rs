@@ -2,19 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::Usage;
-use crate::cli::batch;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::write;
+use crate::cli::connect::{Connect, KeyForm};
 use crate::cli::write::Detail;
-use crate::client::BatchSet;
-use crate::client::CausalContext;
-use crate::client::PutOptions;
-use crate::client::SetOptions;
-use crate::types::Condition;
+use crate::cli::{Context, Said, Usage, batch, write};
+use crate::client::{BatchSet, CausalContext, PutOptions, SetOptions};
+use crate::model::types::Condition;
 
 /// Arguments of `delete`.
 #[derive(Debug, clap::Args)]

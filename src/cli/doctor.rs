@@ -3,24 +3,17 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::timeout;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
 
-use crate::admin;
-use crate::cli::Context;
-use crate::cli::Said;
 use crate::cli::connect::Connect;
-use crate::client::Client;
-use crate::client::ClientError;
+use crate::cli::{Context, Said};
+use crate::client::{Client, ClientError};
 use crate::doctor;
-use crate::doctor::Answer;
-use crate::doctor::Finding;
-use crate::types::NodeName;
-use crate::wire::examine::Checkup;
-use crate::wire::examine::ExamineRequest;
-use crate::wire::examine::Examined;
+use crate::doctor::{Answer, Finding};
+use crate::model::types::NodeName;
+use crate::node::admin;
+use crate::wire::examine::{Checkup, ExamineRequest, Examined};
 use crate::wire::rpc::ServeError;
 
 /// Arguments of `doctor`.

@@ -1,17 +1,12 @@
 //! How a read or write went, for `--explain`: who was asked, and who answered when.
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::Context;
-use crate::cli::output;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::client::ClientError;
-use crate::client::Told;
-use crate::meter::quantity::latency;
-use crate::wire::examine::AskedPeer;
-use crate::wire::examine::Explained;
+use crate::cli::table::{row, table};
+use crate::cli::{Context, output};
+use crate::client::{ClientError, Told};
+use crate::common::meter::quantity::latency;
+use crate::wire::examine::{AskedPeer, Explained};
 
 /// Says on standard error how it went, whatever came of it, and returns that.
 pub(crate) fn tell<T>(context: &Context, told: Told<T>) -> Result<T, ClientError> {

@@ -2,30 +2,20 @@
 //! of JSON.
 
 use std::io;
-use std::io::ErrorKind;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde_json::json;
 
-use crate::cli::Context;
+use crate::backup::rdb::Writer;
 use crate::cli::backup::Source;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::connect::escape;
+use crate::cli::connect::{Connect, KeyForm, escape};
 use crate::cli::out_file::OutFile;
-use crate::cli::output;
-use crate::cli::scan;
-use crate::client::CausalContext;
-use crate::client::Found;
-use crate::client::ScanOptions;
-use crate::client::Sibling;
-use crate::collection::Value;
-use crate::rdb::Writer;
-use crate::version::Siblings;
-use crate::version::Version;
+use crate::cli::{Context, output, scan};
+use crate::client::{CausalContext, Found, ScanOptions, Sibling};
+use crate::model::collection::Value;
+use crate::model::version::{Siblings, Version};
 
 /// Bytes after which what is ready is written.
 const FLUSH: usize = 256 * 1024;

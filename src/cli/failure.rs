@@ -6,11 +6,11 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use crate::certs::CertsError;
-use crate::cli::journal;
-use crate::cli::stderr::Lines;
-use crate::cli::stderr::Reader;
 use crate::config::ConfigError;
+use crate::daemon::journal;
+use crate::daemon::parent::NotAPipe;
+use crate::daemon::stderr::{Lines, Reader};
+use crate::net::certs::CertsError;
 
 /// A mistake in how the program was called, found after the arguments were parsed.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,8 @@ impl Failure {
     /// The exit status.
     pub fn status(&self) -> u8 {
         let invalid = matches!(self.error.downcast_ref(), Some(CertsError::Invalid(_) | CertsError::NoGrant(_)));
-        let usage = self.error.is::<Usage>() || self.error.is::<ConfigError>() || invalid;
+        let usage =
+            self.error.is::<Usage>() || self.error.is::<NotAPipe>() || self.error.is::<ConfigError>() || invalid;
         if usage { 2 } else { 1 }
     }
 

@@ -3,28 +3,15 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::connect::escape;
-use crate::cli::connect::to_base64;
-use crate::cli::explain;
-use crate::cli::out_file;
-use crate::cli::program;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::client::Found;
-use crate::client::GetOptions;
-use crate::client::Sibling;
-use crate::collection::Value;
-use crate::meter::quantity;
+use crate::cli::connect::{Connect, KeyForm, escape, to_base64};
+use crate::cli::{Context, Said, explain, out_file, program};
+use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
+use crate::common::meter::quantity;
+use crate::model::collection::Value;
 
 /// Characters of a value that are shown among siblings.
 const PREVIEW: usize = 60;

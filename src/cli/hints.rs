@@ -7,23 +7,16 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::bail;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
-use crate::admin;
-use crate::cli::Context;
-use crate::cli::Said;
 use crate::cli::connect::Connect;
-use crate::cli::output;
-use crate::cli::table::row;
-use crate::cli::table::table;
+use crate::cli::redraw::Report;
+use crate::cli::table::{row, table};
 use crate::cli::waiting::Waiting;
-use crate::cli::watch;
-use crate::cli::watch::Report;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
+use crate::cli::{Context, Said, output, redraw};
+use crate::common::meter::quantity::{bytes, span};
+use crate::node::admin;
 use crate::wire::status::NodeStatus;
 
 /// How often it is looked.
@@ -57,7 +50,7 @@ impl Args {
             let began = Instant::now();
             let shows = std::io::stderr().is_terminal();
             loop {
-                let reports = watch::ask_all(client, config.timeout).await;
+                let reports = redraw::ask_all(client, config.timeout).await;
                 let left = left(&reports, began.elapsed());
                 let late = within.is_some_and(|within| began.elapsed() >= within);
                 if !wait || left == Some(0) || late {

@@ -1,38 +1,23 @@
 //! `dynamomini import`: writes what a file holds, be it lines of JSON or a dump of Redis.
 
 use std::collections::BTreeMap;
-use std::io::BufRead;
-use std::io::IsTerminal;
-use std::io::Read;
+use std::io::{BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::batch;
-use crate::cli::batch::Entries;
-use crate::cli::batch::Entry;
-use crate::cli::batch::Lines;
-use crate::cli::batch::Way;
-use crate::cli::connect::Connect;
-use crate::cli::connect::escape;
-use crate::cli::output;
+use crate::backup::rdb::{Crc, Dump, Fault, Found, Item};
+use crate::cli::batch::{Entries, Entry, Lines, Way};
+use crate::cli::connect::{Connect, escape};
 use crate::cli::patience::Patience;
-use crate::client::Client;
-use crate::client::SetOptions;
+use crate::cli::{Context, Said, batch, output};
+use crate::client::{Client, SetOptions};
+use crate::common::limits;
 use crate::config::ClientConfig;
-use crate::limits;
-use crate::rdb::Crc;
-use crate::rdb::Dump;
-use crate::rdb::Fault;
-use crate::rdb::Found;
-use crate::rdb::Item;
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
@@ -251,8 +236,8 @@ mod tests {
     use std::io::Cursor;
 
     use super::*;
-    use crate::collection::Value;
-    use crate::rdb::Writer;
+    use crate::backup::rdb::Writer;
+    use crate::model::collection::Value;
 
     fn keys(dump: Vec<u8>) -> Keys {
         Keys::new(Box::new(Cursor::new(dump)), "dump.rdb".to_owned(), 0, 1_000)

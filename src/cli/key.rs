@@ -3,32 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::connect::escape;
-use crate::cli::table::row;
-use crate::cli::table::table;
+use crate::cli::connect::{Connect, KeyForm, escape};
+use crate::cli::table::{row, table};
+use crate::cli::{Context, Said};
 use crate::client::Client;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
-use crate::types::Namespace;
-use crate::types::NodeName;
-use crate::view::ClusterView;
+use crate::common::meter::quantity::{bytes, span};
+use crate::model::types::{Namespace, NodeName};
+use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::examine::ExamineRequest;
-use crate::wire::examine::Examined;
-use crate::wire::examine::HeldVersion;
-use crate::wire::examine::KeyContent;
-use crate::wire::examine::KeyState;
+use crate::wire::examine::{ExamineRequest, Examined, HeldVersion, KeyContent, KeyState};
 
 /// Arguments of `key`.
 #[derive(Debug, clap::Args)]
@@ -227,11 +215,8 @@ fn object(key: &str, lines: &[Line]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Epoch;
-    use crate::types::NodeId;
-    use crate::version::Actor;
-    use crate::version::Dot;
-    use crate::version::Stamp;
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot, Stamp};
 
     fn line(node: &str, digest: u64, bytes: Option<u64>, hints: &[&str]) -> Line {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: digest };

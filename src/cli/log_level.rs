@@ -2,15 +2,11 @@
 
 use anyhow::bail;
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::Usage;
 use crate::cli::connect::Connect;
-use crate::cli::table::row;
-use crate::cli::table::table;
+use crate::cli::table::{row, table};
+use crate::cli::{Context, Said, Usage};
 use crate::config::settings;
 
 /// Arguments of `log-level`.

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use clap::CommandFactory;
 
-use crate::cli::Cli;
-use crate::cli::Context;
+use crate::cli::{Cli, Context};
 
 /// Arguments of `manual`.
 #[derive(Debug, clap::Args)]

@@ -2,18 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::cli::Context;
 use crate::cli::connect::Connect;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::meter::quantity::latency;
-use crate::meter::quantity::span;
-use crate::wire::gossip::MemberStatus;
-use crate::wire::gossip::MembersReport;
+use crate::cli::table::{row, table};
+use crate::common::meter::quantity::{latency, span};
+use crate::wire::gossip::{MemberStatus, MembersReport};
 
 /// Pause between looks with `--watch`.
 const PAUSE: Duration = Duration::from_millis(500);

@@ -11,12 +11,6 @@ mod confirm;
 
 mod failure;
 
-mod logging;
-
-mod journal;
-
-mod stderr;
-
 mod completions;
 
 mod manual;
@@ -29,12 +23,7 @@ mod node;
 
 mod dev;
 
-mod parent;
 mod patience;
-
-mod renewal;
-
-mod lock;
 
 mod table;
 
@@ -74,7 +63,7 @@ mod members;
 
 mod cluster;
 
-mod watch;
+mod redraw;
 
 mod rates;
 
@@ -102,27 +91,15 @@ mod import;
 mod tests;
 
 use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use clap::Parser;
-use clap::Subcommand;
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
-
-pub use failure::Failure;
-pub use failure::Said;
-pub use failure::Usage;
-pub use logging::ThisProcess;
-pub use logging::start as start_logging;
+use clap::{Parser, Subcommand};
+pub use failure::{Failure, Said, Usage};
 pub use output::Output;
 
+use crate::common::env::Env;
 use crate::config::node::LogConfig;
-use crate::env::Env;
-use crate::limits;
+use crate::daemon::{logging, raise_open_files};
 
 /// A leaderless, replicated key-value store: it always takes writes, and never loses one that it acknowledged.
 #[derive(Debug, Parser)]
@@ -245,11 +222,7 @@ impl Context {
         // What waits for slots of the runtime's timers counts them from here.
         self.env.born();
         let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREADS_KEPT).build()?;
-        let mut done = None;
-        // Boxed and without a result, so that the runtime's part in it is compiled once, and not for every verb.
-        let work: Pin<Box<dyn Future<Output = ()> + '_>> = Box::pin(async { done = Some(future.await) });
-        runtime.block_on(work);
-        done.context("the runtime ended before its work")?
+        runtime.block_on(future)
     }
 
     /// Starts logging for a verb without log settings of its own: warnings, and more with `-v`.
@@ -308,14 +281,4 @@ impl Cli {
         };
         done.map_err(|error| Failure::new(error, json))
     }
-}
-
-/// Takes as many open files as the system allows this process, which is often far more than it gives unasked. Returns
-/// how many there may be.
-pub(crate) fn raise_open_files() -> u64 {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.unwrap_or(u64::MAX);
-    let wanted = maximum.map_or(limits::OPEN_FILES, |most| most.min(limits::OPEN_FILES));
-    let raised = current < wanted && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok();
-    if raised { wanted } else { current }
 }

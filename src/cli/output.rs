@@ -1,12 +1,11 @@
 //! Results on standard output: text for people, or JSON for programs.
 
-use std::io::ErrorKind;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 
 use anyhow::Context as _;
 use serde::Serialize;
 
-use crate::cli::stderr::{Lines, Reader};
+use crate::daemon::stderr::{Lines, Reader};
 
 /// Where results go, and in which form.
 #[derive(Debug, Clone, Copy)]

@@ -1,14 +1,10 @@
 //! `dynamomini put`: writes one key, or many from a file, beside what nobody has read.
 
-use crate::cli::Context;
-use crate::cli::batch;
 use crate::cli::connect::Connect;
-use crate::cli::write;
-use crate::cli::write::Detail;
-use crate::cli::write::What;
-use crate::client::CausalContext;
-use crate::client::PutOptions;
-use crate::types::Condition;
+use crate::cli::write::{Detail, What};
+use crate::cli::{Context, batch, write};
+use crate::client::{CausalContext, PutOptions};
+use crate::model::types::Condition;
 
 /// Arguments of `put`.
 #[derive(Debug, clap::Args)]

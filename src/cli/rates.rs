@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::meter::Distribution;
+use crate::common::meter::Distribution;
 use crate::wire::status::NodeStatus;
 
 /// A node's work in an interval.
@@ -104,9 +103,8 @@ fn latency(held: &Distribution) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meter::Histogram;
-    use crate::types::Epoch;
-    use crate::types::NodeName;
+    use crate::common::meter::Histogram;
+    use crate::model::types::{Epoch, NodeName};
     use crate::wire::status::ProcessUsage;
     use crate::wire::sync::SyncStatus;
 

@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::Value;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
 use crate::cli::Context;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::types::parse_span;
+use crate::client::{Client, ClientError};
+use crate::model::types::parse_span;
 use crate::wire::rpc::MemberInfo;
 use crate::wire::status::NodeStatus;
 

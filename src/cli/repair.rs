@@ -8,30 +8,19 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
-use crate::admin;
-use crate::cli::Context;
-use crate::cli::Said;
 use crate::cli::connect::Connect;
-use crate::cli::output;
-use crate::cli::table::row;
-use crate::cli::table::table;
+use crate::cli::table::{row, table};
 use crate::cli::waiting::Waiting;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::env::millis;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
-use crate::types::NodeName;
-use crate::types::PartitionId;
-use crate::wire::sync::PeerSync;
-use crate::wire::sync::RepairProgress;
-use crate::wire::sync::RepairRequest;
-use crate::wire::sync::TreeAge;
+use crate::cli::{Context, Said, output};
+use crate::client::{Client, ClientError};
+use crate::common::env::millis;
+use crate::common::meter::quantity::{bytes, span};
+use crate::model::types::{NodeName, PartitionId};
+use crate::node::admin;
+use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, TreeAge};
 
 /// How often progress is asked for.
 const PAUSE: Duration = Duration::from_millis(500);

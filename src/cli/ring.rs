@@ -4,26 +4,17 @@ use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::Context;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::table::row;
-use crate::cli::table::table;
+use crate::cli::connect::{Connect, KeyForm};
+use crate::cli::table::{row, table};
 use crate::client::Client;
-use crate::layout::Stage;
-use crate::meter::quantity::span;
-use crate::ring::Balance;
-use crate::ring::NodeLoad;
-use crate::ring::Ring;
-use crate::types::Namespace;
-use crate::types::NamespacePolicy;
-use crate::types::NodeId;
-use crate::types::NodeName;
-use crate::types::Zone;
-use crate::view::ClusterView;
+use crate::common::meter::quantity::span;
+use crate::model::types::{Namespace, NamespacePolicy, NodeId, NodeName, Zone};
+use crate::placement::layout::Stage;
+use crate::placement::ring::{Balance, NodeLoad, Ring};
+use crate::placement::view::ClusterView;
 
 /// Arguments of `ring`.
 #[derive(Debug, clap::Args)]

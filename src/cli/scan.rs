@@ -1,16 +1,10 @@
 //! `dynamomini scan`: lists keys.
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cli::Context;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
-use crate::cli::connect::escape;
-use crate::cli::connect::to_base64;
-use crate::cli::get;
-use crate::client::Found;
-use crate::client::ScanOptions;
+use crate::cli::connect::{Connect, KeyForm, escape, to_base64};
+use crate::cli::{Context, get};
+use crate::client::{Found, ScanOptions};
 
 /// Text after which what was gathered goes out.
 pub(crate) const FLUSH: usize = 64 * 1024;

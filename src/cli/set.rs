@@ -1,15 +1,10 @@
 //! `dynamomini set`: writes one key, or many from a file, in place of what they hold.
 
-use crate::cli::Context;
-use crate::cli::batch;
 use crate::cli::connect::Connect;
-use crate::cli::explain;
-use crate::cli::write;
-use crate::cli::write::Detail;
-use crate::cli::write::What;
-use crate::client::PutOptions;
-use crate::client::SetOptions;
-use crate::types::Condition;
+use crate::cli::write::{Detail, What};
+use crate::cli::{Context, batch, explain, write};
+use crate::client::{PutOptions, SetOptions};
+use crate::model::types::Condition;
 
 /// Arguments of `set`.
 #[derive(Debug, clap::Args)]

@@ -3,20 +3,14 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::admin;
-use crate::cli::Context;
-use crate::cli::Said;
 use crate::cli::connect::Connect;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::cli::watch;
-use crate::cli::watch::Frame;
-use crate::cli::watch::Report;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
+use crate::cli::redraw::{Frame, Report};
+use crate::cli::table::{row, table};
+use crate::cli::{Context, Said, redraw};
+use crate::common::meter::quantity::{bytes, span};
+use crate::node::admin;
 use crate::wire::sync::SyncStatus;
 
 /// Arguments of `status`.
@@ -35,7 +29,7 @@ Examples:
 )]
 pub(crate) struct Args {
     /// Show it again and again, every 2s or as often as given, until ^C.
-    #[arg(long, value_name = "SPAN", num_args = 0..=1, default_missing_value = "2s", value_parser = watch::interval)]
+    #[arg(long, value_name = "SPAN", num_args = 0..=1, default_missing_value = "2s", value_parser = redraw::interval)]
     watch: Option<Duration>,
     /// With --watch: stop after so many times.
     #[arg(long, value_name = "NUMBER", requires = "watch")]
@@ -50,8 +44,8 @@ impl Args {
         let Self { watch: interval, count, connect } = self;
         if let Some(interval) = interval {
             return connect.run(context, async |client, _| {
-                watch::run(context, interval, count, async || {
-                    let reports = watch::ask_all(client, watch::patience(interval)).await;
+                redraw::run(context, interval, count, async || {
+                    let reports = redraw::ask_all(client, redraw::patience(interval)).await;
                     let cluster = client.view().info().cluster.clone();
                     Some(Frame { object: whole(cluster.as_str(), &reports), text: text(&reports) })
                 })
@@ -59,7 +53,7 @@ impl Args {
             });
         }
         let (cluster, reports) = connect.run(context, async |client, config| {
-            let reports = watch::ask_all(client, config.timeout).await;
+            let reports = redraw::ask_all(client, config.timeout).await;
             Ok((client.view().info().cluster.clone(), reports))
         })?;
         context.output.print(&whole(cluster.as_str(), &reports), |_| text(&reports))?;

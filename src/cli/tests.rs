@@ -1,16 +1,11 @@
 //! The command line as a whole: every help text, and how failures end.
 
-use clap::Command;
-use clap::CommandFactory;
-use clap::Parser;
+use clap::{Command, CommandFactory, Parser};
 
-use crate::certs::CertsError;
-use crate::cli::Cli;
-use crate::cli::Failure;
-use crate::cli::Usage;
+use crate::cli::{Cli, Failure, Usage};
 use crate::client::CausalContext;
-use crate::config::ConfigError;
-use crate::config::Problem;
+use crate::config::{ConfigError, Problem};
+use crate::net::certs::CertsError;
 use crate::wire::rpc::KeyContext;
 
 #[test]

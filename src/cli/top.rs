@@ -5,21 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::cli::Context;
 use crate::cli::connect::Connect;
 use crate::cli::rates::Rates;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::cli::watch;
-use crate::cli::watch::Frame;
-use crate::cli::watch::Report;
-use crate::meter::Distribution;
-use crate::meter::quantity::bytes;
-use crate::types::NodeName;
+use crate::cli::redraw::{Frame, Report};
+use crate::cli::table::{row, table};
+use crate::cli::{Context, redraw};
+use crate::common::meter::Distribution;
+use crate::common::meter::quantity::bytes;
+use crate::model::types::NodeName;
 use crate::wire::status::NodeStatus;
 
 /// Arguments of `top`.
@@ -37,7 +33,7 @@ Examples:
 )]
 pub(crate) struct Args {
     /// Time between looks: a number and a unit, as in 500ms or 5s.
-    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = watch::interval)]
+    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = redraw::interval)]
     interval: Duration,
     /// What comes first.
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "name")]
@@ -79,8 +75,8 @@ impl Args {
         connect.run(context, async |client, _| {
             let mut before: BTreeMap<NodeName, (Instant, NodeStatus)> = BTreeMap::new();
             let mut is_first = true;
-            watch::run(context, interval, count, async || {
-                let reports = watch::ask_all(client, watch::patience(interval)).await;
+            redraw::run(context, interval, count, async || {
+                let reports = redraw::ask_all(client, redraw::patience(interval)).await;
                 let now = Instant::now();
                 let line = |report: Report| {
                     let status = report.1.as_ref().ok();

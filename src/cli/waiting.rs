@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Invalid;
-use crate::types::parse_span;
+use crate::model::types::{Invalid, parse_span};
 
 /// Whether to wait, and for how long.
 #[derive(Debug, Clone, Copy, clap::Args)]

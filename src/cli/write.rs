@@ -2,27 +2,21 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::IsTerminal;
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::Context;
-use crate::cli::Usage;
 use crate::cli::connect::KeyForm;
-use crate::client::Client;
-use crate::client::Written;
+use crate::cli::{Context, Usage};
+use crate::client::{Client, Written};
+use crate::common::limits;
 use crate::config::ClientConfig;
-use crate::limits;
-use crate::types::Invalid;
-use crate::types::parse_span;
+use crate::model::types::{Invalid, parse_span};
 
 /// What is written, or the file that says it.
 #[derive(Debug, clap::Args)]

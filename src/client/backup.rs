@@ -9,7 +9,7 @@ use crate::client::call::{Call, unexpected};
 use crate::client::choose::{Pick, Standing};
 use crate::client::order::{Order, Targets};
 use crate::client::{Client, ClientError};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::rpc::{Reply, Request};
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use crate::client::call::{Operation, unexpected};
@@ -15,8 +14,8 @@ use crate::client::metrics::Kind;
 use crate::client::order::{Order, Targets};
 use crate::client::race::Sent;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, resolve};
-use crate::limits;
-use crate::types::{Condition, Consistency, Namespace};
+use crate::common::limits;
+use crate::model::types::{Condition, Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
@@ -362,8 +361,8 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Dot, RequestId};
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot, RequestId};
     use crate::wire::rpc::{KeyContext, PutDone, QuorumError, Verb};
 
     fn name(sequence: u64) -> RequestId {

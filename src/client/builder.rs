@@ -12,10 +12,10 @@ use crate::client::call::Calls;
 use crate::client::hedge::Patience;
 use crate::client::route::Routes;
 use crate::client::{Client, ClientError, Hedging, Inner, watch};
-use crate::env::Env;
+use crate::common::env::Env;
+use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings, tls};
-use crate::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
 
 /// The default operation timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -27,12 +27,12 @@ use crate::client::order::Order;
 use crate::client::race::{Attempt, Lost, Race, Reason, Sent};
 use crate::client::route::Routes;
 use crate::client::target::Target;
-use crate::env::Env;
-use crate::limits;
-use crate::meter::micros;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::common::meter::micros;
+use crate::model::types::{Namespace, TraceId};
 use crate::net::NetError;
 use crate::net::link::LinkState;
-use crate::types::{Namespace, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
 /// Minimum wait for a node that is not connected yet. It is short so that a dead node does not stall a new client.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -27,13 +28,12 @@ use crate::client::error::Unreachable;
 use crate::client::route::encode;
 use crate::client::target::Target;
 use crate::client::{CausalContext, Client, ClientError, Found, resolve};
-use crate::env::Backoff;
-use crate::env::join_all;
-use crate::limits;
+use crate::common::env::Backoff;
+use crate::common::limits;
+use crate::model::types::{ClusterName, Invalid, NodeId};
+use crate::model::version::Dot;
 use crate::net::NetError;
-use crate::types::{ClusterName, Invalid, NodeId};
-use crate::version::Dot;
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 use crate::wire::blob::{self, Blob};
 use crate::wire::changes::{ChangesDone, ChangesRequest, Moment, NodeCursor, Onward, Reading};
 use crate::wire::rpc::{Reply, Request, Traced};
@@ -552,8 +552,8 @@ impl Last {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Epoch;
-    use crate::version::{Actor, Context as Seen, Stamp};
+    use crate::model::types::Epoch;
+    use crate::model::version::{Actor, Context as Seen, Stamp};
     use crate::wire::changes::{JournalOffset, Reach};
     use crate::wire::rpc::KeyContext;
 

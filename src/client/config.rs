@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::client::{Client, ClientBuilder, ClientError};
-use crate::limits;
+use crate::common::limits;
+use crate::model::types::{ClusterName, Consistency, Namespace, Zone, parse_span};
 use crate::net::{TlsFiles, TlsMaterial};
-use crate::types::{ClusterName, Consistency, Namespace, Zone, parse_span};
 
 /// The schema of the configuration file.
 #[derive(Debug, Deserialize)]

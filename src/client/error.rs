@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use crate::model::types::{Invalid, TraceId};
 use crate::net::tls::TlsError;
-use crate::types::Invalid;
-use crate::types::TraceId;
-use crate::view::ViewError;
+use crate::placement::view::ViewError;
 use crate::wire::rpc::{QuorumError, ServeError};
 
 /// The error of a failed operation. [`ClientError::is_retryable`] indicates whether a retry may succeed, and

@@ -6,7 +6,7 @@ use crate::client::batch::{Batch, BatchOperation, BatchPut, Gets, Puts};
 use crate::client::call::unexpected;
 use crate::client::choose::Pick;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
-use crate::types::Namespace;
+use crate::model::types::Namespace;
 use crate::wire::blob::Blob;
 use crate::wire::examine::{ExamineRequest, Examined, Explained, Outcome, Work};
 use crate::wire::rpc::{self, Reply, Request, ServeError};

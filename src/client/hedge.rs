@@ -7,10 +7,8 @@
 use std::time::Duration;
 
 use crate::client::metrics::Kind;
-use crate::limits;
-use crate::meter::Budget;
-use crate::meter::Recent;
-use crate::meter::Rule;
+use crate::common::limits;
+use crate::common::meter::{Budget, Recent, Rule};
 
 /// The percentile of recent latencies from which the hedging delay is derived.
 const PERCENTILE: f64 = 0.99;

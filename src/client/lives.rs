@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 use crate::wire::rpc::Request;
 
 /// The data needed to compute the remaining TTLs of a request.

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::meter::{Gauge, GaugeGuard};
+use crate::common::meter::{Gauge, GaugeGuard};
 
 /// The half-life of the latency estimate without new samples, in milliseconds.
 const FADE_MS: u64 = 2_000;

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use crate::client::ClientError;
-use crate::meter::Counter;
-use crate::meter::Distribution;
-use crate::meter::Histogram;
+use crate::common::meter::{Counter, Distribution, Histogram};
 
 /// The class of an operation, which selects its metrics and hedging delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -100,8 +100,13 @@ mod value;
 mod watch;
 mod write;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 pub use batch::BatchPut;
 pub use builder::ClientBuilder;
+use bytes::Bytes;
 pub use changes::{Change, Resume, Watch, WatchOptions};
 pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
@@ -113,27 +118,21 @@ pub use resolve::{KeepAll, LastWriteWins, Resolve, UnionOfSets};
 pub use scan::{Scan, ScanOptions};
 pub use session::Session;
 pub use set::{BatchSet, SetOptions};
+use tokio::time::Instant;
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
 pub use watch::{MemberEvent, MemberEvents};
-
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-
-use bytes::Bytes;
-use tokio::time::Instant;
 
 use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::{Call, Calls, unexpected};
 use crate::client::choose::Pick;
 use crate::client::order::{Order, Targets};
 use crate::client::route::Routes;
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, TraceId};
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
-use crate::types::{ClusterName, Consistency, Namespace, NodeName, TraceId};
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Reply, Request};
 

@@ -7,10 +7,10 @@ use crate::client::choose::{Candidate, Pick, Standing, choose};
 use crate::client::route::Routes;
 use crate::client::table::Table;
 use crate::client::target::Target;
-use crate::limits;
+use crate::common::limits;
+use crate::model::types::{Namespace, NodeName, PartitionId};
 use crate::net::link::{Link, LinkState};
-use crate::types::{Namespace, NodeName, PartitionId};
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 
 /// The set of nodes that may serve a request.
 #[derive(Debug, Clone, Copy)]

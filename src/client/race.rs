@@ -13,12 +13,11 @@ use crate::client::error::ClientError;
 use crate::client::lives::Lives;
 use crate::client::route::{encode, encode_nothing};
 use crate::client::target::Target;
-use crate::env::millis;
-use crate::limits;
+use crate::common::env::millis;
+use crate::common::limits;
 use crate::net::NetError;
-use crate::wire::blob;
-use crate::wire::consensus;
 use crate::wire::rpc::{Reply, Request, Traced};
+use crate::wire::{blob, consensus};
 
 /// The indices of the batch items that a request contains. `None` means all items.
 pub(crate) type Sent = Option<Vec<usize>>;

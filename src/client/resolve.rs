@@ -91,8 +91,8 @@ pub(crate) fn apply(resolver: Option<&dyn Resolve>, key: &[u8], mut found: Found
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Dot, Stamp};
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot, Stamp};
 
     fn sibling(value: &'static str, counter: u64, expires_at: Option<u64>) -> Sibling {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(1) }, counter };

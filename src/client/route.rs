@@ -1,11 +1,12 @@
 //! The client's routing state: the latest cluster view, a link to each member, and probing of suspect nodes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
+use parking_lot::{Mutex, RwLock};
 use rand::{Rng, RngExt};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -14,13 +15,13 @@ use crate::client::ClientError;
 use crate::client::metrics::Meter;
 use crate::client::table::Table;
 use crate::client::target::Target;
-use crate::env::Env;
-use crate::meter::micros;
+use crate::common::env::Env;
+use crate::common::meter::micros;
+use crate::model::types::{Namespace, NodeName, Zone};
 use crate::net::link::{Link, LinkSettings};
 use crate::net::pool::Pool;
 use crate::net::{Endpoint, Expect, FIRST_PROTOCOL};
-use crate::types::{Namespace, NodeName, Zone};
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 use crate::wire::rpc::{ClusterInfo, GetRequest, Request, Traced};
 
 /// Timeout of a probe to a suspect node.
@@ -94,7 +95,7 @@ impl Routes {
 
     /// Returns the current routing table, or `None` before the first cluster view arrives.
     pub(crate) fn table(&self) -> Option<Arc<Table>> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.table.read().clone()
     }
 
     /// Returns whether any connected node supports only protocol 1.
@@ -105,7 +106,7 @@ impl Routes {
 
     /// Returns the seed nodes.
     pub(crate) fn seeds(&self) -> Vec<Arc<Target>> {
-        self.seeds.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.seeds.lock().clone()
     }
 
     fn target(&self, label: String, link: Link) -> Arc<Target> {
@@ -121,7 +122,7 @@ impl Routes {
             self.target(address.clone(), link)
         };
         let seeds = self.addresses.iter().map(seed).collect();
-        *self.seeds.lock().unwrap_or_else(PoisonError::into_inner) = seeds;
+        *self.seeds.lock() = seeds;
     }
 
     /// Installs a new cluster view unless it is unchanged or outdated. Connections to remaining members are kept.
@@ -154,7 +155,7 @@ impl Routes {
             kept.unwrap_or_else(|| self.target(name.to_string(), link))
         });
 
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(table));
+        *self.table.write() = Some(Arc::new(table));
         self.renew_seeds();
         self.meter.views.one();
         self.news.notify_waiters();

@@ -12,8 +12,8 @@ use tokio_util::sync::ReusableBoxFuture;
 
 use crate::client::call::unexpected;
 use crate::client::{Client, ClientError, Found, resolve};
-use crate::limits;
-use crate::types::Consistency;
+use crate::common::limits;
+use crate::model::types::Consistency;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Reply, Request, ScanCursor, ScanDone, ScanRequest};
 

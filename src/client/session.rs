@@ -4,17 +4,18 @@
 mod reread;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::client::session::reread::Reread;
 use crate::client::{
     CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Resolve, SetOptions, Written, resolve,
 };
-use crate::limits;
-use crate::version::Context;
+use crate::common::limits;
+use crate::model::version::Context;
 
 /// A causally ordered sequence of reads and writes by one user or task. Created by [`Client::session`].
 ///
@@ -171,7 +172,7 @@ impl Session {
 
     fn lock(&self) -> MutexGuard<'_, Seen> {
         // Poisoning is harmless, because no panic can leave the state half updated.
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 }
 
@@ -227,8 +228,8 @@ impl Seen {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Dot};
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot};
     use crate::wire::rpc::KeyContext;
 
     fn dot(node: u64, counter: u64) -> Dot {

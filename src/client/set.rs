@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::client::{Client, ClientError, PutOptions, Written};
-use crate::types::Consistency;
+use crate::model::types::Consistency;
 
 /// Options for overwriting a key. Unset options default to the settings of the client or the namespace.
 ///

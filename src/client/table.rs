@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::client::target::Target;
-use crate::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Zone};
-use crate::view::ClusterView;
+use crate::model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Zone};
+use crate::placement::view::ClusterView;
 
 /// The nodes of one cluster view, and the owners of each partition as indices into `targets`.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{NamespacePolicy, Partitions};
+    use crate::model::types::{NamespacePolicy, Partitions};
     use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
             weight: 100,
         };
         let namespace = |name, n| {
-            let one = crate::types::Consistency::One;
+            let one = crate::model::types::Consistency::One;
             (Namespace::new(name).unwrap(), NamespacePolicy { n, r: one, w: one, ..NamespacePolicy::default() })
         };
         let info = ClusterInfo {
@@ -103,7 +103,7 @@ mod tests {
             members: (1..=5).map(member).collect(),
             namespaces: vec![namespace("default", 3), namespace("single", 1)],
             node: "n1".parse().unwrap(),
-            layout: crate::layout::Layout::default(),
+            layout: crate::placement::layout::Layout::default(),
         }
         .founding();
         let view = ClusterView::new(info).unwrap();

@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
-use crate::types::{Condition, Consistency, Invalid};
-use crate::version::{Dot, Stamp};
+use crate::model::types::{Condition, Consistency, Invalid};
+use crate::model::version::{Dot, Stamp};
 use crate::wire::rpc::{GetDone, KeyContext, PutDone, SiblingInfo};
 
 /// The versions of one key that a client has seen. A write that carries the context replaces exactly those versions.
@@ -211,8 +211,8 @@ pub struct GetOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Context};
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Context};
 
     #[test]
     fn a_plain_value_is_told_from_none_and_from_several() {

@@ -14,9 +14,9 @@ use crate::client::choose::{Pick, Standing};
 use crate::client::order::{Order, Targets};
 use crate::client::route::{Routes, encode};
 use crate::client::target::Target;
-use crate::env::{Backoff, Env};
-use crate::limits;
-use crate::types::{ClusterName, NodeName};
+use crate::common::env::{Backoff, Env};
+use crate::common::limits;
+use crate::model::types::{ClusterName, NodeName};
 use crate::wire::blob;
 use crate::wire::rpc::{MemberInfo, Reply, Request, Traced};
 

@@ -14,9 +14,9 @@ use crate::client::choose::Pick;
 use crate::client::{
     BatchPut, BatchSet, CausalContext, Client, ClientError, GetOptions, PutOptions, SetOptions, Written,
 };
-use crate::limits;
-use crate::types::{ConflictPolicy, Consistency};
-use crate::version::RequestId;
+use crate::common::limits;
+use crate::model::types::{ConflictPolicy, Consistency};
+use crate::model::version::RequestId;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, PutItem};
 

@@ -4,17 +4,14 @@
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
-use std::net::TcpListener;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::certs::verify;
-use crate::certs::verify::Expected;
 use crate::config::node;
 use crate::config::settle::Settled;
+use crate::net::certs::verify;
+use crate::net::certs::verify::Expected;
 
 /// Checks a node's settings against the host, skipping settings that have no value.
 pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {

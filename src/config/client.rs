@@ -1,21 +1,14 @@
 //! The client configuration and the search for its file.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::config::node;
 use crate::config::problem::ConfigError;
-use crate::config::settle::ENV_CLIENT_CONFIG;
-use crate::config::settle::Inputs;
-use crate::config::settle::Settled;
-use crate::config::value::HostPort;
-use crate::config::value::Value;
+use crate::config::settle::{ENV_CLIENT_CONFIG, Inputs, Settled};
+use crate::config::value::{HostPort, Value};
+use crate::model::types::{ClusterName, Consistency, Namespace, Zone};
 use crate::net::TlsFiles;
-use crate::types::ClusterName;
-use crate::types::Consistency;
-use crate::types::Namespace;
-use crate::types::Zone;
 
 /// The complete configuration of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]

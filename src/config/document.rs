@@ -2,23 +2,16 @@
 //!
 //! This module checks syntax, unknown keys and individual values. Constraints between values are checked elsewhere.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use toml::Spanned;
-use toml::de::DeTable;
-use toml::de::DeValue;
+use toml::de::{DeTable, DeValue};
 
-use crate::config::problem::Problem;
-use crate::config::problem::Source;
-use crate::config::settings::Catalogue;
-use crate::config::settings::Kind;
-use crate::config::settings::NAMESPACE_DEFAULT;
-use crate::config::settings::closest;
-use crate::config::value::Value;
-use crate::config::value::from_toml;
-use crate::limits;
-use crate::types::Namespace;
+use crate::common::limits;
+use crate::config::problem::{Problem, Source};
+use crate::config::settings::{Catalogue, Kind, NAMESPACE_DEFAULT, closest};
+use crate::config::value::{Value, from_toml};
+use crate::model::types::Namespace;
 
 /// The contents of a configuration file.
 #[derive(Debug, Default)]

@@ -2,18 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::Arg;
-use clap::ArgAction;
-use clap::ArgMatches;
-use clap::Args;
-use clap::Command;
-use clap::FromArgMatches;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::config::settings::CLIENT;
-use crate::config::settings::Catalogue;
-use crate::config::settings::Fallback;
-use crate::config::settings::NODE;
-use crate::config::settings::Setting;
+use crate::config::settings::{CLIENT, Catalogue, Fallback, NODE, Setting};
 
 /// The parsed configuration flags of a node.
 #[derive(Debug, Clone, Default)]

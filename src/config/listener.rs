@@ -3,11 +3,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::config::settings::databases;
-use crate::config::settings::prefixes;
+use crate::config::settings::{databases, prefixes};
 use crate::config::settle::Settled;
 use crate::config::value::Value;
-use crate::types::Namespace;
+use crate::model::types::Namespace;
 
 /// The configuration of the listener for Redis clients.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -35,16 +35,11 @@ mod tests;
 use std::path::PathBuf;
 
 pub use client::ClientConfig;
-pub use flags::ClientFlags;
-pub use flags::NodeFlags;
+pub use flags::{ClientFlags, NodeFlags};
 pub use node::NodeConfig;
-pub use problem::ConfigError;
-pub use problem::Problem;
-use settings::CLIENT;
-use settings::NODE;
-use settle::ENV_CONFIG;
-use settle::Inputs;
-use settle::Settled;
+pub use problem::{ConfigError, Problem};
+use settings::{CLIENT, NODE};
+use settle::{ENV_CONFIG, Inputs, Settled};
 
 /// The host checks to run in addition to validating the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

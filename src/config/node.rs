@@ -7,26 +7,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::Problem;
-use crate::config::listener;
+use crate::common::limits;
 use crate::config::listener::RedisListener;
 use crate::config::problem::Source;
-use crate::config::redis;
 use crate::config::redis::RedisConfig;
-use crate::config::settle::Settled;
-use crate::config::settle::Sourced;
-use crate::config::value::HostPort;
-use crate::config::value::Value;
-use crate::limits;
+use crate::config::settle::{Settled, Sourced};
+use crate::config::value::{HostPort, Value};
+use crate::config::{Problem, listener, redis};
+use crate::model::types::{
+    ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_span,
+};
 use crate::net::TlsFiles;
-use crate::types::ClusterName;
-use crate::types::ConflictPolicy;
-use crate::types::Namespace;
-use crate::types::NamespacePolicy;
-use crate::types::NodeName;
-use crate::types::Partitions;
-use crate::types::Zone;
-use crate::types::parse_span;
 
 /// The complete configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -502,7 +493,7 @@ fn namespaces(settled: &mut Settled) -> BTreeMap<Namespace, NamespacePolicy> {
             sloppy: settled.get(&key("sloppy")).is_none_or(|found| found.value == Value::Bool(true)),
         };
 
-        let mut report = |field: &str, level: crate::types::Consistency| {
+        let mut report = |field: &str, level: crate::model::types::Consistency| {
             let given_here = !matches!(settled.source(&key(field)), Source::Derived(_))
                 || !matches!(settled.source(&key("n")), Source::Derived(_));
             if level.needed(policy.n).is_err() && given_here {
@@ -521,7 +512,7 @@ fn namespaces(settled: &mut Settled) -> BTreeMap<Namespace, NamespacePolicy> {
     policies
 }
 
-fn consistency(settled: &Settled, key: &str) -> Option<crate::types::Consistency> {
+fn consistency(settled: &Settled, key: &str) -> Option<crate::model::types::Consistency> {
     settled.parsed(key)
 }
 

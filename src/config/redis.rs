@@ -7,10 +7,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::certs::files;
 use crate::config::settle::Settled;
 use crate::config::value::HostPort;
-use crate::types::Invalid;
+use crate::model::types::Invalid;
+use crate::net::certs::files;
 
 /// A string that is masked in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]

@@ -6,12 +6,8 @@
 
 use std::str::FromStr;
 
-use crate::limits;
-use crate::types::ClusterName;
-use crate::types::Invalid;
-use crate::types::Namespace;
-use crate::types::NodeName;
-use crate::types::Zone;
+use crate::common::limits;
+use crate::model::types::{ClusterName, Invalid, Namespace, NodeName, Zone};
 
 /// The type of a setting and its allowed values.
 #[derive(Debug, Clone, Copy)]
@@ -171,7 +167,7 @@ fn checked<T: FromStr<Err = E>, E: ToString>(text: &str) -> Result<(), String> {
 
 fn partitions(text: &str) -> Result<(), String> {
     let count = text.parse::<u32>().map_err(|_| format!("{text:?} is not a whole number"))?;
-    told(crate::types::Partitions::new(count))
+    told(crate::model::types::Partitions::new(count))
 }
 
 /// Parses a comma-separated list of namespace names.
@@ -220,9 +216,7 @@ const ZONE: Kind = Kind::Text(checked::<Zone, _>, "zone name");
 const NAMESPACE: Kind = Kind::Text(checked::<Namespace, _>, "namespace");
 const WEIGHT: Kind = Kind::Integer(1, limits::WEIGHT_MAX as u64);
 
-use Fallback::Absent;
-use Fallback::Required;
-use Fallback::Value;
+use Fallback::{Absent, Required, Value};
 
 #[rustfmt::skip]
 const NODE_SETTINGS: &[Setting] = &[
@@ -332,8 +326,9 @@ pub fn closest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn namespaces_are_told_by_number_and_by_prefix() {

@@ -3,29 +3,18 @@
 //!
 //! The environment and flags are passed in as arguments, so merging does not depend on process state.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
-use crate::certs::files::Unusable;
 use crate::config::document;
 use crate::config::document::Document;
-use crate::config::problem::Problem;
-use crate::config::problem::Source;
-use crate::config::settings::CLIENT;
-use crate::config::settings::Catalogue;
-use crate::config::settings::ENV_PREFIX;
-use crate::config::settings::Fallback;
-use crate::config::settings::Kind;
-use crate::config::settings::NAMESPACE_DEFAULT;
-use crate::config::settings::NODE;
-use crate::config::settings::Setting;
-use crate::config::settings::closest;
-use crate::config::value::Refusal;
-use crate::config::value::Value;
-use crate::config::value::from_text;
-use crate::types::Namespace;
+use crate::config::problem::{Problem, Source};
+use crate::config::settings::{
+    CLIENT, Catalogue, ENV_PREFIX, Fallback, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
+};
+use crate::config::value::{Refusal, Value, from_text};
+use crate::model::types::Namespace;
+use crate::net::certs::files::Unusable;
 
 /// The raw inputs from which settings are read.
 #[derive(Debug, Clone, Default)]

@@ -5,12 +5,8 @@ use std::fmt::Write;
 use serde_json::json;
 
 use crate::config::redis::mask_url;
-use crate::config::settings::Catalogue;
-use crate::config::settings::Fallback;
-use crate::config::settings::Kind;
-use crate::config::settings::Setting;
-use crate::config::settle::Settled;
-use crate::config::settle::Sourced;
+use crate::config::settings::{Catalogue, Fallback, Kind, Setting};
+use crate::config::settle::{Settled, Sourced};
 
 /// Formats a value for display, masking secrets.
 fn shown(settled: &Settled, key: &str, sourced: &Sourced) -> String {

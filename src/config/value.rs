@@ -3,18 +3,14 @@
 //! This module knows neither the source of a value nor its relation to other values.
 
 use std::fmt;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use toml::de::DeValue;
 
-use crate::config::settings::Kind;
-use crate::config::settings::closest;
-use crate::env::millis;
-use crate::types::Consistency;
-use crate::types::Invalid;
-use crate::types::parse_span;
+use crate::common::env::millis;
+use crate::config::settings::{Kind, closest};
+use crate::model::types::{Consistency, Invalid, parse_span};
 
 /// A value that is valid for its setting.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,9 +1,7 @@
 //! A file whose lock says that a process uses what lies beside it. The system takes the lock away when the process
 //! ends, however it does; the file stays and means nothing by itself.
 
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::fs::TryLockError;
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::io::Write;
 use std::path::Path;

@@ -1,35 +1,27 @@
 //! Starting the log on standard error, once per process, and changing what it takes while it runs.
 
 use std::io::IsTerminal;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use tracing::Subscriber;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::Layer;
-use tracing_subscriber::Registry;
-use tracing_subscriber::fmt;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
-use crate::admin;
-use crate::cli::journal;
-use crate::cli::journal::Leveled;
-use crate::cli::stderr::Lines;
-use crate::cli::stderr::Reader;
 use crate::config::node::LogConfig;
 use crate::config::settings;
-use crate::node::Host;
+use crate::daemon::journal;
+use crate::daemon::journal::Leveled;
+use crate::daemon::stderr::{Lines, Reader};
+use crate::node::{Host, admin};
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
 /// The process as its node sees it: its log, and what it takes of its machine.
 #[derive(Debug, Clone)]
-pub struct ThisProcess {
+pub(crate) struct ThisProcess {
     filter: reload::Handle<EnvFilter, Registry>,
     /// Where its node keeps data.
     data_dir: Option<PathBuf>,
@@ -47,7 +39,7 @@ impl ThisProcess {
 ///
 /// # Errors
 /// When the filters are malformed, or logging was started before.
-pub fn start(log: &LogConfig) -> anyhow::Result<ThisProcess> {
+pub(crate) fn start(log: &LogConfig) -> anyhow::Result<ThisProcess> {
     static READER: Reader = Reader::new();
     let (subscriber, process) = subscriber(log, || Lines(&READER, std::io::stderr().lock()))?;
     subscriber.try_init().map_err(|error| anyhow!("logging cannot be started: {error}"))?;

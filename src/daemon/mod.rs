@@ -1,9 +1,17 @@
-//! `dynamomini node`: runs one node until it is told to stop.
+//! Runs a node as an operating system process: startup order, signals, logging, systemd and certificate reloads.
+//!
+//! Start with `serve`, which builds the node's parts from its configuration and shuts them down again.
 
+pub(crate) mod journal;
+pub(crate) mod lock;
+pub(crate) mod logging;
+pub(crate) mod parent;
 mod parts;
 mod redis;
+mod renewal;
 mod signals;
 mod startup;
+pub(crate) mod stderr;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,27 +20,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::admin::Admin;
-use crate::cli::Context;
-use crate::cli::ThisProcess;
-use crate::cli::lock::Lock;
-use crate::cli::node::signals::Signals;
-use crate::cli::node::startup::{Ended, NotYet, SERVES, Startup, keep_systemd_told, tell_systemd};
-use crate::cli::renewal::Renewal;
-use crate::cli::{raise_open_files, start_logging};
+use crate::common::env::Env;
+use crate::common::limits;
 use crate::config::settle::Inputs;
-use crate::config::{ConfigError, HostChecks, NodeConfig, NodeFlags, Problem, judge_node};
-use crate::env::Env;
-use crate::limits;
-use crate::members::gossip::{Founding, GossipParts};
-use crate::members::keys;
+use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, judge_node};
+use crate::daemon::lock::Lock;
+use crate::daemon::logging::ThisProcess;
+use crate::daemon::renewal::Renewal;
+use crate::daemon::signals::Signals;
+use crate::daemon::startup::{Ended, NotYet, SERVES, Startup, keep_systemd_told, tell_systemd};
+use crate::membership::members::gossip::{Founding, GossipParts};
+use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
+use crate::node::admin::Admin;
 use crate::node::{Bounds, Node, Parts, ProcessHost};
-use crate::store::{self, Engine, StoreIdentity};
+use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
 /// How far a stamp of another node may lead this one's wall clock before it is not followed.
@@ -47,53 +54,30 @@ pub(crate) const LOCK: &str = "lock";
 /// The file in the data directory that keeps the hash trees while the node is down.
 const TREES: &str = "trees";
 
-/// Arguments of `node`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  dynamomini node --config n1.toml")]
-pub(crate) struct Args {
-    #[command(flatten)]
-    flags: NodeFlags,
-    /// Stop in order when standard input, a pipe, ends: so no node outlives the `dev` that started it.
-    #[arg(long, hide = true)]
-    stop_on_stdin_eof: bool,
-}
-
-impl Args {
-    /// Checks the configuration as a whole, then runs until SIGTERM or SIGINT.
-    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let inputs = self.flags.inputs();
-        let judged = judge_node(&inputs, HostChecks::All, context.env.wall_ms());
-        let warnings: Vec<String> = judged.settled.warnings.iter().map(ToString::to_string).collect();
-        let (config, not_yet) = judged.into_patient()?;
-        let host = start_logging(&config.log)?;
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let files = raise_open_files();
-        if files < limits::OPEN_FILES_MIN {
-            tracing::warn!(
-                "this process may open {files} files at once, which a node that holds much can exceed: allow it {} \
-                 (ulimit -Hn, LimitNOFILE of systemd)",
-                limits::OPEN_FILES
-            );
-        }
-        let inputs = (!not_yet.is_empty()).then_some(&inputs);
-        context.block_on(config.threads, serve(context, &config, inputs, host, self.stop_on_stdin_eof))
-    }
+/// Takes as many open files as the system allows this process, which is often far more than it gives unasked. Returns
+/// how many there may be.
+pub(crate) fn raise_open_files() -> u64 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.unwrap_or(u64::MAX);
+    let wanted = maximum.map_or(limits::OPEN_FILES, |most| most.min(limits::OPEN_FILES));
+    let raised = current < wanted && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok();
+    if raised { wanted } else { current }
 }
 
 /// Runs the node. `unfit` is what the configuration is made of, where something of the host does not fit it yet.
-async fn serve(
-    context: &Context,
+pub(crate) async fn serve(
+    env: &Env,
     config: &NodeConfig,
     unfit: Option<&Inputs>,
     host: ThisProcess,
     with_parent: bool,
 ) -> anyhow::Result<()> {
     // From here on a signal ends the node in order, also while it starts.
-    let mut startup = Startup::new(Signals::new(with_parent)?, &context.env);
+    let mut startup = Startup::new(Signals::new(with_parent)?, env);
     let mut hangup = signal(SignalKind::hangup())?;
     // What looks at the node outlives it.
-    let watching = context.env.child();
-    let started = start(context, config, unfit, host, &mut startup, &watching).await;
+    let watching = env.child();
+    let started = start(env, config, unfit, host, &mut startup, &watching).await;
     let Started { config, node, renewal, clients, lock: _lock } = match started {
         Err(error) if error.is::<Ended>() => {
             tracing::info!("{error}");
@@ -109,8 +93,8 @@ async fn serve(
         biased;
         why = startup.signals.told_to_end() => tracing::info!("{why}"),
         () = node.yielded() => conflict = true,
-        () = renewal.keep_up(&node, &mut hangup, &context.env) => {}
-        () = keep_systemd_told(&observer, &context.env) => {}
+        () = renewal.keep_up(&node, &mut hangup, env) => {}
+        () = keep_systemd_told(&observer, env) => {}
     }
     let patience = u32::try_from((config.timeouts.shutdown * 2 + CLOSING).as_micros()).unwrap_or(u32::MAX);
     tell_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(patience)]);
@@ -143,7 +127,7 @@ struct Started {
 
 /// Starts the node, and waits for what may still come.
 async fn start(
-    context: &Context,
+    env: &Env,
     config: &NodeConfig,
     unfit: Option<&Inputs>,
     host: ThisProcess,
@@ -160,21 +144,21 @@ async fn start(
     startup.desk = Some(desk.clone());
     // A path may be corrected while the node waits for a file.
     let config = &match unfit {
-        Some(inputs) => startup.step(async || fitting(inputs, &context.env)).await?,
+        Some(inputs) => startup.step(async || fitting(inputs, env)).await?,
         None => config.clone(),
     };
 
     let lock = startup.step(async || take_data_dir(&config.data_dir)).await?;
     let renewal = Renewal::new(&config.tls);
-    let endpoint = startup.step(async || bind(context, config)).await?;
+    let endpoint = startup.step(async || bind(env, config)).await?;
     let redis = startup.step(async || redis::bind(config).await).await?;
-    let cluster = cluster(context, config, &endpoint, startup).await?;
+    let cluster = cluster(env, config, &endpoint, startup).await?;
     let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
-    let engine = open(context, config, &cluster, startup).await?;
+    let engine = open(env, config, &cluster, startup).await?;
     let process = ProcessHost { host: Arc::new(host.keeping(&config.data_dir)), slow: config.log.slow };
-    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), &context.env).await?;
+    let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
     desk.open(node.observer());
-    let clients = context.env.child();
+    let clients = env.child();
     match redis {
         Some((listener, settings)) => listener.serve(node.local(), settings, &clients),
         // The listeners of other nodes send commands to the owners of a key.
@@ -208,7 +192,7 @@ fn take_data_dir(path: &Path) -> anyhow::Result<Lock> {
 }
 
 fn make_data_dir(path: &Path) -> std::io::Result<()> {
-    store::create_directory(path)?;
+    storage::create_directory(path)?;
     if is_open_to_others(path)? {
         tracing::warn!(
             path = %path.display(),
@@ -224,7 +208,7 @@ fn is_open_to_others(path: &Path) -> std::io::Result<bool> {
 }
 
 /// Opens the network.
-fn bind(context: &Context, config: &NodeConfig) -> anyhow::Result<Endpoint> {
+fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     let settings = TransportSettings {
         keep_alive: config.timeouts.keepalive,
         idle_timeout: config.timeouts.idle,
@@ -235,15 +219,15 @@ fn bind(context: &Context, config: &NodeConfig) -> anyhow::Result<Endpoint> {
         socket: Socket::Address(config.listen.quic),
         material: TlsMaterial::load(&config.tls)?,
         provider: tls::ring_provider(),
-        keys: keys::load_or_create(&config.data_dir, &context.env)?,
+        keys: keys::load_or_create(&config.data_dir, env)?,
         settings,
     };
-    Ok(Endpoint::bind(bind, &context.env)?)
+    Ok(Endpoint::bind(bind, env)?)
 }
 
 /// The cluster as the configuration lists it, or else as the seeds describe it, once one of them does.
 async fn cluster(
-    context: &Context,
+    env: &Env,
     config: &NodeConfig,
     endpoint: &Endpoint,
     startup: &mut Startup,
@@ -256,7 +240,7 @@ async fn cluster(
     }
     let seeds: Vec<String> = config.seeds.iter().map(ToString::to_string).collect();
     let (reasons, mut heard) = tokio::sync::mpsc::channel(1);
-    let learning = founding.learn_and_tell(endpoint, &seeds, &context.env, reasons);
+    let learning = founding.learn_and_tell(endpoint, &seeds, env, reasons);
     tokio::pin!(learning);
     loop {
         tokio::select! {
@@ -272,15 +256,10 @@ async fn cluster(
 }
 
 /// Opens the storage.
-async fn open(
-    context: &Context,
-    config: &NodeConfig,
-    cluster: &ClusterInfo,
-    startup: &mut Startup,
-) -> anyhow::Result<Engine> {
+async fn open(env: &Env, config: &NodeConfig, cluster: &ClusterInfo, startup: &mut Startup) -> anyhow::Result<Engine> {
     let identity =
         StoreIdentity { cluster: config.cluster.clone(), node: config.name.clone(), buckets: cluster.partitions };
-    let opening = async || Ok(Engine::open(&parts::store_config(config)?, &identity, &context.env).await?);
+    let opening = async || Ok(Engine::open(&parts::store_config(config)?, &identity, env).await?);
     let (engine, warnings) = startup.step(opening).await?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     Ok(engine)

@@ -8,7 +8,10 @@ use anyhow::Context as _;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
-use crate::cli::Usage;
+/// Standard input is not a pipe, so the exit of the parent process cannot be detected.
+#[derive(Debug, thiserror::Error)]
+#[error("standard input must be a pipe here: {0}")]
+pub(crate) struct NotAPipe(std::io::Error);
 
 /// The process that holds the other end of standard input.
 pub(crate) struct Parent(Receiver);
@@ -19,7 +22,7 @@ impl Parent {
         let pipe = std::io::stdin().as_fd().try_clone_to_owned().context("standard input")?;
         // Tokio's own standard input would keep a thread that blocks the end of this process.
         let receiver = Receiver::from_file(File::from(pipe));
-        let receiver = receiver.map_err(|error| Usage(format!("standard input must be a pipe here: {error}")))?;
+        let receiver = receiver.map_err(NotAPipe)?;
         Ok(Self(receiver))
     }
 

@@ -1,24 +1,23 @@
 //! What the parts of a node are told, from its configuration.
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use crate::config;
 use crate::config::NodeConfig;
 use crate::config::node::{Durability, EngineConfig, GossipConfig, Preset};
 use crate::config::redis::Secret;
 use crate::config::value::HostPort;
-use crate::layout::Layout;
-use crate::members::gossip::GossipParts;
+use crate::membership::members::gossip::GossipParts;
+use crate::membership::swim;
+use crate::model::types::Namespace;
 use crate::net::{Datagrams, Endpoint, TlsMaterial, Udp, tls};
 use crate::node::{OwnershipParts, Timeouts};
-use crate::store::{self, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
-use crate::swim;
-use crate::transfer::Joining;
-use crate::types::Namespace;
+use crate::placement::layout::Layout;
+use crate::replication::transfer::Joining;
+use crate::storage::{self, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
 /// How long the node waits for what.
@@ -121,9 +120,9 @@ pub(super) fn listed(config: &NodeConfig) -> ClusterInfo {
 pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
     let storage = &config.storage;
     let durability = match storage.durability {
-        Durability::Off => store::Durability::Off,
-        Durability::Interval(interval) => store::Durability::Interval(interval),
-        Durability::EveryBatch => store::Durability::EveryBatch,
+        Durability::Off => storage::Durability::Off,
+        Durability::Interval(interval) => storage::Durability::Interval(interval),
+        Durability::EveryBatch => storage::Durability::EveryBatch,
     };
     Ok(match &storage.engine {
         EngineConfig::Memory => StoreConfig::Memory,
@@ -133,7 +132,7 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
         EngineConfig::Redis(redis) => {
             let (password, tls) = redis_secrets(redis)?;
             let later = redis.clone();
-            StoreConfig::Redis(store::RedisConfig {
+            StoreConfig::Redis(storage::RedisConfig {
                 username: redis.username.clone(),
                 password,
                 database: Some(redis.database),
@@ -143,7 +142,7 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
                 response_timeout: redis.response_timeout,
                 cache_bytes: storage.cache_bytes,
                 key_prefix: redis.prefix.clone(),
-                ..store::RedisConfig::new(redis.endpoint.to_string(), config.data_dir.join("redis.state"))
+                ..storage::RedisConfig::new(redis.endpoint.to_string(), config.data_dir.join("redis.state"))
             })
         }
     })

@@ -6,17 +6,14 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio::signal::unix::Signal;
 
-use crate::env::Env;
-use crate::meter::quantity::span;
-use crate::net::TlsFiles;
-use crate::net::TlsMaterial;
-use crate::node::Node;
-use crate::node::RenewError;
+use crate::common::env::Env;
+use crate::common::meter::quantity::span;
+use crate::net::{TlsFiles, TlsMaterial};
+use crate::node::{Node, RenewError};
 
 /// Pause between looks at the files.
 const PAUSE: Duration = Duration::from_secs(30);

@@ -1,11 +1,9 @@
 //! What tells a node to end: signals, and the end of the process that started it. From the beginning on, also while it
 //! waits.
 
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::parent::Parent;
+use crate::daemon::parent::Parent;
 
 /// Ways to be told to end.
 pub(super) struct Signals {

@@ -10,12 +10,12 @@ use rand::rngs::StdRng;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-use crate::admin::Desk;
-use crate::cli::node::signals::Signals;
-use crate::env::{Backoff, Env};
-use crate::members::keys::KeysError;
+use crate::common::env::{Backoff, Env};
+use crate::daemon::signals::Signals;
+use crate::membership::members::keys::KeysError;
 use crate::node::Observer;
-use crate::store::OpenError;
+use crate::node::admin::Desk;
+use crate::storage::OpenError;
 
 /// Longest pause after the first attempt, and after any.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));

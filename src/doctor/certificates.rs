@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::doctor::clocks;
 use crate::doctor::words::{names, span};
-use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::types::NodeName;
+use crate::doctor::{Answer, Finding, Kind, Severity, clocks, well};
+use crate::model::types::NodeName;
 use crate::wire::examine::CertificateEnd;
 
 /// The earliest that an upcoming expiry is reported, in seconds before it.

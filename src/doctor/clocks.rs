@@ -2,7 +2,7 @@
 
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// Clock skew above this is reported.
 const OFF_MS: i64 = 1_000;

@@ -1,6 +1,6 @@
 //! A finding: one diagnosed problem with its evidence and remedy.
 
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// The severity of a finding. The most severe sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,7 @@
 
 use crate::doctor::words::{names, span, verb};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::examine::{Checkup, PeerSight, Unreached};
 use crate::wire::gossip::MemberState;
 

@@ -19,7 +19,7 @@ pub use certificates::renewed_by;
 pub use clocks::wrong_clock;
 pub use finding::{Finding, Kind, Severity};
 
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::examine::Checkup;
 
 /// The result of requesting a health report from one node.

@@ -3,7 +3,7 @@
 use crate::doctor::members::UNREACHED_MS;
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::examine::{Checkup, PeerSight, Unreached};
 use crate::wire::gossip::MemberState;
 

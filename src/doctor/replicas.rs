@@ -1,9 +1,9 @@
 //! Detects replicas that do not converge and keys that accumulate siblings.
 
+use crate::common::limits;
 use crate::doctor::words::{list, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::limits;
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::examine::{Checkup, Crowd};
 
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {

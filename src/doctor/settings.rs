@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::doctor::words::names;
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// The value shown for a node that does not have a setting.
 const MISSING: &str = "not there";

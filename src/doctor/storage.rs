@@ -1,8 +1,8 @@
 //! Detects failing storage, risks of data loss, low disk space and low open file limits.
 
+use crate::common::limits;
+use crate::common::meter::quantity::bytes;
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::limits;
-use crate::meter::quantity::bytes;
 use crate::wire::examine::{Checkup, DiskSpace, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.

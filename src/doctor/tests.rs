@@ -1,7 +1,7 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
 use crate::doctor::{Answer, Finding, Kind, Severity, examine};
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 use crate::wire::examine::{
     CertificateEnd, Checkup, Crowd, DiskSpace, OpenFiles, PeerSight, RepairState, StorageState, Unreached,
 };

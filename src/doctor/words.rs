@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::meter::quantity;
-use crate::types::NodeName;
+use crate::common::meter::quantity;
+use crate::model::types::NodeName;
 
 /// The number of names kept when a long list is truncated. The rest are shown as a count.
 const NAMES_MAX: usize = 6;

@@ -8,11 +8,9 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::limits;
+use crate::common::limits;
 
 /// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];

@@ -8,9 +8,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use crate::hash::ClusterHash;
-use crate::types::Namespace;
-use crate::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
+use crate::model::hash::ClusterHash;
+use crate::model::types::Namespace;
+use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
 
 /// The one format there is so far.
 const FORMAT: u8 = 1;
@@ -238,8 +238,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{ClusterName, Epoch, NodeId};
-    use crate::version::NewVersion;
+    use crate::model::types::{ClusterName, Epoch, NodeId};
+    use crate::model::version::NewVersion;
 
     fn hash() -> ClusterHash {
         ClusterHash::new(&ClusterName::new("demo").unwrap())

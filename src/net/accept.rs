@@ -1,28 +1,20 @@
 //! The accept loop: limits incoming connections and handshakes, and counts and logs failed handshakes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 
+use parking_lot::Mutex;
 use quinn::ConnectionError;
 use tokio::sync::mpsc;
 
-use crate::limits;
-use crate::meter::Gauge;
-use crate::net::counters::HandshakeFailure;
-use crate::net::counters::NetCounters;
-use crate::net::duplex::Duplex;
-use crate::net::duplex::Expected;
-use crate::net::duplex::Offers;
-use crate::net::error::describe;
-use crate::net::error::handshake_failure;
+use crate::common::limits;
+use crate::common::meter::Gauge;
+use crate::net::counters::{HandshakeFailure, NetCounters};
+use crate::net::duplex::{Duplex, Expected, Offers};
+use crate::net::error::{describe, handshake_failure};
 use crate::net::established::Established;
-use crate::net::serve::Handler;
-use crate::net::serve::Serving;
-use crate::net::serve::Site;
+use crate::net::serve::{Handler, Serving, Site};
 
 /// Admission state shared by all incoming connections of an endpoint.
 struct Door {
@@ -138,7 +130,7 @@ impl Refusals {
             return;
         }
 
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.len() >= limits::REFUSALS_REMEMBERED_MAX {
             logged.clear();
         }

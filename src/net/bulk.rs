@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::SendStream;
-use tokio::sync::Semaphore;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::limits;
-use crate::net::lane::WriteFailed;
-use crate::net::lane::write_chunk;
+use crate::common::limits;
+use crate::net::lane::{WriteFailed, write_chunk};
 
 /// Lower than the priority of lanes, which use the default of 0.
 const PRIORITY: i32 = -1;

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use crate::limits;
+use parking_lot::Mutex;
+
+use crate::common::limits;
 use crate::net::identity::Identity;
 
 /// The direction of requests on a connection. A duplex connection counts once in each direction.
@@ -54,13 +53,13 @@ pub(crate) struct Party(Mutex<Vec<Weak<dyn Counted>>>);
 impl Party {
     /// Registers a newly opened lane.
     pub(crate) fn opened(&self, lane: &Arc<impl Counted + 'static>) {
-        let mut lanes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.0.lock();
         lanes.retain(|lane| lane.strong_count() > 0);
         lanes.push(Arc::downgrade(lane) as Weak<dyn Counted>);
     }
 
     fn open(&self) -> Vec<Arc<dyn Counted>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -91,7 +90,7 @@ pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<Party>>>);
 impl Census {
     /// Registers a connection, which is counted for as long as it holds the result.
     pub(crate) fn join(&self, direction: Direction, peer: &Identity) -> Arc<Party> {
-        let mut parties = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parties = self.0.lock();
         parties.retain(|_, party| Arc::strong_count(party) > 1);
         let name = match peer {
             Identity::Node(name) if parties.len() < limits::CENSUS_MAX => name.as_str(),
@@ -103,7 +102,7 @@ impl Census {
 
     /// Returns the current counts.
     pub fn read(&self) -> Vec<PartyCount> {
-        let parties = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let parties = self.0.lock();
         let count = |((direction, peer), party): (&(Direction, String), &Arc<Party>)| {
             let lanes = party.open();
             PartyCount {

@@ -12,17 +12,12 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use quinn::congestion::Controller;
-use quinn::congestion::ControllerFactory;
-use quinn::congestion::ControllerMetrics;
-use quinn::congestion::Cubic;
-use quinn::congestion::CubicConfig;
+use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use crate::limits;
+use crate::common::limits;
 use crate::net::policer::Policer;
 
 /// The path is queueing if the RTT exceeds its minimum by more than `1 / QUEUE_SHARE` of the minimum plus

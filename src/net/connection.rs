@@ -11,49 +11,26 @@
 //! A connection does not reconnect (see [`crate::net::pool`]).
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use quinn::ReadError;
-use quinn::RecvStream;
-use quinn::WriteError;
-use tokio::sync::OnceCell;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use bytes::{BufMut, Bytes, BytesMut};
+use quinn::{ReadError, RecvStream, WriteError};
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
-use crate::env::Env;
-use crate::env::StopOnDrop;
-use crate::limits;
-use crate::net::bulk;
-use crate::net::census::Direction;
-use crate::net::census::Party;
-use crate::net::congestion;
+use crate::common::env::{Env, StopOnDrop};
+use crate::common::limits;
+use crate::net::census::{Direction, Party};
 use crate::net::counters::NetCounters;
-use crate::net::error::CloseCode;
-use crate::net::error::NetError;
-use crate::net::error::lost;
+use crate::net::error::{CloseCode, NetError, lost};
 use crate::net::established::Established;
-use crate::net::frame;
-use crate::net::frame::FrameError;
-use crate::net::frame::FrameReader;
-use crate::net::frame::Placed;
-use crate::net::frame::RequestHead;
-use crate::net::frame::Status;
-use crate::net::keepalive::Silence;
-use crate::net::keepalive::Wakeup;
-use crate::net::keepalive::Watched;
-use crate::net::lane::Lane;
-use crate::net::lane::WriteFailed;
-use crate::net::pack;
+use crate::net::frame::{FrameError, FrameReader, Placed, RequestHead, Status};
+use crate::net::keepalive::{Silence, Wakeup, Watched};
+use crate::net::lane::{Lane, WriteFailed};
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
-use crate::net::transit;
+use crate::net::{bulk, congestion, frame, pack, transit};
 
 /// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
 const SIGN_OF_LIFE: &[u8] = &[0];

@@ -1,7 +1,6 @@
 //! Network counters for metrics and tests.
 
-use crate::meter::Counter;
-use crate::meter::Gauge;
+use crate::common::meter::{Counter, Gauge};
 use crate::net::census::Census;
 
 /// The cause of a failed handshake.

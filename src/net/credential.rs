@@ -9,26 +9,17 @@
 
 use std::fmt;
 
-use ring::signature::ED25519;
-use ring::signature::Ed25519KeyPair;
-use ring::signature::KeyPair;
-use ring::signature::UnparsedPublicKey;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use rustls::SignatureScheme;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
-use serde::Deserialize;
-use serde::Serialize;
-use x509_parser::prelude::FromDer;
-use x509_parser::prelude::X509Certificate;
+use serde::{Deserialize, Serialize};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::net::identity::Certificate;
-use crate::net::identity::Identity;
-use crate::net::identity::IdentityError;
+use crate::model::types::{ClusterName, NodeName};
+use crate::net::identity::{Certificate, Identity, IdentityError};
 use crate::net::record_key::LABEL;
-use crate::net::tls::TlsError;
-use crate::net::tls::TlsMaterial;
-use crate::types::ClusterName;
-use crate::types::NodeName;
+use crate::net::tls::{TlsError, TlsMaterial};
 
 /// Signature schemes accepted for the certificate's key, in order of preference.
 const SCHEMES: &[SignatureScheme] = &[

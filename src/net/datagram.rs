@@ -2,26 +2,18 @@
 //!
 //! This layer does not encrypt, retransmit or interpret datagrams.
 
-use std::fmt;
-use std::io;
-use std::net::Ipv4Addr;
-use std::net::Ipv6Addr;
-use std::net::SocketAddr;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
-use socket2::Domain;
-use socket2::Protocol;
-use socket2::SockRef;
-use socket2::Type;
+use socket2::{Domain, Protocol, SockRef, Type};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::limits;
+use crate::common::limits;
 use crate::net::endpoint::BindError;
 
 /// Payload sent to check whether a port is open. The receiver does not need to understand it.

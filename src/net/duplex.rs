@@ -15,21 +15,22 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::VarInt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::NodeName;
 use crate::net::established::Established;
 use crate::net::identity::Identity;
 use crate::net::peer::plain;
-use crate::types::NodeName;
 
 /// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
 /// because anyone can start a handshake.
@@ -173,5 +174,5 @@ impl Drop for Expected {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic cannot leave this state inconsistent, so poisoning is ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

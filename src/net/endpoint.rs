@@ -1,48 +1,32 @@
 //! A QUIC endpoint: the UDP socket on which a process accepts and opens connections.
 
 use std::io;
-use std::net::SocketAddr;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
-use quinn::AsyncUdpSocket;
-use quinn::Runtime;
+use parking_lot::Mutex;
+use quinn::{AsyncUdpSocket, Runtime};
 use rustls::crypto::CryptoProvider;
 use tokio::sync::mpsc;
 
-use crate::env::Env;
-use crate::limits;
-use crate::net::accept;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::NodeName;
 use crate::net::accept::Arrivals;
 use crate::net::chain::ChainLink;
-use crate::net::connection::Connection;
-use crate::net::connection::ConnectionParts;
-use crate::net::connection::Shared as Connected;
+use crate::net::connection::{Connection, ConnectionParts, Shared as Connected};
 use crate::net::counters::NetCounters;
-use crate::net::duplex::Duplex;
-use crate::net::duplex::Offers;
-use crate::net::error::CloseCode;
-use crate::net::error::NetError;
-use crate::net::error::handshake_failure;
-use crate::net::error::lost;
+use crate::net::duplex::{Duplex, Offers};
+use crate::net::error::{CloseCode, NetError, handshake_failure, lost};
 use crate::net::established::Established;
 use crate::net::identity::Certificate;
-use crate::net::keepalive;
 use crate::net::keepalive::Keepalive;
 use crate::net::runtime::EnvRuntime;
-use crate::net::serve::Handler;
-use crate::net::serve::Site;
-use crate::net::settings::EndpointKeys;
-use crate::net::settings::QuicConfig;
-use crate::net::settings::QuicSource;
-use crate::net::settings::TransportSettings;
-use crate::net::tls::TlsError;
-use crate::net::tls::TlsMaterial;
-use crate::net::tls::server_name;
-use crate::types::NodeName;
+use crate::net::serve::{Handler, Site};
+use crate::net::settings::{EndpointKeys, QuicConfig, QuicSource, TransportSettings};
+use crate::net::tls::{TlsError, TlsMaterial, server_name};
+use crate::net::{accept, keepalive};
 
 /// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
 /// an unfinished handshake would delay shutdown for three probe timeouts.
@@ -195,7 +179,7 @@ impl Endpoint {
 
     /// Starts accepting connections and passing their requests to `handler`. Only the first call has an effect.
     pub fn serve(&self, handler: impl Handler) {
-        let Some(arrivals) = self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(arrivals) = self.0.unserved.lock().take() else { return };
         self.0.quic.set_server_config(Some(self.config().server));
 
         let site = Site {
@@ -207,7 +191,7 @@ impl Endpoint {
         self.0.serving.spawn("net/accept", accept::accept(arrivals, handler, site));
     }
 
-    /// Connects to a node. `lanes` is capped at [`crate::limits::LANES_MAX`]; 0 chooses the number of lanes according
+    /// Connects to a node. `lanes` is capped at [`crate::common::limits::LANES_MAX`]; 0 chooses the number of lanes according
     /// to the path's latency. Cancel-safe.
     ///
     /// # Errors
@@ -290,23 +274,23 @@ impl Endpoint {
     /// Fails if the certificates cannot be used, in which case the old ones remain in use.
     pub fn reload(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let fresh = self.0.rebuild.build(material, &self.0.env)?;
-        if self.0.unserved.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+        if self.0.unserved.lock().is_none() {
             self.0.quic.set_server_config(Some(fresh.server.clone()));
         }
-        *self.0.config.lock().unwrap_or_else(PoisonError::into_inner) = fresh;
-        *self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner) = material.certificate().clone();
-        *self.0.chain.lock().unwrap_or_else(PoisonError::into_inner) = material.links().clone();
+        *self.0.config.lock() = fresh;
+        *self.0.certificate.lock() = material.certificate().clone();
+        *self.0.chain.lock() = material.links().clone();
         Ok(())
     }
 
     /// Returns the certificate that the endpoint currently presents.
     pub fn certificate(&self) -> Certificate {
-        self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.certificate.lock().clone()
     }
 
     /// Returns the current certificate chain up to the CA, with validity periods.
     pub fn chain(&self) -> Arc<[ChainLink]> {
-        self.0.chain.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.chain.lock().clone()
     }
 
     /// Returns the crypto provider.
@@ -356,7 +340,7 @@ impl Endpoint {
     }
 
     fn config(&self) -> QuicConfig {
-        self.0.config.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.config.lock().clone()
     }
 }
 

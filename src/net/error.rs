@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use quinn::ConnectionError;
-use quinn::VarInt;
+use quinn::{ConnectionError, VarInt};
 
 use crate::net::counters::HandshakeFailure;
 

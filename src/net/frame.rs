@@ -11,15 +11,11 @@
 //! frames, or a bulk stream, which carries a single frame that is typically too large for a lane. The body of a bulk
 //! frame may be compressed (see `pack`).
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use quinn::ReadError;
-use quinn::RecvStream;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quinn::{ReadError, RecvStream};
 use tokio::io::AsyncReadExt;
 
-use crate::limits;
+use crate::common::limits;
 
 /// First byte of a lane.
 pub(crate) const LANE: u8 = 1;

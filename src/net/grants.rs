@@ -5,9 +5,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::limits;
-use crate::types::Invalid;
-use crate::types::Namespace;
+use crate::common::limits;
+use crate::model::types::{Invalid, Namespace};
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";

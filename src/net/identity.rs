@@ -8,14 +8,11 @@ use std::sync::Arc;
 
 use ring::digest;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::FromDer;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::limits;
-use crate::net::grants::GRANT_URI;
-use crate::net::grants::Grants;
-use crate::types::Invalid;
-use crate::types::NodeName;
+use crate::common::limits;
+use crate::model::types::{Invalid, NodeName};
+use crate::net::grants::{GRANT_URI, Grants};
 
 const SCHEME: &str = "dynamomini://";
 const NODE_URI: &str = "dynamomini://node/";

@@ -12,21 +12,16 @@
 //!
 //! Slow replies do not count as failures: a peer that acknowledges packets is alive.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::Weak;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
 
 /// The interface through which the keepalive task monitors a connection.
 pub(crate) trait Watched: Send + Sync {
@@ -58,7 +53,7 @@ struct Silent {
 impl Silence {
     fn lock(&self) -> MutexGuard<'_, Silent> {
         // A panic cannot leave this state inconsistent, so poisoning is ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Marks the peer as suspect and probes it immediately. The connection is closed if it does not respond in time.
@@ -143,7 +138,7 @@ impl<C> Drop for Keepalive<C> {
 
 impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<C>>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 
     /// Returns the wakeup that monitored connections must notify.

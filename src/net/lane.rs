@@ -3,19 +3,14 @@
 //! Batching keeps the cost per frame low. The buffer is bounded: senders wait while it is full, and the writer fails if
 //! the peer accepts no data for the write timeout. A lane does not interpret its frames.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-use quinn::SendStream;
-use quinn::WriteError;
+use bytes::{Bytes, BytesMut};
+use quinn::{SendStream, WriteError};
 use tokio::sync::Notify;
 
-use crate::limits;
+use crate::common::limits;
 use crate::net::census::Counted;
 use crate::net::counters::NetCounters;
 

@@ -8,29 +8,22 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio::time::timeout;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::env::{Backoff, Env};
-use crate::limits;
+use crate::common::env::{Backoff, Env};
+use crate::common::limits;
+use crate::model::types::NodeName;
 use crate::net::connection::Connection;
 use crate::net::duplex::Offer;
-use crate::net::endpoint::Endpoint;
-use crate::net::endpoint::Expect;
+use crate::net::endpoint::{Endpoint, Expect};
 use crate::net::error::NetError;
 use crate::net::tls::FIRST_PROTOCOL;
-use crate::types::NodeName;
 
 /// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
 const GONE: u32 = 60;
@@ -328,7 +321,7 @@ impl Link {
     /// An existing connection is replaced only once a connection to the new addresses is established. Requests already
     /// sent on the old connection still get their replies.
     pub fn set_addresses(&self, addresses: Vec<String>) {
-        let mut current = self.0.core.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.core.addresses.lock();
         let is_new = *current != addresses;
         *current = addresses;
         drop(current);
@@ -370,7 +363,7 @@ struct Phases {
 
 impl Phases {
     fn now(&self) -> MutexGuard<'_, Phase> {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+        self.phase.lock()
     }
 
     fn set(&self, phase: Phase) {
@@ -414,7 +407,7 @@ impl LinkCore {
     }
 
     fn addresses(&self) -> Vec<String> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.addresses.lock().clone()
     }
 
     /// Keeps the link connected until it is dropped or its scope stops.

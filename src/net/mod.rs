@@ -13,6 +13,9 @@
 
 #[doc(hidden)]
 pub mod census;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod certs;
 #[doc(hidden)]
 pub mod counters;
 #[doc(hidden)]
@@ -65,9 +68,7 @@ pub mod pool;
 
 pub use link::LinkSettings;
 pub use settings::TransportSettings;
-pub use tls::TlsError;
-pub use tls::TlsFiles;
-pub use tls::TlsMaterial;
+pub use tls::{TlsError, TlsFiles, TlsMaterial};
 
 // Exported for nodes and simulations.
 #[doc(hidden)]

@@ -6,13 +6,10 @@
 //! An encoded body consists of the uncompressed length (u32, little endian) followed by an LZ4 block. A length of 0
 //! means that the remaining bytes are not compressed.
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::limits;
-use crate::meter::Counter;
+use crate::common::limits;
+use crate::common::meter::Counter;
 use crate::net::frame::FrameError;
 
 /// Bodies smaller than this are not worth compressing.

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 
-use crate::net::identity::Certificate;
-use crate::net::identity::Identity;
-use crate::net::identity::IdentityError;
+use crate::net::identity::{Certificate, Identity, IdentityError};
 use crate::net::tls;
 use crate::net::tls::FIRST_PROTOCOL;
 

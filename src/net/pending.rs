@@ -3,11 +3,9 @@
 //! Dropping a request removes its entry. When the connection ends, all pending requests fail immediately.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -48,7 +46,7 @@ impl Pending {
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
         // A panic cannot leave this state inconsistent, so poisoning is ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Allocates a request ID and registers it for a reply.

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 
-use crate::env::Env;
-use crate::net::endpoint::Endpoint;
-use crate::net::endpoint::Expect;
-use crate::net::link::Link;
-use crate::net::link::LinkSettings;
-use crate::types::NodeName;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::common::env::Env;
+use crate::model::types::NodeName;
+use crate::net::endpoint::{Endpoint, Expect};
+use crate::net::link::{Link, LinkSettings};
 
 /// A set of links to nodes. Clones share the links.
 #[derive(Clone)]
@@ -67,6 +64,6 @@ impl Pool {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Link>> {
         // A panic cannot leave this state inconsistent, so poisoning is ignored.
-        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.links.lock()
     }
 }

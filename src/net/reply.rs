@@ -3,30 +3,23 @@
 
 use std::future::Future;
 use std::ops::Deref;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use quinn::SendStream;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::env::BoxTask;
-use crate::env::Env;
-use crate::limits;
-use crate::net::bulk;
+use crate::common::env::{BoxTask, Env};
+use crate::common::limits;
 use crate::net::counters::NetCounters;
 use crate::net::established::Established;
-use crate::net::frame;
 use crate::net::frame::Status;
 use crate::net::lane::Lane;
+use crate::net::{bulk, frame};
 
 /// State shared by all replies of one connection. It keeps the connection open until the last reply has been delivered.
 pub(crate) struct Replies {

@@ -1,25 +1,18 @@
 //! Runs quinn on an [`Env`]: quinn's tasks belong to the endpoint's scope, and its clock is tokio's.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Instant;
+use std::{fmt, io};
 
-use quinn::AsyncTimer;
-use quinn::AsyncUdpSocket;
-use quinn::Runtime;
-use quinn::TokioRuntime;
-use quinn::UdpPoller;
-use quinn::udp::RecvMeta;
-use quinn::udp::Transmit;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
-use crate::env::Env;
+use crate::common::env::Env;
 
 /// Maximum bytes per send call, regardless of segment size: the 64 KiB limit of an IP packet, minus headers.
 const TRANSMIT_MAX: usize = 65_000;

@@ -10,35 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::ReadError;
-use quinn::RecvStream;
-use quinn::SendStream;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use quinn::{ReadError, RecvStream, SendStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::env::Env;
-use crate::limits;
-use crate::meter::Gauge;
-use crate::net::bulk;
-use crate::net::census::Direction;
-use crate::net::census::Party;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::common::meter::Gauge;
+use crate::net::census::{Direction, Party};
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
 use crate::net::established::Established;
-use crate::net::frame;
-use crate::net::frame::FrameError;
-use crate::net::frame::FrameReader;
-use crate::net::frame::RequestHead;
-use crate::net::frame::Status;
+use crate::net::frame::{FrameError, FrameReader, RequestHead, Status};
 use crate::net::identity::Identity;
 use crate::net::lane::Lane;
-use crate::net::pack;
 use crate::net::peer::Peer;
-use crate::net::reply::Replies;
-use crate::net::reply::Responder;
-use crate::net::reply::framed;
+use crate::net::reply::{Replies, Responder, framed};
 use crate::net::transit::Transit;
+use crate::net::{bulk, frame, pack};
 
 /// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {

@@ -5,36 +5,24 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
-use quinn::AckFrequencyConfig;
-use quinn::ConnectionId;
-use quinn::ConnectionIdGenerator;
-use quinn::IdleTimeout;
-use quinn::MtuDiscoveryConfig;
-use quinn::TransportConfig;
-use quinn::VarInt;
-use quinn::crypto::rustls::QuicClientConfig;
-use quinn::crypto::rustls::QuicServerConfig;
+use parking_lot::Mutex;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::{
+    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
+};
 use quinn_proto::InvalidCid;
-use rand::Rng;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use ring::hkdf;
-use ring::hmac;
+use rand::{Rng, SeedableRng};
+use ring::{hkdf, hmac};
 use rustls::crypto::CryptoProvider;
 use siphasher::sip::SipHasher13;
 
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
 use crate::net::congestion::TolerantConfig;
-use crate::net::tls::ALPN;
-use crate::net::tls::DUPLEX;
-use crate::net::tls::TlsError;
-use crate::net::tls::TlsMaterial;
-use crate::net::tls::WallClock;
+use crate::net::tls::{ALPN, DUPLEX, TlsError, TlsMaterial, WallClock};
 
 /// Settings for all connections of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -271,7 +259,7 @@ fn initial_ids(seed: [u8; 32]) -> Arc<dyn Fn() -> ConnectionId + Send + Sync> {
     let rng = Mutex::new(StdRng::from_seed(seed));
     Arc::new(move || {
         let mut id = [0; 16];
-        rng.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(&mut id);
+        rng.lock().fill_bytes(&mut id);
         ConnectionId::new(&id)
     })
 }

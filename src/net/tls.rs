@@ -5,44 +5,25 @@
 //! disabled, so an expired or replaced certificate stops working with the next connection.
 
 use std::fmt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::CertificateError;
-use rustls::DigitallySignedStruct;
-use rustls::OtherError;
-use rustls::RootCertStore;
-use rustls::SignatureScheme;
-use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::danger::ServerCertVerified;
-use rustls::client::danger::ServerCertVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::ServerName;
-use rustls::pki_types::UnixTime;
-use rustls::pki_types::pem;
 use rustls::pki_types::pem::PemObject;
-use rustls::server::NoServerSessionStorage;
-use rustls::server::ParsedCertificate;
-use rustls::server::WebPkiClientVerifier;
-use rustls::sign::CertifiedKey;
-use rustls::sign::SigningKey;
-use rustls::sign::SingleCertAndKey;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
+use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 
-use crate::net::chain;
+use crate::model::types::NodeName;
 use crate::net::chain::ChainLink;
-use crate::net::identity;
-use crate::net::identity::Certificate;
-use crate::net::identity::Identity;
-use crate::net::identity::IdentityError;
+use crate::net::identity::{Certificate, Identity, IdentityError};
 use crate::net::pem::separated;
-use crate::net::record_key;
-use crate::types::NodeName;
+use crate::net::{chain, identity, record_key};
 
 /// The protocol versions that this build supports, newest first. The newest common version is negotiated.
 pub const ALPN: &[&[u8]] = &[b"dynamomini/3", b"dynamomini/2", b"dynamomini/1"];
@@ -396,9 +377,9 @@ impl ServerCertVerifier for NodeVerifier {
     }
 }
 
-/// The wall clock of an [`crate::env::Env`], used to check certificate validity.
+/// The wall clock of an [`crate::common::env::Env`], used to check certificate validity.
 #[derive(Debug, Clone)]
-pub(crate) struct WallClock(pub(crate) crate::env::Env);
+pub(crate) struct WallClock(pub(crate) crate::common::env::Env);
 
 impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {

@@ -14,12 +14,12 @@
 //! exchange has completed promptly (`Connection::calibrate`). A delay can still be underestimated by the transit time
 //! of the fastest request, and overestimated by the clock drift of two minutes.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::env::millis;
+use crate::common::env::millis;
 
 /// Length of a baseline window. Baselines must expire because clocks drift and paths can become slower.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ impl Transit {
 
         let difference = arrived_ms.wrapping_sub(sent).cast_signed();
         // A panic cannot leave this state inconsistent, so poisoning is ignored.
-        let mut quickest = self.quickest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quickest = self.quickest.lock();
         let age = arrived.saturating_duration_since(quickest.since);
         if age >= WINDOW {
             // Carry over the old baseline, relaxed by the maximum drift. Even after a long silence, it then reveals a

@@ -6,17 +6,14 @@
 //! request is: only how much work and how many bytes it is.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use tokio::sync::SemaphorePermit;
-use tokio::time::Instant;
-use tokio::time::timeout_at;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 
-use crate::limits;
-use crate::meter::{Counter, Gauge, GaugeGuard};
+use crate::common::limits;
+use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::wire::rpc::ServeError;
 
 /// How much a node takes on.

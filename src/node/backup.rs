@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{records, restore};
 use crate::node::core::Core;
-use crate::replica::storage_error;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{records, restore};
+use crate::replication::replica::storage_error;
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::rpc::ServeError;
 

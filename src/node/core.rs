@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::coordinate::{Coordinator, Table};
 use crate::node::admission::Admission;
 use crate::node::examine::{Hour, Rounds};
 use crate::node::process_host::ProcessHost;
@@ -14,8 +12,10 @@ use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
-use crate::repair::Repairer;
-use crate::transfer::Mover;
+use crate::replication::base::Base;
+use crate::replication::coordinate::{Coordinator, Table};
+use crate::replication::repair::Repairer;
+use crate::replication::transfer::Mover;
 
 /// The shared parts.
 pub(crate) struct Core {

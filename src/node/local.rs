@@ -3,23 +3,22 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rand::Rng;
 use tokio::time::Instant;
 
-use crate::coordinate::consensus;
-use crate::env::millis;
+use crate::common::env::millis;
+use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
+use crate::model::version::RequestId;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::serve::Serve;
 use crate::node::served::Asker;
-use crate::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
-use crate::version::RequestId;
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
+use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
 use crate::wire::command::{Change, CommandRequest, Effect, Entry, Expiry, Inputs, Interpreter};
 use crate::wire::consensus::Applied;

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use tracing::Span;
 
-use crate::base::Base;
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{Coordinator, twins};
-use crate::hash::ClusterHash;
+use crate::model::hash::ClusterHash;
+use crate::model::types::TraceId;
+use crate::model::version::{Ballot, Context};
 use crate::net::Identity;
 use crate::node::served::Asker;
-use crate::replica::{Apply, Merged};
-use crate::store::StorageKey;
-use crate::types::TraceId;
-use crate::version::{Ballot, Context};
+use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, twins};
+use crate::replication::replica::{Apply, Merged};
+use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
 use crate::wire::rpc::{ReplicaWrite, ServeError};
 

@@ -5,25 +5,21 @@
 
 use std::sync::Arc;
 
-use crate::base::Base;
-use crate::doctor::Kind as Wrong;
-use crate::doctor::renewed_by;
-use crate::env::Env;
-use crate::layout::Stage as LayoutStage;
-use crate::limits;
-use crate::members::gossip::Gossip;
-use crate::members::peers::Peers;
-use crate::meter::{Counter, Family, Value};
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::common::meter::{Counter, Family, Value};
+use crate::doctor::{Kind as Wrong, renewed_by};
+use crate::membership::members::gossip::Gossip;
+use crate::membership::members::peers::Peers;
+use crate::membership::swim::StorageHealth;
 use crate::net::NetCounters;
 use crate::net::counters::HandshakeFailure;
 use crate::node::admission::Overload;
 use crate::node::core::Core;
-use crate::node::examine;
-use crate::node::readiness;
-use crate::node::status;
-use crate::stats::Meters;
-use crate::stats::{Call, Outcome, Stage};
-use crate::swim::StorageHealth;
+use crate::node::{examine, readiness, status};
+use crate::placement::layout::Stage as LayoutStage;
+use crate::replication::base::Base;
+use crate::replication::stats::{Call, Meters, Outcome, Stage};
 use crate::wire::about::Kind;
 use crate::wire::gossip::MemberState;
 use crate::wire::status::ProcessUsage;

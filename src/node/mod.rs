@@ -3,6 +3,8 @@
 //! `serve` is the door for requests; what they ask, and what goes on in the background, are the rooms `coordinate`,
 //! `repair` and `transfer`. Nothing here reads files of configuration or prints.
 
+#[cfg(feature = "cli")]
+pub mod admin;
 mod admission;
 mod backup;
 mod core;
@@ -33,30 +35,25 @@ pub use process_host::{Host, NoHost, ProcessHost};
 /// The earlier name of [`ProcessHost`].
 #[deprecated(note = "use `ProcessHost`")]
 pub type Oversight = ProcessHost;
-pub use timeouts::Timeouts;
-
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+pub use timeouts::Timeouts;
 
-use crate::base::Base;
-use crate::coordinate::{Coordinator, Patience, Table};
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::layout::Layout;
+use crate::common::env::Env;
 #[cfg(doc)]
-use crate::limits;
-use crate::members::gossip::{self, Gossip, GossipError, GossipParts, Order};
-use crate::members::peers::Peers;
-use crate::members::views::{Views, overruled};
-use crate::net::Endpoint;
-use crate::net::Identity;
-use crate::net::TlsMaterial;
+use crate::common::limits;
+use crate::membership::members::gossip::{self, Gossip, GossipError, GossipParts, Order};
+use crate::membership::members::peers::Peers;
+use crate::membership::members::views::{Views, overruled};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{ClusterName, NodeName};
 use crate::net::link::LinkSettings;
 use crate::net::tls::TlsError;
+use crate::net::{Endpoint, Identity, TlsMaterial};
 use crate::node::admission::Admission;
 use crate::node::core::Core;
 use crate::node::examine::{Hour, Rounds};
@@ -65,17 +62,19 @@ use crate::node::slow_log::SlowLog;
 use crate::node::startup_gate::StartupGate;
 use crate::node::timeouts::Budget;
 use crate::node::watch::Watchers;
-use crate::repair::{self, Repairer, recovery};
-use crate::replica::Replica;
-use crate::replica::in_flight::InFlight;
-use crate::replica::pace::Pace;
-use crate::replica::places::Places;
-use crate::replica::trees::{self, Trees};
-use crate::stats::Meters;
-use crate::store::{Engine, StoreError};
-use crate::transfer::{self, Joining, Mover, Ownership};
-use crate::types::{ClusterName, NodeName};
-use crate::view::{ClusterView, ViewError};
+use crate::placement::layout::Layout;
+use crate::placement::view::{ClusterView, ViewError};
+use crate::replication::base::Base;
+use crate::replication::coordinate::{Coordinator, Patience, Table};
+use crate::replication::repair::{self, Repairer, recovery};
+use crate::replication::replica::Replica;
+use crate::replication::replica::in_flight::InFlight;
+use crate::replication::replica::pace::Pace;
+use crate::replication::replica::places::Places;
+use crate::replication::replica::trees::{self, Trees};
+use crate::replication::stats::Meters;
+use crate::replication::transfer::{self, Joining, Mover, Ownership};
+use crate::storage::{Engine, StoreError};
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::Shown;
 use crate::wire::rpc::{ClusterInfo, ServeError};

@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::meter::Family;
+use crate::common::meter::Family;
+use crate::model::types::NodeName;
 use crate::node::core::Core;
-use crate::node::examine;
 use crate::node::examine::{Activity, Examination};
-use crate::node::metrics;
-use crate::node::readiness;
-use crate::node::status;
-use crate::types::NodeName;
+use crate::node::{examine, metrics, readiness, status};
 use crate::wire::gossip::MembersReport;
 use crate::wire::status::NodeStatus;
 
@@ -81,7 +78,7 @@ impl Observer {
 
         let view = core.view();
         // Where namespaces have different numbers of copies, the ring with most of them says most.
-        let balance = view.rings().last().map(crate::ring::Ring::balance);
+        let balance = view.rings().last().map(crate::placement::ring::Ring::balance);
         let shares = balance.iter().flat_map(|balance| &balance.nodes).map(|load| Share {
             node: view.name_of(load.node),
             partitions: load.owned,

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::limits;
-use crate::members::gossip::OwnState;
+use crate::common::limits;
+use crate::membership::members::gossip::OwnState;
+use crate::membership::swim::{ClusterState, StorageHealth};
 use crate::node::core::Core;
-use crate::store::StoreError;
-use crate::swim::{ClusterState, StorageHealth};
+use crate::storage::StoreError;
 
 impl OwnState for Core {
     fn part(&self) -> ClusterState {

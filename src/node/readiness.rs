@@ -1,10 +1,10 @@
 //! Whether this node can do its part, and what keeps it from that.
 
-use crate::base::Base;
+use crate::model::types::{Consistency, NamespacePolicy, NodeId};
 use crate::net::ChainLink;
-use crate::ring::Ring;
-use crate::store::Health;
-use crate::types::{Consistency, NamespacePolicy, NodeId};
+use crate::placement::ring::Ring;
+use crate::replication::base::Base;
+use crate::storage::Health;
 
 /// Most reasons that are told; the others are alike.
 const REASONS_MAX: usize = 8;

@@ -1,10 +1,10 @@
 //! What a peer may ask, by its certificate. Who it is, the network has found out; what it asks for is not carried out
 //! here.
 
-use crate::base::Base;
-use crate::hash::ClusterHash;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
-use crate::types::{Namespace, NodeName};
+use crate::replication::base::Base;
 use crate::wire::about::Askers;
 use crate::wire::consensus::Submission;
 use crate::wire::rpc::{PutRequest, Request, RetryRequest, ServeError, UntilRequest};

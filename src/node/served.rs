@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::coordinate::Reader;
-use crate::coordinate::scope::{Numbers, OwnedScope, Stages};
-use crate::env::millis;
+use crate::common::env::millis;
+use crate::model::types::TraceId;
 use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
-use crate::replica::in_flight::{InFlight, Work};
-use crate::stats::Outcome;
-use crate::types::TraceId;
+use crate::replication::coordinate::Reader;
+use crate::replication::coordinate::scope::{Numbers, OwnedScope, Stages};
+use crate::replication::replica::in_flight::{InFlight, Work};
+use crate::replication::stats::Outcome;
 use crate::wire::about::{Awaited, Kind};
 use crate::wire::rpc::{Reply, Traced};
 

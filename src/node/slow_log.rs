@@ -1,12 +1,11 @@
 //! Bounds the lines that slow requests write to the log.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::limits;
+use crate::common::limits;
 
 /// Lets so many lines of one kind through in each second.
 #[derive(Debug, Default)]
@@ -22,7 +21,7 @@ struct Second {
 impl SlowLog {
     /// Whether one more line may be written; then also how many were left out before it.
     pub(crate) fn may_log(&self) -> Option<u64> {
-        let mut second = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut second = self.0.lock();
         if second.began.is_none_or(|began| began.elapsed() >= Duration::from_secs(1)) {
             second.began = Some(Instant::now());
             second.lines = 0;

@@ -2,15 +2,13 @@
 //! quorum, and whoever asks it would wait longer. Other nodes are served at once, or those that start together would
 //! wait for each other.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::Base;
+use crate::replication::base::Base;
 
 /// Longest wait for the others, of which some may be down.
 const PATIENCE: Duration = Duration::from_millis(300);

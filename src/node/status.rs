@@ -1,17 +1,17 @@
 //! What a node reports: how it is, and who the members are as it sees them.
 
-use crate::base::Base;
-use crate::layout::Change;
-use crate::members::views::overruled;
-use crate::meter::Distribution;
+use crate::common::meter::Distribution;
+use crate::membership::members::views::overruled;
+use crate::membership::swim::StorageHealth;
 use crate::node::core::Core;
 use crate::node::readiness;
-use crate::repair::sync;
-use crate::replica::grade;
-use crate::stats::Call;
-use crate::store::Health;
-use crate::swim::StorageHealth;
-use crate::transfer::tasks;
+use crate::placement::layout::Change;
+use crate::replication::base::Base;
+use crate::replication::repair::sync;
+use crate::replication::replica::grade;
+use crate::replication::stats::Call;
+use crate::replication::transfer::tasks;
+use crate::storage::Health;
 use crate::wire::about::Kind;
 use crate::wire::gossip::MembersReport;
 use crate::wire::rpc::ServeError;

@@ -5,17 +5,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::members::peers::unexpected;
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, unexpected};
+use crate::model::types::NodeId;
 use crate::node::core::Core;
-use crate::repair::sync;
-use crate::transfer::tasks;
-use crate::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::sync;
+use crate::replication::transfer::tasks;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{Task, TaskOrder, TasksReport, TasksRequest};
 

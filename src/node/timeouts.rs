@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 #[cfg(doc)]
-use crate::limits;
+use crate::common::limits;
 
 /// Limits of waiting.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,14 +2,14 @@
 //! unasked, and says nothing of who is up.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::Base;
-use crate::limits;
+use crate::common::limits;
 use crate::net::{ConnectionNumber, Peer};
+use crate::replication::base::Base;
 use crate::wire::rpc::{Reply, ServeError};
 
 /// Who waits for news: one request of each connection, so that no client takes the places of the others.
@@ -57,7 +57,7 @@ impl Watchers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Places> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes the place of this connection; the request that had it waits no more. `None` when too many wait.

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::layout::Layout;
-use crate::layout::Placement;
-use crate::layout::Role;
-use crate::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
+use crate::model::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
+use crate::placement::layout::{Layout, Placement, Role};
 
 /// The cluster: members, placement and namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

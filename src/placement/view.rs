@@ -3,15 +3,14 @@
 //! Nodes and clients compute the view from the same [`ClusterInfo`], so they route identically. A view describes
 //! ownership only, not liveness.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::hash::ClusterHash;
-use crate::layout::{Change, ChangeError, Layout, Placement, Role};
-use crate::limits;
-use crate::ring::{Counts, Ring, RingError, RingMember};
-use crate::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
-use crate::wire::rpc::{ClusterInfo, MemberInfo};
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
+use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
+use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
+use crate::placement::ring::{Counts, Ring, RingError, RingMember};
 
 /// The error for an inconsistent cluster description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -333,7 +332,7 @@ fn digest(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::{Next, Stage};
+    use crate::placement::layout::{Next, Stage};
 
     fn info(members: &[&str], node: &str) -> ClusterInfo {
         let member = |name: &&str| MemberInfo {
@@ -344,7 +343,7 @@ mod tests {
         };
         ClusterInfo {
             cluster: "test".parse().unwrap(),
-            partitions: crate::types::Partitions::new(16).unwrap(),
+            partitions: crate::model::types::Partitions::new(16).unwrap(),
             members: members.iter().map(member).collect(),
             namespaces: vec![(Namespace::default(), NamespacePolicy::default())],
             node: NodeName::new(node).unwrap(),
@@ -495,7 +494,7 @@ mod tests {
     #[test]
     fn a_number_of_copies_below_what_the_configuration_asks_for_is_refused() {
         let mut info = info(&["a", "b", "c"], "a");
-        info.namespaces[0].1.w = crate::types::Consistency::Count(3);
+        info.namespaces[0].1.w = crate::model::types::Consistency::Count(3);
         let view = ClusterView::new(info).unwrap();
         let copies = |name: &str, n| view.check_change(&Change::Copies { namespace: Namespace::new(name).unwrap(), n });
         assert!(matches!(copies("default", 2), Err(ChangeError::Above { letter: 'W', n: 2, .. })));
@@ -510,7 +509,7 @@ mod tests {
         let namespace = Namespace::default();
         let copies = view.copies(&namespace).unwrap();
         let policy = view.policy(&namespace).unwrap();
-        let of = |level: crate::types::Consistency, n, owners| (usize::from(level.needed(n).unwrap()), owners);
+        let of = |level: crate::model::types::Consistency, n, owners| (usize::from(level.needed(n).unwrap()), owners);
         let owners = view.ring(copies).unwrap().preference_list(partition);
         let other = view.other_policy(&namespace).unwrap();
         let others = view.other_ring(copies).map(|ring| of(other.w, other.n, ring.preference_list(partition)));

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::env::Env;
-use crate::members::gossip::Gossip;
-use crate::members::peer::PeerState;
-use crate::members::peers::Peers;
-use crate::members::views::Views;
-use crate::replica::Replica;
-use crate::replica::in_flight::InFlight;
-use crate::replica::pace::Pace;
-use crate::replica::places::Places;
-use crate::stats::Meters;
-use crate::types::{NodeId, NodeName};
-use crate::view::ClusterView;
+use crate::common::env::Env;
+use crate::membership::members::gossip::Gossip;
+use crate::membership::members::peer::PeerState;
+use crate::membership::members::peers::Peers;
+use crate::membership::members::views::Views;
+use crate::model::types::{NodeId, NodeName};
+use crate::placement::view::ClusterView;
+use crate::replication::replica::Replica;
+use crate::replication::replica::in_flight::InFlight;
+use crate::replication::replica::pace::Pace;
+use crate::replication::replica::places::Places;
+use crate::replication::stats::Meters;
 
 /// See the module. Clones share it.
 #[derive(Clone)]

@@ -8,14 +8,12 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use ring::digest;
 
+use crate::model::types::NodeName;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::words::is;
-use crate::types::NodeName;
 
 /// How many slots there are.
 const SLOTS: u16 = 16_384;

@@ -11,37 +11,24 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-use futures_util::FutureExt;
-use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::future::ready;
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
-use tokio::io::ReadBuf;
+use futures_util::{FutureExt, StreamExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::unconstrained;
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::resp::parse::ParseError;
-use crate::resp::parse::Parser;
-use crate::resp::parse::Words;
-use crate::resp::refusals;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::common::limits;
+use crate::resp::parse::{ParseError, Parser, Words};
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::room::Room;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::standing::Answers;
-use crate::resp::table;
-use crate::resp::table::Command;
-use crate::resp::table::Does;
-use crate::resp::table::Run;
+use crate::resp::table::{Command, Does, Run};
 use crate::resp::transaction::TransactionGuard;
+use crate::resp::{refusals, table};
 
 /// Bytes that are read at a time, but for large words.
 const PIECE: usize = 16 * 1024;

@@ -5,10 +5,9 @@
 //! client's protocol version, which the listener passes on without parsing it.
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::limits;
+use crate::common::limits;
 use crate::resp::parse::Words;
 use crate::resp::reply::Refusal;
 use crate::wire::blob;

@@ -2,17 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::resp::envelope;
 use crate::resp::envelope::Caller;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::resp::table;
-use crate::resp::update::KeyState;
-use crate::resp::update::UpdateContext;
-use crate::resp::update::Write;
-use crate::wire::command::Change;
-use crate::wire::command::Effect;
-use crate::wire::command::Inputs;
+use crate::resp::reply::{Refusal, Reply};
+use crate::resp::update::{KeyState, UpdateContext, Write};
+use crate::resp::{envelope, table};
+use crate::wire::command::{Change, Effect, Inputs};
 use crate::wire::rpc::check_value;
 
 const UNSUPPORTED: Refusal =
@@ -65,9 +59,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::limits;
-    use crate::wire::command::Entry;
-    use crate::wire::command::Expiry;
+    use crate::common::limits;
+    use crate::wire::command::{Entry, Expiry};
 
     const NOW_MS: u64 = 1_000_000;
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };

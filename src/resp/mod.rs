@@ -30,9 +30,6 @@ mod users;
 mod words;
 
 pub use interpreter::interpret;
-pub use listener::Redis;
-pub use listener::RedisError;
-pub use listener::StreamListener;
+pub use listener::{Redis, RedisError, StreamListener};
 pub use server::Settings;
-pub use users::Users;
-pub use users::UsersError;
+pub use users::{Users, UsersError};

@@ -4,11 +4,9 @@
 //! A reader of our own, since it faces strangers: it keeps what it has read of a command that comes in pieces, nests
 //! nothing, believes no length before it is within its limits, and says what is wrong in Redis's words.
 
-use bytes::Buf;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, Bytes, BytesMut};
 
-use crate::limits;
+use crate::common::limits;
 
 /// The words of a command, its name first. Never empty.
 pub(super) type Words = Vec<Bytes>;

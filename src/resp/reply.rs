@@ -5,8 +5,8 @@ use std::io::Write;
 
 use bytes::Bytes;
 
-use crate::collection::CollectionError;
-use crate::limits;
+use crate::common::limits;
+use crate::model::collection::CollectionError;
 use crate::wire::rpc::ServeError;
 
 /// What a command answers.

@@ -5,13 +5,11 @@
 //! dropped, and read again when all answers before it are gone: then there is always room for one.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::limits;
+use crate::common::limits;
 use crate::resp::reply::Refusal;
 use crate::resp::server::Server;
 

@@ -10,43 +10,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
-use crate::collection::Kind;
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::env::Backoff;
-use crate::env::join_all;
-use crate::limits;
-use crate::net::Identity;
-use crate::net::Permission;
+use crate::common::env::Backoff;
+use crate::common::limits;
+use crate::model::collection::{Kind, Stored, Value};
+use crate::model::types::{Condition, Namespace};
+use crate::net::{Identity, Permission};
 use crate::node::Party;
 use crate::resp::envelope;
 use crate::resp::envelope::Caller;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::resp::reply::may_have_happened;
+use crate::resp::reply::{Answer, Refusal, Reply, may_have_happened};
 use crate::resp::room::Room;
 use crate::resp::server::Server;
 use crate::resp::standing::Standing;
 use crate::resp::update::KeyState;
-use crate::types::Condition;
-use crate::types::Namespace;
 use crate::wire::blob::Blob;
-use crate::wire::command::CommandRequest;
-use crate::wire::command::Entry;
-use crate::wire::command::Expiry;
-use crate::wire::rpc::GetDone;
-use crate::wire::rpc::GetRequest;
-use crate::wire::rpc::KeyContext;
-use crate::wire::rpc::PutItem;
-use crate::wire::rpc::PutRequest;
-use crate::wire::rpc::ServeError;
-use crate::wire::rpc::WriteMode;
-use crate::wire::rpc::check_key;
-use crate::wire::rpc::check_value;
+use crate::wire::command::{CommandRequest, Entry, Expiry};
+use crate::wire::rpc::{
+    GetDone, GetRequest, KeyContext, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
+};
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);

@@ -2,18 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::Env;
-use crate::meter::Gauge;
+use crate::common::env::Env;
+use crate::common::meter::Gauge;
+use crate::model::types::Namespace;
 use crate::node::Local;
 use crate::resp::users::Users;
-use crate::types::Namespace;
 use crate::wire::command::Interpreter;
 
 /// Minimum interval between two warnings about HTTP requests, in seconds.

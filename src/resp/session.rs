@@ -5,21 +5,15 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::limits;
+use crate::common::limits;
+use crate::model::types::Consistency;
 use crate::node::Party;
 use crate::resp::parse::Words;
-use crate::resp::refusals;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::server::Server;
-use crate::resp::standing::Answers;
-use crate::resp::standing::Standing;
-use crate::resp::users;
-use crate::resp::words::fits;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::types::Consistency;
+use crate::resp::standing::{Answers, Standing};
+use crate::resp::words::{fits, integer, is};
+use crate::resp::{refusals, users};
 
 /// The version of Redis whose answers these are.
 pub(super) const REDIS_VERSION: &str = "7.0.15";

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::model::types::Consistency;
 use crate::node::Party;
-use crate::types::Consistency;
 
 /// What the commands of a connection go by. A command that is under way keeps what held when it came.
 #[derive(Debug, Clone)]

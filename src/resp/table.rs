@@ -5,29 +5,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::resp::cluster;
-use crate::resp::commands::bits;
-use crate::resp::commands::dump;
-use crate::resp::commands::expiry;
-use crate::resp::commands::hashes;
-use crate::resp::commands::joins;
-use crate::resp::commands::keys;
-use crate::resp::commands::lcs;
-use crate::resp::commands::lists;
-use crate::resp::commands::ranges;
-use crate::resp::commands::scores;
-use crate::resp::commands::sets;
-use crate::resp::commands::strings;
+use crate::resp::commands::{bits, dump, expiry, hashes, joins, keys, lcs, lists, ranges, scores, sets, strings};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::session;
 use crate::resp::session::Session;
 use crate::resp::update::ParseUpdate;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::words::{integer, is};
+use crate::resp::{cluster, session};
 
 /// Longest name of a command.
 const NAME_MAX: usize = 24;

@@ -2,24 +2,18 @@
 //! password.
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
-use rustls::RootCertStore;
-use rustls::ServerConfig;
-use rustls::ServerConnection;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::PrivateKeyDer;
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig, ServerConnection};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::net::Identity;
-use crate::net::TlsFiles;
 use crate::net::identity::Certificate;
-use crate::net::tls;
+use crate::net::{Identity, TlsFiles, tls};
 
 /// After this time the files are read again, since they may have been renewed.
 const FRESH: Duration = Duration::from_secs(60);
@@ -40,7 +34,7 @@ impl Material {
 
     /// What new connections are accepted with. Files that cannot be used leave the old ones in use.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         if latest.0.elapsed() > FRESH {
             latest.0 = Instant::now();
             match read(&self.files) {

@@ -6,8 +6,7 @@
 use bytes::Bytes;
 
 use crate::resp::refusals;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Refusal, Reply};
 use crate::resp::words::is;
 
 /// Tracks whether a connection is between a rejected `MULTI` and the command that ends the transaction.

@@ -8,12 +8,9 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::wire::command::Entry;
-use crate::wire::command::Expiry;
+use crate::model::collection::{Stored, Value};
+use crate::resp::reply::{Refusal, Reply};
+use crate::wire::command::{Entry, Expiry};
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;

@@ -10,9 +10,8 @@ use std::str::FromStr;
 
 use ring::digest;
 
-use crate::certs::subject::parse_grant;
-use crate::net::Grants;
-use crate::net::Identity;
+use crate::net::certs::subject::parse_grant;
+use crate::net::{Grants, Identity};
 
 /// Who a client is that gives no name.
 pub(super) const DEFAULT: &str = "default";
@@ -107,8 +106,8 @@ fn hash_of(hex: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::types::Namespace;
     use crate::net::Permission;
-    use crate::types::Namespace;
 
     /// The hash of "secret".
     const SECRET: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";

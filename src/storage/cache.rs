@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 
-use crate::hash::AlreadyHashed;
-use crate::limits;
-use crate::store::Held;
-use crate::types::Bucket;
+use crate::common::limits;
+use crate::model::hash::AlreadyHashed;
+use crate::model::types::Bucket;
+use crate::storage::Held;
 
 /// What a record takes beside its allocation: its places in a table and in the order, and what the allocator needs.
 const OVERHEAD: usize = 112;

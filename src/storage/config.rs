@@ -2,16 +2,15 @@
 //!
 //! Nothing here reads files or the environment, or checks that a server exists.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 /// When a write is safe from a crash of the machine or the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// At some time within [`crate::limits::STORE_UNSYNCED_MAX`], or at [`super::Engine::flush`] or close.
+    /// At some time within [`crate::common::limits::STORE_UNSYNCED_MAX`], or at [`super::Engine::flush`] or close.
     Off,
     /// Within this time; a crash loses at most the writes since.
     Interval(Duration),

@@ -1,30 +1,18 @@
 //! What every engine must do, as one suite that is run against each: see [`check`] and [`check_reopening`].
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::io;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
+use std::{fs, io};
 
 use bytes::Bytes;
 
-use crate::env::Env;
-use crate::limits;
-use crate::store::Engine;
-use crate::store::Health;
-use crate::store::Mutation;
-use crate::store::ScanPage;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::StoreIdentity;
-use crate::types::Bucket;
-use crate::types::ClusterName;
-use crate::types::Epoch;
-use crate::types::NodeName;
-use crate::types::Partitions;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
+use crate::storage::{Engine, Health, Mutation, ScanPage, StorageKey, StoreError, StoreIdentity};
 
 /// A storage's owner for tests.
 pub(crate) fn identity(node: &str) -> StoreIdentity {
@@ -365,7 +353,7 @@ pub(crate) async fn contents(engine: &Engine) -> BTreeMap<(u32, Bytes), Bytes> {
 #[tokio::test]
 async fn the_memory_engine_keeps_the_contract() {
     let env = Env::real();
-    let memory = crate::store::Memory::new(&identity("n1"), &env);
+    let memory = crate::storage::Memory::new(&identity("n1"), &env);
     let engine = Engine::Memory(memory.clone());
     check(&engine).await;
     let before = engine.epoch();

@@ -7,12 +7,11 @@
 //! actor in causal contexts. Deciding is pure: reading and writing positions and memos is the engines' work.
 
 use rand::RngExt;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::env::Env;
-use crate::store::Warning;
-use crate::types::Epoch;
+use crate::common::env::Env;
+use crate::model::types::Epoch;
+use crate::storage::Warning;
 
 /// How far a storage has come, as it says itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

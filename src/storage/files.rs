@@ -1,18 +1,13 @@
 //! Files and directories of a node: replaced as a whole, and for the node's own user only, since what is in them is
 //! somebody's data. What they hold is not known here.
 
-use std::fs;
-use std::fs::DirBuilder;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::io::Read;
-use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::{fs, io};
+
+use parking_lot::Mutex;
 
 /// Held while a file is replaced: two tasks, or an engine that was dropped and the next, may be at the same one.
 static REPLACING: Mutex<()> = Mutex::new(());
@@ -23,7 +18,7 @@ static REPLACING: Mutex<()> = Mutex::new(());
 /// # Errors
 /// When the file or its directory cannot be written.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let _replacing = REPLACING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _replacing = REPLACING.lock();
     let directory = directory_of(path);
     create_directory(directory)?;
 

@@ -3,26 +3,15 @@
 //! It survives nothing, so each opening is a new epoch.
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 
-use crate::env::Env;
-use crate::store::Health;
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::StoreIdentity;
-use crate::store::StoreSize;
-use crate::store::Terms;
-use crate::store::epoch;
-use crate::store::records::Records;
-use crate::types::Bucket;
-use crate::types::Epoch;
-use crate::types::Partitions;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::common::env::Env;
+use crate::model::types::{Bucket, Epoch, Partitions};
+use crate::storage::records::Records;
+use crate::storage::{
+    Health, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, Terms, epoch,
+};
 
 /// Records in memory.
 #[derive(Debug, Clone)]
@@ -149,7 +138,7 @@ impl Memory {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn open(&self) -> Result<MutexGuard<'_, State>, StoreError> {

@@ -30,33 +30,13 @@ mod state_file;
 pub(crate) mod contract;
 
 use bytes::Bytes;
-
-use crate::env::Env;
-use crate::limits;
-use crate::types::Bucket;
-use crate::types::ClusterName;
-use crate::types::Epoch;
-use crate::types::NodeName;
-use crate::types::Partitions;
-
-pub use config::Durability;
-pub use config::RedisConfig;
-pub use config::RedisSecrets;
-pub use config::RedisTls;
-pub use config::RedisTlsIdentity;
-pub use config::StoreConfig;
-pub use embedded::Embedded;
-pub use embedded::EmbeddedOptions;
-pub use error::OpenError;
-pub use error::StoreError;
-pub use error::Warning;
+pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
+pub use embedded::{Embedded, EmbeddedOptions};
+pub use error::{OpenError, StoreError, Warning};
 pub use files::create_directory;
-pub(crate) use files::read_file;
-pub(crate) use files::remove_file;
-pub(crate) use files::replace_file;
+pub(crate) use files::{read_file, remove_file, replace_file};
 pub use health::Health;
-pub use memory::Memory;
-pub use memory::MemoryCopy;
+pub use memory::{Memory, MemoryCopy};
 #[cfg(feature = "redis")]
 pub use redis::Redis;
 #[cfg(any(test, feature = "simulation"))]
@@ -68,6 +48,10 @@ pub use simulated::DiskCopy;
 #[cfg(any(test, feature = "simulation"))]
 pub use simulated::DiskFaults;
 pub(crate) use state_file::StateFile;
+
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
 /// Where a record lies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

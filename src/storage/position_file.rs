@@ -3,15 +3,13 @@
 //! It is replaced as a whole, so a crash leaves the old or the new one. It decides nothing: see [`super::epoch`].
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::store::envelope;
-use crate::store::epoch::SavedPosition;
-use crate::store::files::read_file;
-use crate::store::files::replace_file;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::storage::envelope;
+use crate::storage::epoch::SavedPosition;
+use crate::storage::files::{read_file, replace_file};
 
 /// It need not exist.
 #[derive(Debug, Clone)]
@@ -81,9 +79,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::store::epoch::StoragePosition;
-    use crate::types::ClusterName;
-    use crate::types::Epoch;
+    use crate::model::types::{ClusterName, Epoch};
+    use crate::storage::epoch::StoragePosition;
 
     fn hash(name: &str) -> ClusterHash {
         ClusterHash::new(&ClusterName::new(name).unwrap())

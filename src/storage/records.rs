@@ -6,13 +6,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreSize;
-use crate::types::Bucket;
+use crate::model::types::Bucket;
+use crate::storage::{Held, Mutation, ScanPage, ScanRange, StorageKey, StoreSize};
 
 /// Records by place.
 #[derive(Debug, Clone, Default)]

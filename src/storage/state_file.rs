@@ -1,18 +1,17 @@
 //! Files in the data directory that are replaced as a whole: checksummed, readable by the node's user only, and, unless
 //! they hold secrets, with the one before kept beside them. What is in them is not known here.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use ring::digest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::env::Env;
-use crate::limits;
-use crate::store;
-use crate::store::envelope;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::storage;
+use crate::storage::envelope;
 
 const CHECKSUM: usize = 32;
 
@@ -46,7 +45,7 @@ impl StateFile {
     pub(crate) fn check_version(&self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let (name, version) = self.magic.split_at(self.magic.len() - 1);
-        let bytes = store::read_file(path, limits::MEMBERS_FILE_MAX)?.unwrap_or_default();
+        let bytes = storage::read_file(path, limits::MEMBERS_FILE_MAX)?.unwrap_or_default();
 
         match bytes.strip_prefix(name) {
             Some(rest) if !rest.starts_with(version) => {
@@ -87,8 +86,8 @@ impl StateFile {
             }
         }
 
-        store::replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
-        if self.keeps_before { Ok(()) } else { store::remove_file(&old) }
+        storage::replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
+        if self.keeps_before { Ok(()) } else { storage::remove_file(&old) }
     }
 
     /// Like [`StateFile::load`], as a value.
@@ -109,7 +108,7 @@ impl StateFile {
         let before = self.keeps_before.then(|| own.with_added_extension("old"));
 
         for path in std::iter::once(own.clone()).chain(before) {
-            let Some(bytes) = store::read_file(&path, limits::MEMBERS_FILE_MAX)? else { continue };
+            let Some(bytes) = storage::read_file(&path, limits::MEMBERS_FILE_MAX)? else { continue };
             if let Some(content) = envelope::body(self.magic, &bytes, |body| self.checksum(body)).and_then(&decode) {
                 if damaged {
                     tracing::warn!(file = %own.display(), "damaged: the one before it is used");

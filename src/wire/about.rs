@@ -1,8 +1,8 @@
 //! A table of per-request properties (protocol version, permissions, cost), so that other layers can handle requests
 //! without matching on their variants.
 
-use crate::meter::labels;
-use crate::types::{Namespace, TraceId};
+use crate::common::meter::labels;
+use crate::model::types::{Namespace, TraceId};
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Consistency, Namespace};
+use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ScanCursor};
 
@@ -39,7 +39,7 @@ pub struct RecordsPageRequest {
 pub struct ReadRequest {
     /// The namespace of the keys.
     pub namespace: Namespace,
-    /// The keys, at most [`crate::limits::BATCH_KEYS_MAX`].
+    /// The keys, at most [`crate::common::limits::BATCH_KEYS_MAX`].
     pub keys: Vec<Blob>,
     /// As in [`RecordsPageRequest`].
     pub r: Option<Consistency>,
@@ -50,7 +50,7 @@ pub struct ReadRequest {
 pub struct MergeRequest {
     /// The namespace of the keys.
     pub namespace: Namespace,
-    /// Keys with their records, encoded for this cluster; at most [`crate::limits::RESTORED_RECORDS_MAX`].
+    /// Keys with their records, encoded for this cluster; at most [`crate::common::limits::RESTORED_RECORDS_MAX`].
     pub items: Vec<(Blob, Blob)>,
     /// The number of replicas that must store each record. Defaults to the namespace's W.
     pub w: Option<Consistency>,
@@ -83,7 +83,7 @@ pub enum BackupReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Bucket;
+    use crate::model::types::Bucket;
     use crate::wire::golden::hex;
 
     #[test]

@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::{Epoch, Namespace, NodeId};
-use crate::version::{Dot, Stamp};
+use crate::common::limits;
+use crate::model::types::{Epoch, Namespace, NodeId};
+use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{GetDone, ScanCursor};
 
@@ -165,8 +165,8 @@ pub struct ChangesDone {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Bucket;
-    use crate::version::Actor;
+    use crate::model::types::Bucket;
+    use crate::model::version::Actor;
     use crate::wire::golden::hex;
 
     fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {

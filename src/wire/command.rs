@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Consistency, Namespace};
+use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 
 /// The live value of a key.

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Condition, Namespace};
-use crate::version::{Ballot, RequestId};
+use crate::model::types::{Condition, Namespace};
+use crate::model::version::{Ballot, RequestId};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{KeyContext, StorageKeyRef};
 

@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::meter::Distribution;
-use crate::types::{Namespace, NodeName};
-use crate::version::{Dot, Stamp};
+use crate::common::meter::Distribution;
+use crate::model::types::{Namespace, NodeName};
+use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::gossip::MemberState;
 use crate::wire::rpc::{GetDone, GetRequest, PutDone, PutRequest, Reply, Request, ServeError};
@@ -311,8 +311,8 @@ pub struct AskedPeer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::Actor;
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::Actor;
     use crate::wire::golden::hex;
 
     fn name(name: &str) -> NodeName {

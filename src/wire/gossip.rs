@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{ClusterName, NodeName};
+use crate::model::types::{ClusterName, NodeName};
 use crate::wire::blob::Blob;
 
 /// A gossip request from one member to another.

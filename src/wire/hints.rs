@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// The hints that a node holds for one other node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,16 +1,8 @@
 //! Messages with which nodes agree on the layout, and with which administrators inspect and change it.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::layout::Ballot;
-use crate::layout::Change;
-use crate::layout::ChangeError;
-use crate::layout::Layout;
-use crate::layout::Obstacle;
-use crate::layout::Prepared;
-use crate::layout::Refusal;
-use crate::layout::Report;
+use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Refusal, Report};
 
 /// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -88,13 +80,8 @@ pub struct Shown {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::Next;
-    use crate::layout::Placement;
-    use crate::layout::Role;
-    use crate::layout::Stage;
-    use crate::types::Namespace;
-    use crate::types::NodeName;
-    use crate::types::Partitions;
+    use crate::model::types::{Namespace, NodeName, Partitions};
+    use crate::placement::layout::{Next, Placement, Role, Stage};
     use crate::wire::golden::hex;
 
     #[test]

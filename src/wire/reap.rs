@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Epoch, NodeId};
-use crate::version::Context;
+use crate::model::types::{Epoch, NodeId};
+use crate::model::version::Context;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::StorageKeyRef;
 
@@ -18,7 +18,7 @@ pub struct ReapOrder {
     /// the record only if that epoch is still current.
     #[serde(rename = "life")]
     pub process_epoch: Option<ProcessEpoch>,
-    /// The records, at most [`crate::limits::REAP_MESSAGE_KEYS_MAX`].
+    /// The records, at most [`crate::common::limits::REAP_MESSAGE_KEYS_MAX`].
     pub keys: Vec<DeadRecord>,
     /// In the second phase, the checkpoints of the members' stores when they agreed. They are persisted before anything
     /// is dropped, so that a store that is later rolled back can be detected.

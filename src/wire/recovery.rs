@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Copies, PartitionId};
-use crate::version::{Dot, Siblings, Stamp};
+use crate::model::types::{Copies, PartitionId};
+use crate::model::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::StorageKeyRef;
 
@@ -59,7 +59,7 @@ pub struct DroppedRequest {
     pub partition: PartitionId,
     /// The replication factors of the keys' namespaces, which determine the owners.
     pub copies: Copies,
-    /// The versions that the caller holds, for at most [`crate::limits::DROPPED_KEYS_MAX`] keys.
+    /// The versions that the caller holds, for at most [`crate::common::limits::DROPPED_KEYS_MAX`] keys.
     pub keys: Vec<KeyVersions>,
 }
 
@@ -85,8 +85,8 @@ pub struct DroppedAnswer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::Actor;
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::Actor;
     use crate::wire::golden::hex;
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(hex(&Checkpoint { starts: 1, start_id: 2, sequence: 300 }), "0102ac02");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
-        let storage_key = StorageKeyRef { bucket: crate::types::Bucket(7), key: Blob::copy(b"k") };
+        let storage_key = StorageKeyRef { bucket: crate::model::types::Bucket(7), key: Blob::copy(b"k") };
         let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
         let sight = Sight { checkpoint, held: vec![SeenWrite { slot: storage_key, dots: vec![dot] }] };
         assert_eq!(hex(&sight), "010102030107016b01010203");

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::layout::Stage;
-use crate::meter::Distribution;
-use crate::types::{Epoch, NodeName};
+use crate::common::meter::Distribution;
+use crate::model::types::{Epoch, NodeName};
+use crate::placement::layout::Stage;
 use crate::wire::hints::HintsFor;
 use crate::wire::sync::SyncStatus;
 

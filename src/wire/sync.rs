@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Copies, NodeName, PartitionId};
+use crate::model::types::{Copies, NodeName, PartitionId};
 use crate::wire::blob::Blob;
 
 /// Identifies a hash tree, which covers the records of one partition in all namespaces with the same replication

@@ -2,10 +2,9 @@
 //!
 //! The compatibility rules in [`crate::wire::rpc`] apply.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// A request to list or control tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,27 +3,20 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::TcpListener;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::limits;
+use dynamomini::common::limits;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::exposition;
 use crate::exposition::Family;
-use crate::inprocess;
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::run;
-use crate::processes::send;
+use crate::processes::{Cluster, complaint, eventually, run, send};
+use crate::{exposition, inprocess};
 
 /// Has the table of metrics.
 const PAGE: &str = include_str!("../../docs/monitoring.md");

@@ -3,28 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::Client;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
-use dynamomini::client::ScanOptions;
-use dynamomini::client::SetOptions;
+use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions, SetOptions};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::has_redis;
-use crate::processes::output;
-use crate::processes::program;
-use crate::redis::Server;
-use crate::redis::say;
+use crate::processes::{Cluster, complaint, eventually, has_redis, output, program};
+use crate::redis::{Server, say};
 
 /// Keys that nobody writes while they are saved: more than a block of a file holds.
 const KEYS: usize = 800;

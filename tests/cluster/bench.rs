@@ -2,9 +2,7 @@
 
 use serde_json::Value;
 
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::run;
+use crate::processes::{Cluster, complaint, run};
 
 /// Runs `bench` with these arguments on a small data set; its exit status and its report.
 async fn bench(cluster: &Cluster, arguments: &str) -> (Option<i32>, Value) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, ClientError, Found, GetOptions, PutOptions, ScanOptions};
-use dynamomini::limits;
+use dynamomini::common::limits;
 use dynamomini::types::{ConflictPolicy, Consistency, Copies, NamespacePolicy};
 use dynamomini::wire::rpc::ServeError;
 use tokio::time::Instant;

@@ -4,18 +4,10 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use dynamomini::client::Client;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, PutOptions};
 
-use crate::processes::Cluster;
-use crate::processes::counter;
-use crate::processes::eventually;
-use crate::sync::converged;
-use crate::sync::fill;
-use crate::sync::holds_all;
-use crate::sync::sizes;
-use crate::sync::statuses;
-use crate::sync::value;
+use crate::processes::{Cluster, counter, eventually};
+use crate::sync::{converged, fill, holds_all, sizes, statuses, value};
 
 /// The node whose files are damaged, by number from 0.
 const VICTIM: usize = 1;

@@ -5,17 +5,9 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::has_redis;
-use crate::processes::is_there;
-use crate::processes::output;
-use crate::processes::program;
-use crate::processes::run;
-use crate::processes::send;
-use crate::processes::unshared;
+use crate::processes::{
+    Cluster, PROGRAM, complaint, eventually, has_redis, is_there, output, program, run, send, unshared,
+};
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777

@@ -2,21 +2,13 @@
 //! and `--explain` tell of a key and of a request.
 
 use bytes::Bytes;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
-use dynamomini::client::SetOptions;
+use dynamomini::client::{GetOptions, PutOptions, SetOptions};
 use dynamomini::wire::examine::ExamineRequest;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::admin::exchange;
-use crate::admin::get;
-use crate::admin::metrics;
+use crate::admin::{exchange, get, metrics};
 use crate::inprocess;
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::run;
+use crate::processes::{Cluster, complaint, eventually, run};
 
 /// The findings in an answer, but for those about the disk of whoever runs this.
 fn findings(said: &Value) -> Vec<Value> {

@@ -2,20 +2,12 @@
 
 use std::time::Duration;
 
-use dynamomini::client::Client;
-use dynamomini::client::ClientError;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
-use dynamomini::types::Namespace;
-use dynamomini::types::NodeName;
-use dynamomini::types::{Consistency, Copies};
-use futures_util::StreamExt;
-use futures_util::stream;
+use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
+use dynamomini::types::{Consistency, Copies, Namespace, NodeName};
+use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::processes::Cluster;
-use crate::processes::counter;
-use crate::processes::eventually;
+use crate::processes::{Cluster, counter, eventually};
 
 #[tokio::test]
 async fn what_one_node_took_every_other_one_gives() {

@@ -8,12 +8,11 @@ use dynamomini::client::{
     BatchPut, CausalContext, Client, ClientError, GetOptions, LastWriteWins, MemberEvent, PutOptions, ScanOptions,
     UnionOfSets,
 };
-use dynamomini::env::Env;
-use dynamomini::limits;
+use dynamomini::common::env::Env;
+use dynamomini::common::limits;
 use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Socket, TransportSettings, tls};
 use dynamomini::types::{Consistency, NamespacePolicy};
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 

@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini::client::{Client, ClientBuilder};
-use dynamomini::env::Env;
-use dynamomini::layout::Layout;
-use dynamomini::limits;
+use dynamomini::common::env::Env;
+use dynamomini::common::limits;
+use dynamomini::membership::swim;
 use dynamomini::net::{
     BindConfig, Endpoint, EndpointKeys, Expect, Link, LinkSettings, PemFile, Socket, TlsMaterial, TransportSettings,
     tls,
 };
 use dynamomini::node::{Bounds, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
-use dynamomini::store::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
-use dynamomini::swim;
+use dynamomini::placement::layout::Layout;
+use dynamomini::storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
 use dynamomini::wire::blob;
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
-use dynamomini::limits;
+use dynamomini::common::limits;
+use dynamomini::model::version::RequestId;
 use dynamomini::types::{Consistency, Namespace};
-use dynamomini::version::RequestId;
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 

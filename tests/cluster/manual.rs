@@ -4,10 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::complaint;
-use crate::processes::output;
+use crate::processes::{Cluster, PROGRAM, complaint, output};
 
 const README: &str = include_str!("../../README.md");
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
 
-use dynamomini::certs::{Authority, Subject, store};
 use dynamomini::client::{Client, ClientError, PutOptions};
-use dynamomini::env::Env;
+use dynamomini::common::env::Env;
+use dynamomini::net::certs::{Authority, Subject, store};
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use rustix::process::Signal;
 use serde_json::Value;

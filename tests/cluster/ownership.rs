@@ -2,7 +2,7 @@
 //! administrators type it; what was written is read throughout.
 
 use dynamomini::client::{Client, PutOptions};
-use dynamomini::layout::Change;
+use dynamomini::placement::layout::Change;
 use dynamomini::wire::layout::Despite;
 use rustix::process::Signal;
 use serde_json::Value;

@@ -4,9 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::PROGRAM;
-use crate::processes::complaint;
-use crate::processes::output;
+use crate::processes::{PROGRAM, complaint, output};
 
 #[tokio::test]
 async fn the_debian_package_has_all_that_a_service_needs() {

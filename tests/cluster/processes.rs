@@ -4,31 +4,19 @@
 //! of the logs.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::ExitStatus;
-use std::process::Output;
-use std::process::Stdio;
+use std::fs::{File, OpenOptions};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
-use dynamomini::client::Client;
-use dynamomini::client::ClientBuilder;
-use dynamomini::net::LinkSettings;
-use dynamomini::net::TlsFiles;
-use dynamomini::net::TlsMaterial;
+use dynamomini::client::{Client, ClientBuilder};
+use dynamomini::net::{LinkSettings, TlsFiles, TlsMaterial};
 use dynamomini::types::NodeName;
 use dynamomini::wire::status::NodeStatus;
-use rustix::process::Pid;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a condition is waited for before a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);

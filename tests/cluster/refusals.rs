@@ -1,24 +1,15 @@
 //! What a node refuses to start with, and whom it refuses to serve: exit status and message.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dynamomini::certs::Authority;
-use dynamomini::certs::Subject;
 use dynamomini::client::ClientError;
-use dynamomini::env::Env;
-use dynamomini::env::RealWorld;
-use dynamomini::env::World;
+use dynamomini::common::env::{Env, RealWorld, World};
+use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
 
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::complaint;
-use crate::processes::output;
-use crate::processes::run;
-use crate::processes::unshared;
+use crate::processes::{Cluster, PROGRAM, complaint, output, run, unshared};
 
 /// The real world as it was some time ago.
 struct Past(Duration);

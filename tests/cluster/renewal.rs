@@ -1,20 +1,13 @@
 //! Certificates that are replaced while nodes run: taken up on a signal, known to all, and no request fails.
 
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use dynamomini::client::Client;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, PutOptions};
 use dynamomini::net::TlsMaterial;
 use rustix::process::Signal;
 
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::run;
-use crate::processes::send;
+use crate::processes::{Cluster, complaint, eventually, run, send};
 
 fn log(cluster: &Cluster, node: usize) -> String {
     std::fs::read_to_string(PathBuf::from(cluster.text(node, "dir")).join("node.log")).unwrap()

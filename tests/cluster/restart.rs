@@ -4,17 +4,12 @@ use std::cell::RefCell;
 use std::path::Path;
 
 use bytes::Bytes;
-use dynamomini::client::Client;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Epoch;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 
-use crate::processes::Cluster;
-use crate::processes::eventually;
-use crate::processes::has_redis;
+use crate::processes::{Cluster, eventually, has_redis};
 use crate::redis;
 
 /// Keys that are read together.

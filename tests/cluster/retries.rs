@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use dynamomini::client::PutOptions;
-use dynamomini::version::RequestId;
+use dynamomini::model::version::RequestId;
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, Reply, Request};
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 
 use crate::inprocess::{Cluster, Setup, Wire, namespace};
 

@@ -4,26 +4,17 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Duration;
 
-use dynamomini::certs::Authority;
-use dynamomini::certs::Subject;
 use dynamomini::client::PutOptions;
-use dynamomini::env::{Env, RealWorld, World};
+use dynamomini::common::env::{Env, RealWorld, World};
+use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
 use rustix::process::Signal;
 
 use crate::admin;
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::command;
-use crate::processes::eventually;
-use crate::processes::has_redis;
-use crate::processes::program;
-use crate::processes::send;
-use crate::processes::unshared;
+use crate::processes::{Cluster, PROGRAM, command, eventually, has_redis, program, send, unshared};
 use crate::restart::say;
 
 /// Waits until a node says that it is not ready for a reason with these words.
@@ -349,7 +340,7 @@ async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads()
     systemd.hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
     let log = ended(&mut node).await;
     // It has neither members nor seeds, which it warns of first.
-    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini::cli::node: node serves "), "{log}");
+    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini::daemon: node serves "), "{log}");
 
     std::fs::write(node.dir.path().join("n9.crt"), "no certificate").unwrap();
     start(&mut node);

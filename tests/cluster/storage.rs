@@ -2,31 +2,21 @@
 //! the client notices nothing, and all is well again by itself.
 
 use std::fs::File;
-use std::io::ErrorKind;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dynamomini::client::Client;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::gossip::MemberState;
 use tokio::time::sleep;
 
 use crate::admin;
 use crate::membership::held;
-use crate::processes::Cluster;
-use crate::processes::eventually;
-use crate::processes::has_redis;
-use crate::processes::unshared;
+use crate::processes::{Cluster, eventually, has_redis, unshared};
 use crate::restart::say;
-use crate::startup::serves;
-use crate::startup::waits_for;
-use crate::steady::Report;
-use crate::steady::Steady;
-use crate::steady::run;
+use crate::startup::{serves, waits_for};
+use crate::steady::{Report, Steady, run};
 
 /// The node whose storage fails, by number from 0, and its name.
 const SICK: usize = 1;

@@ -6,19 +6,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dynamomini::client::Client;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::status::NodeStatus;
 use dynamomini::wire::sync::RepairRequest;
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::processes::Cluster;
-use crate::processes::has_redis;
-use crate::processes::program;
+use crate::processes::{Cluster, has_redis, program};
 
 /// Requests under way together.
 const IN_FLIGHT: usize = 64;

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions};
-use dynamomini::env::Env;
-use dynamomini::hash::ClusterHash;
-use dynamomini::layout::Change;
-use dynamomini::record;
-use dynamomini::store::{Durability, Engine, StoreConfig, StoreIdentity};
+use dynamomini::common::env::Env;
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::model::record;
+use dynamomini::placement::layout::Change;
+use dynamomini::placement::view::ClusterView;
+use dynamomini::storage::{Durability, Engine, StoreConfig, StoreIdentity};
 use dynamomini::types::{Consistency, Copies, NodeName, Partitions};
-use dynamomini::view::ClusterView;
 use dynamomini::wire::layout::Despite;
 use dynamomini::wire::tasks::{Task, TaskKind, TaskOrder, TaskState};
 

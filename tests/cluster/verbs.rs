@@ -1,18 +1,12 @@
 //! The verbs that read and write keys, as people and scripts meet them.
 
 use std::io::Write;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 
-use dynamomini::client::Client;
-use dynamomini::client::ClientBuilder;
-use dynamomini::client::ErrorKind;
+use dynamomini::client::{Client, ClientBuilder, ErrorKind};
 use serde_json::Value;
 
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::program;
-use crate::processes::run;
+use crate::processes::{Cluster, complaint, program, run};
 
 /// Runs a verb against the cluster, with this on its standard input.
 fn ask(cluster: &Cluster, words: &[&str], input: &str) -> Output {

@@ -7,18 +7,11 @@ use bytes::Bytes;
 use dynamomini::client::{Client, Resume, Watch, WatchOptions};
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::BufReader;
-use tokio::process::Child;
-use tokio::process::ChildStdout;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
 
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::has_redis;
-use crate::processes::program;
-use crate::processes::run;
-use crate::processes::send;
+use crate::processes::{Cluster, complaint, has_redis, program, run, send};
 
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 const FEW: [&str; 3] = ["--", "--set", "cluster.partitions=16"];

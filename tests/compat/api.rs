@@ -2,13 +2,11 @@
 //! rustdoc sees them.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::cargo::cargo;
-use crate::cargo::target;
+use crate::cargo::{cargo, target};
 use crate::lists;
 
 /// What a program meets that begins with a `Client`: its functions, and what they take and give. Everything else under

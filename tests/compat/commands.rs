@@ -6,8 +6,7 @@ use std::process::Output;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::complaint;
-use crate::processes::program;
+use crate::processes::{complaint, program};
 
 /// What the program says; it only reads its arguments here.
 fn run(words: &[&str]) -> Output {

@@ -4,22 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::BatchPut;
-use dynamomini::client::CausalContext;
-use dynamomini::client::Client;
-use dynamomini::client::Found;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{BatchPut, CausalContext, Client, Found, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::eventually;
-use crate::processes::has_redis;
-use crate::released::B06A88B;
-use crate::released::Release;
-use crate::released::run;
-use crate::released::test_each_release;
+use crate::processes::{Cluster, PROGRAM, eventually, has_redis};
+use crate::released::{B06A88B, Release, run, test_each_release};
 use crate::resp;
 
 const KEYS: usize = 150;

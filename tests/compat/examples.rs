@@ -3,14 +3,9 @@
 use std::ffi::OsString;
 use std::process::Command;
 
-use crate::cargo::cargo;
-use crate::cargo::target;
-use crate::processes::Cluster;
-use crate::processes::complaint;
-use crate::processes::output;
-use crate::released::D87AF99;
-use crate::released::RELEASES;
-use crate::released::Release;
+use crate::cargo::{cargo, target};
+use crate::processes::{Cluster, complaint, output};
+use crate::released::{D87AF99, RELEASES, Release};
 
 /// The name of each example, and text that its output must contain.
 const EXAMPLES: [(&str, &str); 4] = [

@@ -2,8 +2,7 @@
 //! metrics.
 
 use std::collections::BTreeSet;
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
@@ -11,11 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::eventually;
-use crate::processes::program;
-use crate::processes::send;
+use crate::processes::{Cluster, PROGRAM, eventually, program, send};
 use crate::released::run;
 
 /// What is asked, in this order; `DIR` stands for the cluster's folder, `TASK` for its latest task, and what follows

@@ -1,14 +1,11 @@
 //! The releases that the current code must stay compatible with.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::cargo::target;
-use crate::processes::command;
-use crate::processes::complaint;
-use crate::processes::output;
+use crate::processes::{command, complaint, output};
 
 /// A release, and the properties in which it differs from other releases.
 pub(crate) struct Release {

@@ -11,18 +11,9 @@ use dynamomini::types::NodeName;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
-use crate::processes::Cluster;
-use crate::processes::PROGRAM;
-use crate::processes::command;
-use crate::processes::complaint;
-use crate::processes::eventually;
-use crate::processes::output;
-use crate::released::D87AF99;
-use crate::released::Release;
-use crate::released::run;
-use crate::released::test_each_release;
-use crate::steady::Steady;
-use crate::steady::run_until;
+use crate::processes::{Cluster, PROGRAM, command, complaint, eventually, output};
+use crate::released::{D87AF99, Release, run, test_each_release};
+use crate::steady::{Steady, run_until};
 use crate::workload::Workload;
 
 const LOAD: Steady = Steady { requests: usize::MAX, per_second: 50, keys: 40 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dynamomini::client::CausalContext;
-use dynamomini::version::Dot;
+use dynamomini::model::version::Dot;
 
 use crate::history::{Final, History, Outcome, Write};
 
@@ -119,8 +119,8 @@ mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use dynamomini::client::CausalContext;
+    use dynamomini::model::version::{Actor, Context, Dot};
     use dynamomini::types::{Epoch, NodeId};
-    use dynamomini::version::{Actor, Context, Dot};
     use dynamomini::wire::rpc::KeyContext;
 
     use super::judge;

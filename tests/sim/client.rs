@@ -3,16 +3,10 @@
 
 use std::time::Duration;
 
-use dynamomini::client::Client;
-use dynamomini::client::ClientMetrics;
-use dynamomini::client::GetOptions;
-use dynamomini::client::Hedging;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{Client, ClientMetrics, GetOptions, Hedging, PutOptions};
 use dynamomini::types::Consistency;
 use futures_util::future::join_all;
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{Cluster, address};
 use crate::network::Conditions;

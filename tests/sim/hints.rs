@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
-use dynamomini::hash::ClusterHash;
-use dynamomini::layout::Change;
-use dynamomini::store::{DiskFaults, Durability, Mutation, StorageKey};
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::placement::layout::Change;
+use dynamomini::placement::view::ClusterView;
+use dynamomini::storage::{DiskFaults, Durability, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
-use dynamomini::view::ClusterView;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, PutOptions, SetOptions, Written};
-use dynamomini::store::Durability;
+use dynamomini::storage::Durability;
 use dynamomini::types::{Condition, Copies, Namespace};
 use futures_util::future::{join, join_all};
 use rand::RngExt;

@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use dynamomini::env::Env;
+use dynamomini::common::env::Env;
 use dynamomini::node::Node;
 use dynamomini::resp::{Settings, StreamListener};
 use dynamomini::types::Namespace;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::store::Durability;
+use dynamomini::storage::Durability;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;

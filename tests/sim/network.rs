@@ -4,30 +4,20 @@
 //! A packet always costs the same number of random draws, so that changing one link's loss does not change the fate of
 //! the packets of another. Packets of a pair keep their order unless one is chosen to be late.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
-use std::fmt;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::Hasher;
-use std::io;
 use std::io::IoSliceMut;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use std::{fmt, io};
 
 use dynamomini::net::Datagrams;
 use futures_util::future::BoxFuture;
-use quinn::AsyncUdpSocket;
-use quinn::UdpPoller;
-use quinn::udp::RecvMeta;
-use quinn::udp::Transmit;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use siphasher::sip::SipHasher13;

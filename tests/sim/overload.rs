@@ -2,22 +2,16 @@
 
 use std::time::Duration;
 
-use dynamomini::client::ClientError;
-use dynamomini::client::GetOptions;
-use dynamomini::client::PutOptions;
+use dynamomini::client::{ClientError, GetOptions, PutOptions};
 use dynamomini::node::Bounds;
 use dynamomini::types::Consistency;
 use dynamomini::wire::rpc::ServeError;
 use futures_util::future::join_all;
-use tokio::time::Instant;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
-use crate::cluster::Cluster;
-use crate::cluster::Setup;
-use crate::cluster::address;
+use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
-use crate::world::Simulation;
-use crate::world::simulate;
+use crate::world::{Simulation, simulate};
 
 /// What the node may work on: with replicas 40 ms away, 400 gets a second.
 const BOUNDS: Bounds = Bounds { work: 16, waiting: 64, bytes: 1 << 20 };

@@ -4,23 +4,15 @@
 //! must be Ed25519, the only ones without randomness. Never for anything but simulation.
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-use rand::Rng;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rustls::Error;
-use rustls::NamedGroup;
-use rustls::PeerMisbehaved;
-use rustls::crypto::ActiveKeyExchange;
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::GetRandomFailed;
-use rustls::crypto::SecureRandom;
-use rustls::crypto::SharedSecret;
-use rustls::crypto::SupportedKxGroup;
-use x25519_dalek::X25519_BASEPOINT_BYTES;
-use x25519_dalek::x25519;
+use rand::{Rng, SeedableRng};
+use rustls::crypto::{
+    ActiveKeyExchange, CryptoProvider, GetRandomFailed, SecureRandom, SharedSecret, SupportedKxGroup,
+};
+use rustls::{Error, NamedGroup, PeerMisbehaved};
+use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
 /// A provider whose every random byte comes from the seed. Two small objects are leaked for each.
 pub(crate) fn provider(seed: [u8; 32]) -> Arc<CryptoProvider> {

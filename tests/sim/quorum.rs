@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
-use dynamomini::store::{Mutation, StorageKey};
+use dynamomini::model::version::Dot;
+use dynamomini::storage::{Mutation, StorageKey};
 use dynamomini::types::Consistency;
-use dynamomini::version::Dot;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::hash::ClusterHash;
-use dynamomini::record;
-use dynamomini::store::{Engine, Mutation, StorageKey};
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::model::record;
+use dynamomini::model::version::{Actor, Context, Dot, NewVersion, RequestId, Siblings, Stamp};
+use dynamomini::storage::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Epoch, NodeId};
-use dynamomini::version::{Actor, Context, Dot, NewVersion, RequestId, Siblings, Stamp};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::hash::ClusterHash;
-use dynamomini::store::{DiskFaults, Durability, Engine, MemoryCopy, Mutation, StorageKey};
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::model::version::Dot;
+use dynamomini::storage::{DiskFaults, Durability, Engine, MemoryCopy, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
-use dynamomini::version::Dot;
 use dynamomini::wire::status::NodeStatus;
 use rand::RngExt;
 use rand::rngs::StdRng;

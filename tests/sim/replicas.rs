@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::hash::ClusterHash;
-use dynamomini::record;
-use dynamomini::store::Engine;
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::model::record;
+use dynamomini::placement::view::ClusterView;
+use dynamomini::storage::Engine;
 use dynamomini::types::{Bucket, NodeId, NodeName};
-use dynamomini::view::ClusterView;
 
 use crate::cluster::Cluster;
 

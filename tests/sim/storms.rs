@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions};
-use dynamomini::store::{Damage, DiskCopy, DiskFaults, Durability};
+use dynamomini::storage::{Damage, DiskCopy, DiskFaults, Durability};
 use dynamomini::types::Consistency;
 use rand::RngExt;
 use rand::rngs::StdRng;

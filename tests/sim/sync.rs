@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
-use dynamomini::hash::ClusterHash;
-use dynamomini::limits;
-use dynamomini::record;
-use dynamomini::store::{Engine, Mutation, StorageKey};
+use dynamomini::common::limits;
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::model::record;
+use dynamomini::model::version::{Actor, Context, Dot, Siblings};
+use dynamomini::placement::view::ClusterView;
+use dynamomini::storage::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Copies, Epoch, NodeId, NodeName};
-use dynamomini::version::{Actor, Context, Dot, Siblings};
-use dynamomini::view::ClusterView;
 use dynamomini::wire::sync::RepairRequest;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -205,7 +205,7 @@ fn a_damaged_record_that_a_read_meets_is_repaired_from_the_other_owners() {
         let ((bucket, key), record) = all.into_iter().next().unwrap();
         let storage_key = StorageKey { bucket, key: key.clone() };
         damage(&engine, &storage_key, &record).await;
-        let (_, key) = dynamomini::record::split_namespaced_key(&key).unwrap();
+        let (_, key) = dynamomini::model::record::split_namespaced_key(&key).unwrap();
         // All three are asked, and one cannot answer; by the time the client tries again it may be repaired.
         let all =
             GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };

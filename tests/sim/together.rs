@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions, SetOptions};
-use dynamomini::store::{DiskFaults, Durability, Mutation, StorageKey};
+use dynamomini::storage::{DiskFaults, Durability, Mutation, StorageKey};
 use dynamomini::types::{Condition, Consistency};
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
@@ -81,7 +81,7 @@ fn a_put_that_is_refused_takes_no_other_along_and_nothing_stays_open() {
         let siblings = (0..40).map(|_| client.put("crowded", "value", PutOptions::default()));
         let (siblings, conditional) = join(join_all(siblings), client.put("taken", "value", absent)).await;
 
-        assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::limits::SIBLINGS_MAX);
+        assert_eq!(siblings.iter().filter(|put| put.is_ok()).count(), dynamomini::common::limits::SIBLINGS_MAX);
         assert!(conditional.is_err());
         assert_eq!(cluster.in_flight(1).await, open);
     });

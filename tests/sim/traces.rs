@@ -1,27 +1,21 @@
 //! One request as its traces show it: from the client through the coordinator to the storage of the replicas.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use dynamomini::client::PutOptions;
 use futures_util::future::join_all;
-use tracing::Id;
-use tracing::Subscriber;
-use tracing::field::Field;
-use tracing::field::Visit;
+use tracing::field::{Field, Visit};
 use tracing::span::Attributes;
+use tracing::{Id, Subscriber};
 use tracing_subscriber::Layer;
-use tracing_subscriber::layer::Context;
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::cluster::Cluster;
 use crate::network::Conditions;
-use crate::world::Simulation;
-use crate::world::simulate;
+use crate::world::{Simulation, simulate};
 
 /// The spans that were begun: the names from the root on, with the fields of all of them.
 #[derive(Clone, Default)]

@@ -4,31 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BufMut;
-use bytes::Bytes;
-use dynamomini::env::Env;
-use dynamomini::net::BindConfig;
-use dynamomini::net::Endpoint;
-use dynamomini::net::EndpointKeys;
-use dynamomini::net::Expect;
-use dynamomini::net::FIRST_PROTOCOL;
-use dynamomini::net::Handler;
-use dynamomini::net::Incoming;
-use dynamomini::net::Link;
-use dynamomini::net::LinkSettings;
-use dynamomini::net::PemFile;
-use dynamomini::net::Socket;
-use dynamomini::net::TlsMaterial;
-use dynamomini::net::TransportSettings;
+use bytes::{BufMut, Bytes};
+use dynamomini::common::env::Env;
+use dynamomini::net::{
+    BindConfig, Endpoint, EndpointKeys, Expect, FIRST_PROTOCOL, Handler, Incoming, Link, LinkSettings, PemFile, Socket,
+    TlsMaterial, TransportSettings,
+};
 use rand::Rng;
 
 use crate::certs::Authority;
-use crate::network::Conditions;
-use crate::network::Network;
+use crate::network::{Conditions, Network};
 use crate::provider::provider;
-use crate::world::SimWorld;
-use crate::world::Simulation;
-use crate::world::simulate;
+use crate::world::{SimWorld, Simulation, simulate};
 
 #[derive(Clone)]
 pub(crate) struct Echo;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{Client, Found, GetOptions, PutOptions, Resume, Watch, WatchOptions};
-use dynamomini::store::Durability;
+use dynamomini::storage::Durability;
 use dynamomini::types::Consistency;
 use rand::RngExt;
 use rand::rngs::StdRng;

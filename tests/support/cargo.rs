@@ -1,7 +1,6 @@
 //! Cargo, called by a test.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Where cargo builds: the folder that this test came out of.

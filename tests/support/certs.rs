@@ -1,13 +1,7 @@
 //! Certificates for tests, benches and simulations, made in memory; shared by `#[path]`, since it knows nothing of the
 //! crate. Keys come from a seed, so that a simulation gets the same ones each time.
 
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::IsCa;
-use rcgen::Issuer;
-use rcgen::KeyPair;
-use rcgen::PKCS_ED25519;
-use rcgen::SanType;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, PKCS_ED25519, SanType};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
 /// A certificate authority.

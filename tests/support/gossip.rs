@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use dynamomini::members::gossip::GossipParts;
+use dynamomini::membership::members::gossip::GossipParts;
+use dynamomini::membership::swim::Config;
 use dynamomini::net::{Datagrams, TlsMaterial, Udp, tls};
-use dynamomini::swim::Config;
 use dynamomini::wire::rpc::MemberInfo;
 
 pub(crate) fn on_loopback(config: Config, member: &MemberInfo, material: TlsMaterial) -> GossipParts {

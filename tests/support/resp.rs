@@ -2,8 +2,7 @@
 
 #![allow(dead_code, reason = "each test crate uses a different part")]
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 

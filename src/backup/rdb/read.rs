@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::collection::{Value, by_score};
-use crate::rdb::packed::{Walk, integers, listpack, unpack, ziplist};
-use crate::rdb::{HEAD, MAGIC, MAGIC_OF_VALKEY, code, form};
+use crate::backup::rdb::packed::{Walk, integers, listpack, unpack, ziplist};
+use crate::backup::rdb::{HEAD, MAGIC, MAGIC_OF_VALKEY, code, form};
+use crate::model::collection::{Value, by_score};
 
 /// An error from parsing a dump.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

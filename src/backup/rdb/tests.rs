@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::packed::{integers, listpack, unpack, ziplist};
 use super::*;
-use crate::collection::{Value, by_score};
+use crate::model::collection::{Value, by_score};
 
 /// Parses all keys and the end marker of a dump, supplying the input in chunks of `piece` bytes.
 fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, Fault> {

@@ -2,8 +2,8 @@
 
 use bytes::BufMut;
 
-use crate::collection::Value;
-use crate::rdb::{Crc, MAGIC, code, form};
+use crate::backup::rdb::{Crc, MAGIC, code, form};
+use crate::model::collection::Value;
 
 /// The RDB version that is written, introduced by Redis 5.
 const VERSION: &[u8; 4] = b"0009";

@@ -5,19 +5,14 @@
 
 use bytes::Bytes;
 
-use crate::backup::Entry;
-use crate::backup::Place;
-use crate::backup::Position;
+use crate::backup::{Entry, Place, Position};
 use crate::cli::backup::Source;
 use crate::cli::backup::write::Target;
 use crate::client::Client;
-use crate::limits;
-use crate::record;
-use crate::types::Consistency;
-use crate::types::Namespace;
-use crate::wire::backup::BackupReply;
-use crate::wire::backup::BackupRequest;
-use crate::wire::backup::ReadRequest;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{Consistency, Namespace};
+use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 

@@ -1,47 +1,28 @@
 //! `dynamomini backup create`: saves what a cluster holds, while it is in use.
 
 use std::io::IsTerminal;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::backup::About;
-use crate::backup::Entry;
-use crate::backup::Manifest;
-use crate::backup::Place;
-use crate::backup::Scope;
-use crate::cli::Context;
-use crate::cli::backup::Source;
-use crate::cli::backup::changes::Asker;
-use crate::cli::backup::changes::Changes;
-use crate::cli::backup::folder;
+use crate::backup::{About, Entry, Manifest, Place, Scope};
+use crate::cli::backup::changes::{Asker, Changes};
 use crate::cli::backup::folder::Run;
-use crate::cli::backup::lineages;
-use crate::cli::backup::progress::Progress;
-use crate::cli::backup::progress::share;
-use crate::cli::backup::write;
-use crate::cli::backup::write::Files;
-use crate::cli::backup::write::Target;
+use crate::cli::backup::progress::{Progress, share};
+use crate::cli::backup::write::{Files, Target};
+use crate::cli::backup::{Source, folder, lineages, write};
 use crate::cli::connect::Connect;
-use crate::cli::lock::Lock;
-use crate::cli::output;
+use crate::cli::{Context, output};
 use crate::client::Client;
-use crate::env::millis;
-use crate::meter::quantity;
-use crate::record;
-use crate::store;
-use crate::types::Consistency;
-use crate::types::Namespace;
-use crate::wire::backup::BackupReply;
-use crate::wire::backup::BackupRequest;
-use crate::wire::backup::RecordsPageRequest;
+use crate::common::env::millis;
+use crate::common::meter::quantity;
+use crate::daemon::lock::Lock;
+use crate::model::record;
+use crate::model::types::{Consistency, Namespace};
+use crate::storage;
+use crate::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
@@ -151,7 +132,7 @@ async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Res
 
 /// Makes the folder, and keeps others from writing to it.
 fn lock(place: &Path) -> anyhow::Result<Lock> {
-    store::create_directory(place).with_context(|| format!("{} cannot be made", place.display()))?;
+    storage::create_directory(place).with_context(|| format!("{} cannot be made", place.display()))?;
     Lock::take(&place.join("lock")).with_context(|| format!("{} cannot be written to now", place.display()))
 }
 

@@ -2,15 +2,12 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 
-use crate::backup::FILE;
-use crate::backup::Manifest;
-use crate::limits;
+use crate::backup::{FILE, Manifest};
+use crate::common::limits;
 
 /// One backup in a folder.
 pub(super) struct Run {

@@ -4,13 +4,11 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::certs::describe::date;
-use crate::cli::Context;
-use crate::cli::backup::folder::Run;
-use crate::cli::backup::folder::runs;
-use crate::cli::table;
+use crate::cli::backup::folder::{Run, runs};
 use crate::cli::table::row;
-use crate::meter::quantity;
+use crate::cli::{Context, table};
+use crate::common::meter::quantity;
+use crate::net::certs::describe::date;
 
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]

@@ -15,13 +15,11 @@ use std::collections::BTreeSet;
 use anyhow::bail;
 use futures_util::future::join_all;
 use rand::RngExt;
+pub(crate) use read::Source;
 
 use crate::cli::Context;
 use crate::client::Client;
-use crate::wire::backup::BackupReply;
-use crate::wire::backup::BackupRequest;
-
-pub(crate) use read::Source;
+use crate::wire::backup::{BackupReply, BackupRequest};
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]

@@ -7,11 +7,9 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::backup::Position;
-use crate::cli::Context;
-use crate::cli::output;
-use crate::meter::quantity;
-use crate::types::Namespace;
-use crate::types::Partitions;
+use crate::cli::{Context, output};
+use crate::common::meter::quantity;
+use crate::model::types::{Namespace, Partitions};
 
 /// How often a bar moves.
 const ON_TERMINAL: Duration = Duration::from_millis(200);

@@ -3,34 +3,21 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::io::BufReader;
-use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 
-use crate::backup::About;
-use crate::backup::Digest;
-use crate::backup::Entry;
-use crate::backup::FILE_HEAD;
-use crate::backup::Fault;
-use crate::backup::HEAD;
-use crate::backup::Head;
-use crate::backup::Kind;
-use crate::backup::Position;
-use crate::backup::check_file_head;
-use crate::backup::entries;
-use crate::backup::newest;
+use crate::backup::{
+    About, Digest, Entry, FILE_HEAD, Fault, HEAD, Head, Kind, Position, check_file_head, entries, newest,
+};
 use crate::cli::backup::folder;
 use crate::cli::backup::folder::Run;
 use crate::cli::connect::escape;
-use crate::hash::ClusterHash;
-use crate::record;
-use crate::version::Siblings;
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::version::Siblings;
 
 /// The blocks of one file.
 pub(super) struct Blocks {

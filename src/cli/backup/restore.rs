@@ -4,38 +4,28 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream;
-use serde::Deserialize;
-use serde::Serialize;
+use futures_util::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::Place;
-use crate::backup::Position;
+use crate::backup::{Place, Position};
 use crate::cli::Context;
-use crate::cli::backup::Source;
-use crate::cli::backup::lineages;
-use crate::cli::backup::progress::Progress;
-use crate::cli::backup::progress::share_of;
+use crate::cli::backup::progress::{Progress, share_of};
 use crate::cli::backup::read::Saved;
-use crate::cli::connect::Connect;
-use crate::cli::connect::KeyForm;
+use crate::cli::backup::{Source, lineages};
+use crate::cli::connect::{Connect, KeyForm};
 use crate::client::Client;
-use crate::env::millis;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::record;
-use crate::store;
-use crate::types::Consistency;
-use crate::types::Namespace;
-use crate::version::Ballot;
-use crate::wire::backup::BackupReply;
-use crate::wire::backup::BackupRequest;
-use crate::wire::backup::MergeRequest;
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Consistency, Namespace};
+use crate::model::version::Ballot;
+use crate::storage;
+use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest};
 use crate::wire::blob::Blob;
 
 /// Requests under way at the same time.
@@ -205,7 +195,7 @@ impl Bringing<'_> {
             return Err(error);
         }
         match &self.note {
-            Some(note) if note.exists() => Ok(store::remove_file(note)?),
+            Some(note) if note.exists() => Ok(storage::remove_file(note)?),
             _ => Ok(()),
         }
     }
@@ -271,7 +261,7 @@ impl Bringing<'_> {
         let after = Some(last.key.to_vec());
         let reached = Place { namespace, bucket: last.bucket.0, after };
         let note = serde_json::to_vec(&Note { wanted: self.wanted.clone(), reached })?;
-        if let Err(error) = store::replace_file(path, &note) {
+        if let Err(error) = storage::replace_file(path, &note) {
             tracing::info!(%error, "an interrupted run will begin anew: nothing can be noted beside the backups");
             self.note = None;
         }

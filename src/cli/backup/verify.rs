@@ -1,26 +1,18 @@
 //! `dynamomini backup verify`: reads backups as they will be read, and compares files with what was written down of
 //! them.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use serde_json::json;
 
-use crate::backup::Done;
-use crate::backup::End;
-use crate::backup::Kind;
-use crate::backup::Position;
-use crate::backup::entries;
-use crate::cli::Context;
-use crate::cli::Said;
+use crate::backup::{Done, End, Kind, Position, entries};
 use crate::cli::backup::Source;
-use crate::cli::backup::folder::Run;
-use crate::cli::backup::folder::runs;
-use crate::cli::backup::read::Blocks;
-use crate::cli::backup::read::Damage;
-use crate::hash::ClusterHash;
-use crate::record;
+use crate::cli::backup::folder::{Run, runs};
+use crate::cli::backup::read::{Blocks, Damage};
+use crate::cli::{Context, Said};
+use crate::model::hash::ClusterHash;
+use crate::model::record;
 
 /// Arguments of `backup verify`.
 #[derive(Debug, clap::Args)]

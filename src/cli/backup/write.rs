@@ -1,32 +1,17 @@
 //! Writing backups: as files that each are whole once they have their names, or as one stream.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::io::BufWriter;
-use std::io::Write;
+use std::fs::{File, OpenOptions};
+use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use serde::Serialize;
 
-use crate::backup::About;
-use crate::backup::Digest;
-use crate::backup::Done;
-use crate::backup::End;
-use crate::backup::Entry;
-use crate::backup::FILE;
-use crate::backup::Kind;
-use crate::backup::Manifest;
-use crate::backup::Place;
-use crate::backup::file_head;
-use crate::backup::seal;
-use crate::limits;
-use crate::store;
+use crate::backup::{About, Digest, Done, End, Entry, FILE, Kind, Manifest, Place, file_head, seal};
+use crate::common::limits;
+use crate::storage;
 
 /// One file, or stream, that is being written.
 struct Sealer<W> {
@@ -215,7 +200,7 @@ impl Files {
     /// Replaces the manifest; this syncs the folder, and the names of the files with it.
     fn save(&self) -> anyhow::Result<()> {
         let path = self.folder.join(FILE);
-        store::replace_file(&path, &self.manifest.encode())
+        storage::replace_file(&path, &self.manifest.encode())
             .with_context(|| format!("{} cannot be written", path.display()))
     }
 }

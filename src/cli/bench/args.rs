@@ -3,21 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::cli::Context;
-use crate::cli::Usage;
-use crate::cli::bench::check;
 use crate::cli::bench::data::DataArgs;
-use crate::cli::bench::load;
 use crate::cli::bench::mix::Mix;
 use crate::cli::bench::popularity::Popularity;
-use crate::cli::bench::run;
-use crate::cli::bench::schedule::Length;
-use crate::cli::bench::schedule::Plan;
+use crate::cli::bench::schedule::{Length, Plan};
 use crate::cli::bench::workload::Workload;
+use crate::cli::bench::{check, load, run};
 use crate::cli::connect::Connect;
-use crate::limits;
-use crate::types::Invalid;
-use crate::types::parse_span;
+use crate::cli::{Context, Usage};
+use crate::common::limits;
+use crate::model::types::{Invalid, parse_span};
 
 /// Operations under way unless something else is said: in a closed loop, and in an open one, where they are only a
 /// bound.

@@ -6,21 +6,12 @@ use anyhow::bail;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::bench::data::DataArgs;
-use crate::cli::bench::data::DataSet;
-use crate::cli::bench::data::Fault;
-use crate::cli::bench::tally::Failures;
-use crate::cli::bench::tally::walk;
-use crate::cli::connect::Access;
-use crate::cli::connect::Connect;
-use crate::cli::connect::escape;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::client::Found;
-use crate::client::GetOptions;
-use crate::types::NodeName;
+use crate::cli::bench::data::{DataArgs, DataSet, Fault};
+use crate::cli::bench::tally::{Failures, walk};
+use crate::cli::connect::{Access, Connect, escape};
+use crate::cli::{Context, Said};
+use crate::client::{Client, ClientError, Found, GetOptions};
+use crate::model::types::NodeName;
 
 /// Arguments of `bench check`.
 #[derive(Debug, clap::Args)]
@@ -202,11 +193,8 @@ mod tests {
     use super::*;
     use crate::cli::bench::sizes::Sizes;
     use crate::client::Sibling;
-    use crate::types::Epoch;
-    use crate::types::NodeId;
-    use crate::version::Actor;
-    use crate::version::Dot;
-    use crate::version::Stamp;
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot, Stamp};
 
     fn found(values: &[Bytes]) -> Result<Found, ClientError> {
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };

@@ -2,22 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::cli::bench::contexts::Contexts;
-use crate::cli::bench::contexts::Start;
+use crate::cli::bench::contexts::{Contexts, Start};
 use crate::cli::bench::data;
 use crate::cli::bench::mix::Kind;
-use crate::cli::bench::target::Answer;
-use crate::cli::bench::target::Problem;
-use crate::cli::bench::target::Target;
+use crate::cli::bench::target::{Answer, Problem, Target};
 use crate::cli::bench::workload::Operation;
-use crate::client::CausalContext;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::client::Found;
-use crate::client::GetOptions;
-use crate::client::PutOptions;
-use crate::client::ScanOptions;
-use crate::types::Consistency;
+use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, ScanOptions};
+use crate::model::types::Consistency;
 use crate::wire::rpc::ServeError;
 
 /// One client of a cluster.

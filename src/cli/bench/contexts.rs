@@ -4,12 +4,11 @@
 //! written again, so that hot keys do not fill up with them.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::client::CausalContext;
-use crate::limits;
+use crate::common::limits;
 
 /// Writes of one key that may have met others before it is read again; a key holds far more siblings than these.
 const CONTESTED_MOST: u32 = 8;
@@ -46,7 +45,7 @@ pub(super) struct Start {
 impl Contexts {
     fn table(&self) -> MutexGuard<'_, Table> {
         // A panic elsewhere leaves the contexts as good as they were.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// A write of this key begins; [`Contexts::wrote`] tells how it ended.

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::cli::Usage;
 use crate::cli::bench::draw;
 use crate::cli::bench::sizes::Sizes;
-use crate::limits;
+use crate::common::limits;
 
 /// What every key begins with.
 const KEY_HEAD: &str = "key:";

@@ -5,25 +5,19 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::bench::mix::Kind;
 use crate::cli::bench::pacer::Pacer;
 use crate::cli::bench::recorder::Recorder;
-use crate::cli::bench::schedule::Next;
-use crate::cli::bench::schedule::Schedule;
-use crate::cli::bench::target::Answer;
-use crate::cli::bench::target::Problem;
-use crate::cli::bench::target::Target;
-use crate::cli::bench::workload::Operation;
-use crate::cli::bench::workload::Source;
+use crate::cli::bench::schedule::{Next, Schedule};
+use crate::cli::bench::target::{Answer, Problem, Target};
+use crate::cli::bench::workload::{Operation, Source};
 
 /// A recorder that a driver fills while others look.
 #[derive(Debug, Clone, Default)]
@@ -32,7 +26,7 @@ pub(super) struct Shared(Arc<Mutex<Recorder>>);
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, Recorder> {
         // A panic elsewhere leaves the counts as good as they were.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -7,21 +7,15 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::bench::data::DataArgs;
-use crate::cli::bench::data::DataSet;
+use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::draw;
-use crate::cli::bench::tally::Failures;
-use crate::cli::bench::tally::walk;
+use crate::cli::bench::tally::{Failures, walk};
 use crate::cli::connect::Connect;
 use crate::cli::patience::Patience;
-use crate::client::BatchPut;
-use crate::client::Client;
-use crate::client::GetOptions;
-use crate::client::PutOptions;
+use crate::cli::{Context, Said};
+use crate::client::{BatchPut, Client, GetOptions, PutOptions};
+use crate::common::meter::quantity;
 use crate::config::ClientConfig;
-use crate::meter::quantity;
 
 /// The number of the write that `load` makes of each key.
 const WRITE: u64 = 0;

@@ -8,24 +8,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval_at;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::bench::driver::Driver;
-use crate::cli::bench::driver::Shared;
+use crate::cli::bench::driver::{Driver, Shared};
 use crate::cli::bench::pacer::Pacer;
-use crate::cli::bench::recorder::Interval;
-use crate::cli::bench::recorder::Recorder;
-use crate::cli::bench::schedule::Length;
-use crate::cli::bench::schedule::Plan;
-use crate::cli::bench::schedule::Schedule;
+use crate::cli::bench::recorder::{Interval, Recorder};
+use crate::cli::bench::schedule::{Length, Plan, Schedule};
 use crate::cli::bench::target::Target;
-use crate::cli::bench::workload::Source;
-use crate::cli::bench::workload::Workload;
-use crate::env::Env;
-use crate::limits;
+use crate::cli::bench::workload::{Source, Workload};
+use crate::common::env::Env;
+use crate::common::limits;
 
 /// Points that a run of known length leaves; each is an interval.
 const POINTS: u32 = 120;

@@ -1,27 +1,19 @@
 //! The accounting: the measuring core on a target whose delays are known, under a paused clock.
 
 use std::future::pending;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::sleep_until;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cli::bench::data::DataSet;
-use crate::cli::bench::measure::Measured;
-use crate::cli::bench::measure::measure;
-use crate::cli::bench::schedule::Length;
-use crate::cli::bench::schedule::Plan;
+use crate::cli::bench::measure::{Measured, measure};
+use crate::cli::bench::schedule::{Length, Plan};
 use crate::cli::bench::sizes::Sizes;
-use crate::cli::bench::target::Answer;
-use crate::cli::bench::target::Problem;
-use crate::cli::bench::target::Target;
-use crate::cli::bench::workload::Operation;
-use crate::cli::bench::workload::Workload;
-use crate::env::Env;
+use crate::cli::bench::target::{Answer, Problem, Target};
+use crate::cli::bench::workload::{Operation, Workload};
+use crate::common::env::Env;
 
 /// Of a thousand operations, in turn: 900 take 2 ms, 95 take 10 ms, 4 take 100 ms, the last one 500 ms.
 #[derive(Debug, Default)]
@@ -61,7 +53,7 @@ impl Target for Stalling {
             sleep_until(second(5)).await;
         }
         sleep(Duration::from_millis(1)).await;
-        let mut done = self.done.lock().unwrap();
+        let mut done = self.done.lock();
         *done += 1;
         let failure = || Problem { kind: "quorum", text: format!("operation {done}") };
         if self.fails && done.is_multiple_of(10) { Err(failure()) } else { Ok(Answer::default()) }

@@ -3,11 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rand::Rng;
-use rand::RngExt;
+use rand::{Rng, RngExt};
 
 use crate::cli::bench::popularity::Popularity;
-use crate::types::Invalid;
+use crate::model::types::Invalid;
 
 const FORMS: &str = "put, get, mixed, ycsb-a to ycsb-f, or shares such as get=95,put=5 (get, put, insert, scan, rmw)";
 

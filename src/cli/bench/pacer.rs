@@ -4,15 +4,13 @@
 //! delay. So a thread beats the time; it costs one wait of the system's for each beat.
 
 use std::sync::Arc;
-use std::sync::Condvar;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::env::Env;
+use crate::common::env::Env;
 
 /// Shortest time between two beats: moments that lie closer are met together.
 const BEAT_LEAST: Duration = Duration::from_micros(200);
@@ -73,9 +71,8 @@ impl Metronome {
         let mut next = first;
         loop {
             let left = next.saturating_duration_since(Instant::now());
-            let over = self.over.lock().unwrap_or_else(PoisonError::into_inner);
-            let waited = self.changed.wait_timeout_while(over, left, |over| !*over);
-            let (over, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let mut over = self.over.lock();
+            self.changed.wait_while_for(&mut over, |over| !*over, left);
             if *over {
                 return;
             }
@@ -88,7 +85,7 @@ impl Metronome {
 
 impl Drop for Beats {
     fn drop(&mut self) {
-        *self.0.over.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.0.over.lock() = true;
         self.0.changed.notify_all();
     }
 }

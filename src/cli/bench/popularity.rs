@@ -4,12 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use rand::RngExt;
-use rand_distr::Distribution;
-use rand_distr::Zipf;
+use rand_distr::{Distribution, Zipf};
 
 use crate::cli::bench::draw;
 use crate::cli::bench::draw::Stream;
-use crate::types::Invalid;
+use crate::model::types::Invalid;
 
 /// How often keys are asked for, against each other.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -6,9 +6,8 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use crate::cli::bench::mix::Kind;
-use crate::cli::bench::target::Answer;
-use crate::cli::bench::target::Problem;
-use crate::limits;
+use crate::cli::bench::target::{Answer, Problem};
+use crate::common::limits;
 
 /// Digits of a latency that are kept: within 0.1 %.
 const DIGITS: u8 = 3;

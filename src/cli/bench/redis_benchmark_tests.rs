@@ -2,28 +2,21 @@
 
 use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::io::AsyncBufReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::time::sleep;
 
 use crate::cli::bench::measure::measure;
-use crate::cli::bench::measure_tests::closed;
-use crate::cli::bench::measure_tests::workload;
+use crate::cli::bench::measure_tests::{closed, workload};
 use crate::cli::bench::schedule::Length;
-use crate::cli::bench::target::Answer;
-use crate::cli::bench::target::Problem;
-use crate::cli::bench::target::Target;
+use crate::cli::bench::target::{Answer, Problem, Target};
 use crate::cli::bench::workload::Operation;
-use crate::env::Env;
+use crate::common::env::Env;
 
 const REQUESTS: u64 = 500;
 const CLIENTS: usize = 10;
@@ -91,7 +84,7 @@ struct Gets {
 
 impl Target for Gets {
     async fn perform(&self, _: Operation) -> Result<Answer, Problem> {
-        let idle = self.idle.lock().unwrap().pop();
+        let idle = self.idle.lock().pop();
         let mut stream = match idle {
             Some(stream) => stream,
             None => BufReader::new(TcpStream::connect(("127.0.0.1", self.port)).await.unwrap()),
@@ -100,7 +93,7 @@ impl Target for Gets {
         let mut answer = String::new();
         stream.read_line(&mut answer).await.unwrap();
         assert_eq!(answer, "$-1\r\n");
-        self.idle.lock().unwrap().push(stream);
+        self.idle.lock().push(stream);
         Ok(Answer::default())
     }
 }

@@ -6,14 +6,12 @@ use serde::Serialize;
 
 use crate::cli::bench::attempts::Attempts;
 use crate::cli::bench::draw;
-use crate::cli::bench::measure::Measured;
-use crate::cli::bench::measure::Point;
+use crate::cli::bench::measure::{Measured, Point};
 use crate::cli::bench::mix::Kind;
-use crate::cli::bench::processes::Process;
-use crate::cli::bench::processes::Usage;
+use crate::cli::bench::processes::{Process, Usage};
 use crate::cli::bench::recorder::Latencies;
 use crate::cli::table;
-use crate::meter::quantity;
+use crate::common::meter::quantity;
 
 /// What was asked for.
 #[derive(Debug, Clone, Serialize)]
@@ -294,8 +292,7 @@ mod tests {
 
     use super::*;
     use crate::cli::bench::recorder::Recorder;
-    use crate::cli::bench::target::Answer;
-    use crate::cli::bench::target::Problem;
+    use crate::cli::bench::target::{Answer, Problem};
 
     fn asked() -> Asked {
         Asked {

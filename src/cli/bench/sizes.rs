@@ -5,13 +5,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rand::Rng;
-use rand::RngExt;
-use rand_distr::Distribution;
-use rand_distr::Zipf;
+use rand::{Rng, RngExt};
+use rand_distr::{Distribution, Zipf};
 
 use crate::cli::bench::draw;
-use crate::types::Invalid;
+use crate::model::types::Invalid;
 
 /// Theta of `zipf:LOW..HIGH`: of a thousand sizes the smallest tenth makes up about 70 %.
 const THETA: f64 = 0.99;

@@ -6,8 +6,7 @@ use std::io::IsTerminal;
 use std::ops::Range;
 use std::pin::pin;
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
 use crate::cli::bench::cluster::problem;

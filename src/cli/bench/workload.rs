@@ -3,20 +3,16 @@
 //! Pure but for the count of keys, which all drivers share as inserts make it grow.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use rand::RngExt;
 
-use crate::cli::bench::data::DataSet;
-use crate::cli::bench::data::NEIGHBOURS;
+use crate::cli::bench::data::{DataSet, NEIGHBOURS};
 use crate::cli::bench::draw;
 use crate::cli::bench::draw::Stream;
-use crate::cli::bench::mix::Kind;
-use crate::cli::bench::mix::Mix;
-use crate::cli::bench::popularity::Chooser;
-use crate::cli::bench::popularity::Popularity;
+use crate::cli::bench::mix::{Kind, Mix};
+use crate::cli::bench::popularity::{Chooser, Popularity};
 
 /// Stream of the choices of one driver.
 const FOR_CHOICES: u64 = 4;

@@ -5,24 +5,15 @@ use std::time::Duration;
 use anyhow::anyhow;
 use serde_json::json;
 
-use crate::cli::Context;
-use crate::cli::Said;
 use crate::cli::cluster::facts::Situation;
-use crate::cli::cluster::text;
-use crate::cli::cluster::wait;
 use crate::cli::cluster::wait::Waited;
-use crate::cli::cluster::wish::Asked;
-use crate::cli::cluster::wish::Doing;
-use crate::cli::cluster::wish::Looking;
-use crate::cli::cluster::wish::Order;
-use crate::cli::cluster::wish::Wish;
-use crate::cli::confirm;
+use crate::cli::cluster::wish::{Asked, Doing, Looking, Order, Wish};
+use crate::cli::cluster::{text, wait};
 use crate::cli::waiting::Waiting;
-use crate::client::Client;
-use crate::client::ClientError;
-use crate::layout::Change;
-use crate::layout::Layout;
-use crate::plan::Plan;
+use crate::cli::{Context, Said, confirm};
+use crate::client::{Client, ClientError};
+use crate::placement::layout::{Change, Layout};
+use crate::placement::plan::Plan;
 use crate::wire::layout::Despite;
 
 /// Nodes that are asked for a change, one after the other.

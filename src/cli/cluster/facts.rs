@@ -6,17 +6,14 @@ use std::time::Duration;
 use anyhow::anyhow;
 
 use crate::cli::cluster::wish::Asked;
-use crate::cli::watch;
+use crate::cli::redraw;
 use crate::client::Client;
-use crate::layout::Change;
-use crate::plan::Facts;
-use crate::types::NodeName;
-use crate::view::ClusterView;
-use crate::wire::gossip::MemberState;
-use crate::wire::gossip::MemberStatus;
-use crate::wire::tasks::Task;
-use crate::wire::tasks::TaskKind;
-use crate::wire::tasks::TaskOrder;
+use crate::model::types::NodeName;
+use crate::placement::layout::Change;
+use crate::placement::plan::Facts;
+use crate::placement::view::ClusterView;
+use crate::wire::gossip::{MemberState, MemberStatus};
+use crate::wire::tasks::{Task, TaskKind, TaskOrder};
 
 /// Bytes a second that a node is taken to fetch where nothing was measured: nodes without optimisation, which shared
 /// two busy cores, did 2 to 5 MiB of records of 1 KiB.
@@ -38,7 +35,7 @@ pub(crate) struct Situation {
 impl Situation {
     /// Asks all members, each for as long as `patience`.
     pub(crate) async fn find(client: &Client, patience: Duration) -> anyhow::Result<Self> {
-        let reports = watch::ask_all(client, patience).await;
+        let reports = redraw::ask_all(client, patience).await;
         let view = client.view();
         let members = client.members().await?.members;
         let mut facts = Facts::default();

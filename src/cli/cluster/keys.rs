@@ -3,18 +3,14 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::Context;
 use crate::cli::connect::Connect;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::meter::quantity::span;
-use crate::seal::KeyId;
-use crate::wire::gossip::KeyOrder;
-use crate::wire::gossip::KeyStatus;
-use crate::wire::gossip::KeysReport;
+use crate::cli::table::{row, table};
+use crate::common::meter::quantity::span;
+use crate::membership::seal::KeyId;
+use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport};
 
 /// Arguments of `cluster keys`.
 #[derive(Debug, clap::Args)]
@@ -105,7 +101,8 @@ fn text(report: &KeysReport, done: &str, now_ms: u64) -> String {
         rows.push(row([&KeyId(key.id).to_string(), state(key), &age]));
     }
     text.push_str(&table(&rows));
-    let names = |names: &[crate::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let names =
+        |names: &[crate::model::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     text.push_str(&format!("\nheld by {}\n", names(&report.agree)));
     if !report.missed.is_empty() {
         text.push_str(&format!("not yet by {}\n", names(&report.missed)));
@@ -124,7 +121,7 @@ fn object(report: &KeysReport) -> Value {
             })
         })
         .collect();
-    let names = |names: &[crate::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let names = |names: &[crate::model::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
     json!({
         "keys": keys,
         "subject": report.subject.map(|id| KeyId(id).to_string()),

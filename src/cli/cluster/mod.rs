@@ -1,6 +1,6 @@
 //! `dynamomini cluster`: what an administrator does to a running cluster: who owns data, and the keys of gossip.
 //!
-//! What a change would do is worked out in [`crate::plan`]; that it is carried out is the nodes' matter.
+//! What a change would do is worked out in [`crate::placement::plan`]; that it is carried out is the nodes' matter.
 
 mod change;
 mod facts;
@@ -11,11 +11,10 @@ mod wait;
 mod wish;
 
 use clap::Subcommand;
+pub(crate) use wait::wait;
 
 use crate::cli::Context;
 use crate::cli::connect::Connect;
-
-pub(crate) use wait::wait;
 
 /// Arguments of `cluster`.
 #[derive(Debug, clap::Args)]

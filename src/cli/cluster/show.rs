@@ -1,18 +1,13 @@
 //! `dynamomini cluster show`: who has which part in owning data, and the change that is under way.
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::Context;
-use crate::cli::cluster::wait::Heard;
-use crate::cli::cluster::wait::hear;
+use crate::cli::cluster::wait::{Heard, hear};
 use crate::cli::connect::Connect;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::layout::Change;
-use crate::layout::Role;
-use crate::layout::Stage;
-use crate::types::NodeName;
+use crate::cli::table::{row, table};
+use crate::model::types::NodeName;
+use crate::placement::layout::{Change, Role, Stage};
 
 /// Asks all members and prints.
 pub(super) fn run(context: &Context, connect: Connect) -> anyhow::Result<()> {

@@ -2,18 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::cluster::facts::Situation;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::layout::Change;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
-use crate::plan::NodePlan;
-use crate::plan::Plan;
-use crate::plan::RingPlan;
+use crate::cli::table::{row, table};
+use crate::common::meter::quantity::{bytes, span};
+use crate::placement::layout::Change;
+use crate::placement::plan::{NodePlan, Plan, RingPlan};
 
 pub(super) fn text(plan: &Plan, situation: &Situation) -> String {
     let mut text = String::new();

@@ -6,20 +6,15 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::future::join_all;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
-use crate::cli::output;
-use crate::cli::tasks;
+use crate::cli::{output, tasks};
 use crate::client::Client;
-use crate::env::millis;
-use crate::layout::Change;
-use crate::layout::ChangeError;
-use crate::layout::Layout;
-use crate::meter::quantity::span;
-use crate::types::NodeName;
+use crate::common::env::millis;
+use crate::common::meter::quantity::span;
+use crate::model::types::NodeName;
+use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::wire::layout::Shown;
 use crate::wire::tasks::TaskOrder;
 

@@ -4,9 +4,7 @@ use clap::Subcommand;
 
 use crate::cli::connect::Connect;
 use crate::cli::waiting::Waiting;
-use crate::types::Namespace;
-use crate::types::NodeName;
-use crate::types::Zone;
+use crate::model::types::{Namespace, NodeName, Zone};
 use crate::wire::layout::Despite;
 
 /// A change.
@@ -49,7 +47,7 @@ pub(super) enum Wish<F: clap::Args> {
         /// The member.
         name: NodeName,
         /// Its share, 100 by default; with 0 it owns nothing.
-        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::limits::WEIGHT_MAX)))]
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::common::limits::WEIGHT_MAX)))]
         weight: u32,
         #[command(flatten)]
         flags: F,
@@ -96,7 +94,7 @@ pub(super) struct Role {
     #[arg(long = "zone", id = "member-zone", value_name = "ZONE")]
     pub(super) zone: Option<Zone>,
     /// Its share against others, if not the one it says.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(crate::limits::WEIGHT_MAX)))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(crate::common::limits::WEIGHT_MAX)))]
     pub(super) weight: Option<u32>,
 }
 

@@ -2,40 +2,26 @@
 
 use std::fs;
 use std::io::IsTerminal;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::cli::Context;
-use crate::cli::cluster;
-use crate::cli::dev::adopt;
 use crate::cli::dev::adopt::Answer;
-use crate::cli::dev::files;
-use crate::cli::dev::files::ClusterFile;
-use crate::cli::dev::files::NodeEntry;
-use crate::cli::dev::folder;
+use crate::cli::dev::files::{ClusterFile, NodeEntry};
 use crate::cli::dev::folder::Added;
 use crate::cli::dev::layout::Layout;
-use crate::cli::dev::ready;
-use crate::cli::lock::Lock;
-use crate::cli::lock::Locked;
-use crate::cli::output;
-use crate::cli::program;
+use crate::cli::dev::{adopt, files, folder, ready};
+use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
+use crate::common::limits;
 use crate::config::client::DEV_CLIENT_FILE;
-use crate::layout::Change;
-use crate::layout::Role;
-use crate::limits;
-use crate::types::Zone;
-use crate::wire::gossip::MemberState;
-use crate::wire::gossip::MemberStatus;
+use crate::daemon::lock::{Lock, Locked};
+use crate::model::types::Zone;
+use crate::placement::layout::{Change, Role};
+use crate::wire::gossip::{MemberState, MemberStatus};
 
 /// How long the running `dev` may take to answer.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(60);

@@ -6,24 +6,18 @@ use std::fs;
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
-use serde::Deserialize;
-use serde::Serialize;
+use anyhow::{Context as _, bail};
+use serde::{Deserialize, Serialize};
 
 use crate::cli::Context;
-use crate::cli::dev::files;
 use crate::cli::dev::files::NodeEntry;
-use crate::cli::dev::folder;
-use crate::cli::dev::folder::Added;
-use crate::cli::dev::folder::Folder;
-use crate::cli::dev::folder::Spec;
+use crate::cli::dev::folder::{Added, Folder, Spec};
 use crate::cli::dev::layout::Layout;
 use crate::cli::dev::ports::Ports;
-use crate::config::HostChecks;
-use crate::config::judge_node;
+use crate::cli::dev::{files, folder};
+use crate::common::limits;
 use crate::config::settle::Inputs;
-use crate::limits;
+use crate::config::{HostChecks, judge_node};
 
 /// Pause between looks for a request.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);

@@ -1,60 +1,31 @@
 //! A dev cluster from its start to its end: what is started in which order, what is watched, what is ended when.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use tokio::time::Instant;
-use tokio::time::interval;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Context;
-use crate::cli::dev::Storage;
-use crate::cli::dev::Wanted;
-use crate::cli::dev::adopt;
 use crate::cli::dev::adopt::Adopter;
-use crate::cli::dev::event::Event;
-use crate::cli::dev::event::Voice;
-use crate::cli::dev::files;
-use crate::cli::dev::files::ClusterFile;
-use crate::cli::dev::files::NodeEntry;
-use crate::cli::dev::folder;
-use crate::cli::dev::folder::Added;
-use crate::cli::dev::folder::Folder;
-use crate::cli::dev::folder::Spec;
-use crate::cli::dev::guard;
-use crate::cli::dev::layout::Layout;
-use crate::cli::dev::layout::node_name;
-use crate::cli::dev::ports;
-use crate::cli::dev::ports::Ports;
-use crate::cli::dev::ports::Unclaimed;
-use crate::cli::dev::process;
-use crate::cli::dev::process::Ended;
-use crate::cli::dev::process::Kind;
-use crate::cli::dev::process::Process;
-use crate::cli::dev::process::Stop;
-use crate::cli::dev::ready;
-use crate::cli::dev::redis;
-use crate::cli::dev::settings;
+use crate::cli::dev::event::{Event, Voice};
+use crate::cli::dev::files::{ClusterFile, NodeEntry};
+use crate::cli::dev::folder::{Added, Folder, Spec};
+use crate::cli::dev::layout::{Layout, node_name};
+use crate::cli::dev::ports::{Ports, Unclaimed};
+use crate::cli::dev::process::{Ended, Kind, Process, Stop};
 use crate::cli::dev::signals::Signals;
-use crate::cli::lock::Lock;
-use crate::cli::lock::Locked;
-use crate::cli::node;
-use crate::cli::program;
-use crate::config::HostChecks;
+use crate::cli::dev::{Storage, Wanted, adopt, files, folder, guard, ports, process, ready, redis, settings};
+use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
-use crate::config::judge_node;
 use crate::config::settle::Inputs;
-use crate::types::NodeName;
+use crate::config::{HostChecks, judge_node};
+use crate::daemon;
+use crate::daemon::lock::{Lock, Locked};
+use crate::model::types::NodeName;
 
 /// How long the nodes of the start before, which may still be ending, are waited for.
 const LEFT_PATIENCE: Duration = Duration::from_secs(12);
@@ -150,7 +121,7 @@ async fn all_ended(voice: &Voice, layout: &Layout, spec: &Spec) -> anyhow::Resul
 
 /// The process that uses a node's data now.
 async fn user_of(layout: &Layout, name: &NodeName) -> Option<String> {
-    if let Err(Locked::By(pid)) = Lock::take(&layout.node_data(name).join(node::LOCK)) {
+    if let Err(Locked::By(pid)) = Lock::take(&layout.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
     }
     let serves = redis::listens(&layout.redis_socket(name)).await;

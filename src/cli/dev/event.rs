@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::cli::Output;
 use crate::cli::dev::files::NodeEntry;
-use crate::cli::program;
-use crate::types::NodeName;
+use crate::cli::{Output, program};
+use crate::model::types::NodeName;
 
 /// Something that people or programs want to know.
 #[derive(Debug, Serialize)]

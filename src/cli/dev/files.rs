@@ -1,38 +1,27 @@
 //! The files of a dev cluster: certificates, made once; configurations, written at each start; `cluster.json`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use toml::Table;
 
-use crate::admin;
-use crate::certs::Authority;
-use crate::certs::Subject;
-use crate::certs::authority;
-use crate::certs::store;
-use crate::cli::Context;
-use crate::cli::dev::Storage;
-use crate::cli::dev::folder;
 use crate::cli::dev::folder::Spec;
-use crate::cli::dev::layout::Layout;
-use crate::cli::dev::layout::node_name;
-use crate::cli::dev::ports::NodePorts;
-use crate::cli::dev::ports::Ports;
+use crate::cli::dev::layout::{Layout, node_name};
+use crate::cli::dev::ports::{NodePorts, Ports};
 use crate::cli::dev::process::Kind;
-use crate::cli::dev::settings;
-use crate::cli::program;
+use crate::cli::dev::{Storage, folder, settings};
+use crate::cli::{Context, program};
+use crate::common::limits;
 use crate::config;
 use crate::config::redis::RedisEndpoint;
 use crate::config::settings::NODE;
 use crate::config::value::Value;
-use crate::limits;
+use crate::model::types::{ClusterName, NodeName};
 use crate::net::TlsFiles;
-use crate::store::create_directory;
-use crate::types::ClusterName;
-use crate::types::NodeName;
+use crate::net::certs::{Authority, Subject, authority, store};
+use crate::node::admin;
+use crate::storage::create_directory;
 
 /// The name of every dev cluster: its authority, not its name, keeps it apart from others.
 const CLUSTER: &str = "dev";

@@ -2,21 +2,14 @@
 
 use std::fs;
 use std::fs::File;
-use std::io::ErrorKind;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use anyhow::bail;
-use serde::Deserialize;
-use serde::Serialize;
+use anyhow::{Context as _, anyhow, bail};
+use serde::{Deserialize, Serialize};
 
-use crate::cli::dev::Storage;
-use crate::cli::dev::Wanted;
-use crate::cli::lock::Lock;
-use crate::cli::lock::Locked;
+use crate::cli::dev::{Storage, Wanted};
+use crate::daemon::lock::{Lock, Locked};
 
 /// The file that makes a folder one of ours.
 const SPEC: &str = "dev.json";

@@ -7,16 +7,14 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::cli::Context;
-use crate::cli::dev::process;
-use crate::cli::dev::redis;
 use crate::cli::dev::signals::Signals;
-use crate::cli::parent::Parent;
+use crate::cli::dev::{process, redis};
+use crate::daemon::parent::Parent;
 
 /// How long the node, which is told to stop at the same time, may go on using the server.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(15);

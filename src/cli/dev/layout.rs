@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::cli::dev::folder;
-use crate::types::NodeName;
+use crate::model::types::NodeName;
 
 /// The paths of one cluster. All are absolute, so that they work from everywhere.
 #[derive(Debug, Clone)]

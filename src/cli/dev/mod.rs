@@ -35,11 +35,10 @@ mod cluster;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::cli::Context;
-use crate::limits;
+use crate::common::limits;
 
 /// Arguments of `dev`.
 #[derive(Debug, clap::Args)]

@@ -4,17 +4,13 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
-use std::net::TcpListener;
-use std::net::UdpSocket;
-use std::path::Path;
-use std::path::PathBuf;
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
 use crate::cli::Usage;
-use crate::cli::lock::Lock;
-use crate::cli::lock::Locked;
+use crate::daemon::lock::{Lock, Locked};
 
 /// Where the search for free ports begins.
 pub(super) const BASE: u16 = 7600;

@@ -3,37 +3,25 @@
 //! Each has a process group of its own, so that ^C at a terminal reaches `dev` alone, which then ends all in order; and
 //! each reads a pipe that `dev` holds, whose end tells it that `dev` is gone.
 
-use std::fs::File;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::io::Read;
-use std::io::Seek;
-use std::io::SeekFrom;
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::ExitStatus;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use anyhow::anyhow;
-use rustix::process::Pid;
-use rustix::process::Signal;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::BufReader;
-use tokio::io::Lines;
-use tokio::process::Child;
-use tokio::process::ChildStdin;
-use tokio::process::ChildStdout;
-use tokio::process::Command;
+use anyhow::{Context as _, anyhow};
+use rustix::process::{Pid, Signal};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::dev::layout::Layout;
 use crate::cli::dev::settings;
-use crate::limits;
-use crate::types::NodeName;
+use crate::common::limits;
+use crate::model::types::NodeName;
 
 /// Lines of a log that are shown.
 const TAIL_LINES: usize = 10;

@@ -6,10 +6,9 @@ use anyhow::Context as _;
 use tokio::time::sleep;
 
 use crate::client::Client;
-use crate::net::TlsFiles;
-use crate::net::TlsMaterial;
+use crate::model::types::NodeName;
 use crate::net::link::LinkSettings;
-use crate::types::NodeName;
+use crate::net::{TlsFiles, TlsMaterial};
 use crate::wire::status::NodeStatus;
 
 /// How long the nodes may take; a large storage that has to be walked after a crash takes its time.

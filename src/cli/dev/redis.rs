@@ -9,19 +9,16 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::anyhow;
-use anyhow::bail;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use anyhow::{anyhow, bail};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::Command;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::cli::dev::folder;
 use crate::cli::dev::layout::Layout;
-use crate::limits;
-use crate::types::NodeName;
+use crate::common::limits;
+use crate::model::types::NodeName;
 
 /// The programs that will do, best first.
 const PROGRAMS: [&str; 2] = ["redis-server", "valkey-server"];

@@ -2,20 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use clap::Args as _;
-use clap::Command;
-use clap::FromArgMatches;
+use clap::{Args as _, Command, FromArgMatches};
 
 use crate::cli::Usage;
-use crate::config::ConfigError;
-use crate::config::NodeFlags;
-use crate::config::Problem;
 use crate::config::problem::Source;
 use crate::config::settings::NODE;
-use crate::config::settle::ENV_MEMBERS;
-use crate::config::settle::Inputs;
-use crate::config::settle::Settled;
+use crate::config::settle::{ENV_MEMBERS, Inputs, Settled};
 use crate::config::value::Value;
+use crate::config::{ConfigError, NodeFlags, Problem};
 
 /// Beginnings of the keys that `dev` sets itself, differently for each node.
 const OWN: [&str; 7] =

@@ -1,10 +1,8 @@
 //! The signals that end `dev` and what it starts.
 
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::admin;
+use crate::node::admin;
 
 /// Ways to be told to end.
 pub(super) struct Signals {

@@ -3,16 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::env::millis;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
-use crate::types::NodeName;
-use crate::wire::tasks::Task;
-use crate::wire::tasks::TaskKind;
-use crate::wire::tasks::TaskState;
+use crate::common::env::millis;
+use crate::common::meter::quantity::{bytes, span};
+use crate::model::types::NodeName;
+use crate::wire::tasks::{Task, TaskKind, TaskState};
 
 /// A task as a whole.
 #[derive(Debug, Clone, PartialEq)]

@@ -5,35 +5,21 @@ mod merge;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use anyhow::anyhow;
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use clap::Subcommand;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-use tokio::time::sleep;
+pub(crate) use merge::{Whole, merge};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
-use crate::cli::Context;
-use crate::cli::Said;
-use crate::cli::confirm;
 use crate::cli::connect::Connect;
-use crate::cli::output;
-use crate::cli::table::row;
-use crate::cli::table::table;
-use crate::cli::waiting;
+use crate::cli::table::{row, table};
+use crate::cli::{Context, Said, confirm, output, waiting};
 use crate::client::Client;
-use crate::layout::Change;
-use crate::meter::quantity::bytes;
-use crate::meter::quantity::span;
-use crate::types::NodeName;
+use crate::common::meter::quantity::{bytes, span};
+use crate::model::types::NodeName;
+use crate::placement::layout::Change;
 use crate::wire::layout::Despite;
-use crate::wire::tasks::TaskKind;
-use crate::wire::tasks::TaskOrder;
-use crate::wire::tasks::TaskState;
-use crate::wire::tasks::TasksReport;
-
-pub(crate) use merge::Whole;
-pub(crate) use merge::merge;
+use crate::wire::tasks::{TaskKind, TaskOrder, TaskState, TasksReport};
 
 /// How often is looked how a task gets on.
 const PAUSE: Duration = Duration::from_millis(500);

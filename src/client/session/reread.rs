@@ -13,8 +13,8 @@ use crate::client::call::Call;
 use crate::client::choose::Pick;
 use crate::client::order::{Order, Targets};
 use crate::client::{Client, ClientError, Found, Sibling};
-use crate::types::{ConflictPolicy, Consistency, NodeName};
-use crate::version::Context;
+use crate::model::types::{ConflictPolicy, Consistency, NodeName};
+use crate::model::version::Context;
 use crate::wire::blob::Blob;
 
 /// The result of [`reread`].
@@ -145,10 +145,9 @@ fn join(one: Found, other: Found, last_wins: bool) -> Found {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::client::CausalContext;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::{Actor, Dot, RequestId, Stamp};
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::{Actor, Dot, RequestId, Stamp};
     use crate::wire::rpc::KeyContext;
 
     fn dot(node: u64, counter: u64) -> Dot {

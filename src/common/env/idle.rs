@@ -5,10 +5,11 @@
 //! therefore take turns, at times when the process is awake anyway. After a period without activity the process is
 //! *calm*, and polling becomes less frequent.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -60,7 +61,7 @@ impl Idle {
     }
 
     fn stirred_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.stirred_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stirred_at.lock()
     }
 
     fn slowed(&self) -> u32 {
@@ -114,7 +115,7 @@ mod tests {
     use futures_util::poll;
 
     use super::*;
-    use crate::env::Env;
+    use crate::common::env::Env;
 
     const PAUSE: Duration = Duration::from_secs(1);
 

@@ -1,6 +1,6 @@
 //! Background jobs, which run for the lifetime of a process independently of requests.
 //!
-//! A job repeatedly checks for work, does it, and sleeps. [`Env::job`](crate::env::Env::job) spawns the job, cancels it
+//! A job repeatedly checks for work, does it, and sleeps. [`Env::job`](crate::common::env::Env::job) spawns the job, cancels it
 //! as soon as its scope stops, and lets operators see whether it is busy and its total busy time. A job must therefore
 //! be safe to cancel at every await point. Use a plain task instead for work that must finish what it has accepted
 //! (such as the replica's loops), that serves a queue, or that is short-lived.
@@ -10,11 +10,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 tokio::task_local! {
@@ -50,7 +51,7 @@ struct State {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl State {
@@ -160,7 +161,7 @@ impl<F: Future, I: Iterator<Item = F>> Iterator for Begin<I> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::Env;
+    use crate::common::env::Env;
 
     const SECOND: Duration = Duration::from_secs(1);
 

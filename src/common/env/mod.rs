@@ -10,32 +10,27 @@
 mod backoff;
 mod idle;
 mod jobs;
-mod join;
 #[cfg(test)]
 pub(crate) mod still;
 
-pub(crate) use backoff::Backoff;
-pub use idle::Turns;
-pub use jobs::{JobStatus, at_once, pause, resting};
-pub(crate) use join::join_all;
-
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+pub(crate) use backoff::Backoff;
 use futures_util::FutureExt;
+pub use idle::Turns;
+pub use jobs::{JobStatus, at_once, pause, resting};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::env::idle::Idle;
-use crate::env::jobs::Jobs;
+use crate::common::env::idle::Idle;
+use crate::common::env::jobs::Jobs;
 
 /// Slot width of the tokio timer wheel level that holds timers due in between 64 ms and a few seconds.
 const TIMER_SLOT: Duration = Duration::from_millis(64);

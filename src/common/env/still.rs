@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::env::Env;
-use crate::env::World;
+use crate::common::env::{Env, World};
 
 /// A world whose wall clock is fixed at the given milliseconds since the Unix epoch.
 struct At(u64);

@@ -1,8 +1,6 @@
 //! Atomic counters and gauges.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]

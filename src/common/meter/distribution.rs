@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::meter::buckets::BOUNDED;
-use crate::meter::buckets::bound_us;
+use crate::common::meter::buckets::{BOUNDED, bound_us};
 
-/// A snapshot of the bucket counts of a [`crate::meter::Histogram`]. Trailing empty buckets are omitted.
+/// A snapshot of the bucket counts of a [`crate::common::meter::Histogram`]. Trailing empty buckets are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Distribution {
     buckets: Vec<u64>,
@@ -102,7 +100,7 @@ impl Distribution {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meter::Histogram;
+    use crate::common::meter::Histogram;
 
     fn of(micros: &[u64]) -> Distribution {
         let histogram = Histogram::default();

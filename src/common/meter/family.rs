@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::meter::Distribution;
+use crate::common::meter::Distribution;
 
 /// The value of a metric.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,12 +2,11 @@
 //!
 //! A histogram occupies 312 bytes, and recording a sample takes two atomic additions.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::meter::Distribution;
-use crate::meter::buckets::{BOUNDED, bucket};
+use crate::common::meter::Distribution;
+use crate::common::meter::buckets::{BOUNDED, bucket};
 
 /// Counts of durations by bucket, and their sum.
 #[derive(Debug)]

@@ -1,17 +1,10 @@
 //! Checks the exact message for each invalid configuration: location, problem and fix.
 
-use std::net::TcpListener;
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 
-use crate::config::HostChecks;
-use crate::config::judge_client;
-use crate::config::judge_node;
 use crate::config::settle::Inputs;
-use crate::config::tests::NODE;
-use crate::config::tests::NOW_MS;
-use crate::config::tests::file;
-use crate::config::tests::folder;
-use crate::config::tests::without_folder;
+use crate::config::tests::{NODE, NOW_MS, file, folder, without_folder};
+use crate::config::{HostChecks, judge_client, judge_node};
 
 fn problems(inputs: &Inputs, checks: HostChecks) -> Vec<String> {
     let judged = judge_node(inputs, checks, NOW_MS);

@@ -2,24 +2,11 @@
 
 use std::time::Duration;
 
-use crate::config::ClientConfig;
-use crate::config::HostChecks;
-use crate::config::judge_client;
-use crate::config::judge_node;
-use crate::config::node::Durability;
-use crate::config::node::EngineConfig;
-use crate::config::node::Preset;
-use crate::config::redis::RedisEndpoint;
-use crate::config::redis::Secret;
-use crate::config::show;
-use crate::config::tests::NODE;
-use crate::config::tests::NOW_MS;
-use crate::config::tests::file;
-use crate::config::tests::folder;
-use crate::config::tests::without_folder;
-use crate::types::ConflictPolicy;
-use crate::types::Consistency;
-use crate::types::Namespace;
+use crate::config::node::{Durability, EngineConfig, Preset};
+use crate::config::redis::{RedisEndpoint, Secret};
+use crate::config::tests::{NODE, NOW_MS, file, folder, without_folder};
+use crate::config::{ClientConfig, HostChecks, judge_client, judge_node, show};
+use crate::model::types::{ConflictPolicy, Consistency, Namespace};
 
 const RICH: &str = r#"
 [storage]

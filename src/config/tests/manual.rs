@@ -1,12 +1,9 @@
 //! Checks the manual's settings tables and example configurations against the code.
 
-use crate::config::HostChecks;
-use crate::config::judge_client;
-use crate::config::judge_node;
-use crate::config::settings::CLIENT;
-use crate::config::settings::NODE;
+use crate::config::settings::{CLIENT, NODE};
 use crate::config::settle::Inputs;
 use crate::config::show::keys_markdown;
+use crate::config::{HostChecks, judge_client, judge_node};
 
 const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
 const DEPLOYMENT: &str = include_str!("../../../docs/deployment.md");

@@ -9,14 +9,12 @@ mod manual;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use crate::certs::Authority;
-use crate::certs::Subject;
-use crate::certs::store;
-use crate::certs::subject::parse_grant;
+use crate::common::env::Env;
+use crate::common::env::still::at;
 use crate::config::settle::Inputs;
-use crate::env::Env;
-use crate::env::still::at;
-use crate::types::ClusterName;
+use crate::model::types::ClusterName;
+use crate::net::certs::subject::parse_grant;
+use crate::net::certs::{Authority, Subject, store};
 
 /// The fixed current time of these tests, in 2026.
 const NOW_MS: u64 = 1_790_000_000_000;

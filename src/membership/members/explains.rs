@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::types::{NodeId, TraceId};
+use crate::common::limits;
+use crate::model::types::{NodeId, TraceId};
 
 /// The peer calls of the requests being explained, by trace ID.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct Note {
 
 impl Explains {
     fn notes(&self) -> MutexGuard<'_, BTreeMap<TraceId, Vec<Note>>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock()
     }
 
     /// Starts recording the peer calls of a request. Does nothing if the request has no trace ID or the table is full.

@@ -1,13 +1,12 @@
 //! Persists the QUIC endpoint's stateless reset key and connection ID key. With the same keys after a quick restart,
 //! peers learn immediately that their connections are gone, instead of waiting for an idle timeout.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use crate::env::Env;
+use crate::common::env::Env;
 use crate::net::EndpointKeys;
-use crate::store;
+use crate::storage;
 
 const FILE: &str = "endpoint.keys";
 
@@ -51,7 +50,7 @@ fn decode(bytes: &[u8]) -> io::Result<EndpointKeys> {
 
 fn create(path: &Path, env: &Env) -> io::Result<EndpointKeys> {
     let keys = EndpointKeys::generate(env);
-    store::replace_file(path, &[keys.reset.as_slice(), &keys.connection_id].concat())?;
+    storage::replace_file(path, &[keys.reset.as_slice(), &keys.connection_id].concat())?;
     Ok(keys)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::millis;
+use crate::common::env::millis;
 
 /// A lock-free flag that one task sets for a limited time and other tasks read.
 #[derive(Debug)]

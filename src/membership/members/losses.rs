@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::model::types::NodeId;
 
 /// Window in which failures are counted.
 const LATE: Duration = Duration::from_secs(1_800);

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::members::lately::Lately;
+use crate::membership::members::lately::Lately;
+use crate::membership::swim::{Standing, StorageHealth};
 use crate::net::FIRST_PROTOCOL;
 use crate::net::link::{Link, LinkState};
-use crate::swim::{Standing, StorageHealth};
 use crate::wire::consensus;
 
 /// Time for which a peer is deprioritized after a request to it went unanswered.

@@ -2,25 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::env::Env;
-use crate::env::millis;
-use crate::limits;
-use crate::members::explains::Explains;
-use crate::members::losses::Losses;
-use crate::members::peer::{MemberHealth, Peer, PeerState};
+use crate::common::env::{Env, millis};
+use crate::common::limits;
+use crate::membership::members::explains::Explains;
+use crate::membership::members::losses::Losses;
+use crate::membership::members::peer::{MemberHealth, Peer, PeerState};
+use crate::model::types::{NodeId, NodeName, TraceId};
+use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
 use crate::net::{Endpoint, NetError};
-use crate::types::{NodeId, NodeName, TraceId};
-use crate::version::Ballot;
-use crate::view::ClusterView;
+use crate::placement::view::ClusterView;
 use crate::wire::blob;
 use crate::wire::consensus::Fenced;
 use crate::wire::examine::Unreached;
@@ -122,11 +122,11 @@ impl Peers {
     }
 
     fn known(&self) -> RwLockReadGuard<'_, Known> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner)
+        self.known.read()
     }
 
     fn known_mut(&self) -> RwLockWriteGuard<'_, Known> {
-        self.known.write().unwrap_or_else(PoisonError::into_inner)
+        self.known.write()
     }
 
     /// Reconciles the connections with the members in `view` and those known to gossip, excluding the local node.

@@ -1,14 +1,15 @@
 //! The local view of the cluster: an immutable value that is replaced atomically.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use crate::hash::ClusterHash;
-use crate::layout::Layout;
-use crate::members::peers::Peers;
-use crate::types::{Namespace, NamespacePolicy, NodeId, NodeName};
-use crate::view::{ClusterView, ViewError};
+use crate::membership::members::peers::Peers;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Namespace, NamespacePolicy, NodeId, NodeName};
+use crate::placement::layout::Layout;
+use crate::placement::view::{ClusterView, ViewError};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
 /// A callback that receives each new view before the view is published.
@@ -39,7 +40,7 @@ impl Views {
 
     /// Returns the current view.
     pub(crate) fn latest(&self) -> Arc<ClusterView> {
-        self.latest.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.latest.read().clone()
     }
 
     /// Returns a member's name from gossip or, failing that, from the view.
@@ -48,7 +49,7 @@ impl Views {
     }
 
     fn replace(&self, next: Arc<ClusterView>) {
-        *self.latest.write().unwrap_or_else(PoisonError::into_inner) = next;
+        *self.latest.write() = next;
         self.changed.notify_waiters();
     }
 
@@ -70,7 +71,7 @@ impl Views {
     /// Replaces the view with one built from the result of `change`, and connects to any new members. If `change`
     /// returns `None`, the view is kept. Returns whether the view was replaced.
     pub(crate) fn change(&self, change: impl FnOnce(&ClusterInfo) -> Option<ClusterInfo>) -> Result<bool, ViewError> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.changing.lock();
         let present = self.latest();
         let Some(info) = change(present.info()) else { return Ok(false) };
         let next = Arc::new(present.becoming(info)?);

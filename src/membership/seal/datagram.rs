@@ -11,10 +11,10 @@ use std::time::Duration;
 use ring::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hkdf};
 
-use crate::limits;
-use crate::seal::keyring::{Key, KeyId, Keyring};
-use crate::seal::window::Window;
-use crate::types::{ClusterName, NodeId};
+use crate::common::limits;
+use crate::membership::seal::keyring::{Key, KeyId, Keyring};
+use crate::membership::seal::window::Window;
+use crate::model::types::{ClusterName, NodeId};
 
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 2 + 4 + 8 + 8 + 6;

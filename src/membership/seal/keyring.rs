@@ -11,8 +11,8 @@ use std::str::FromStr;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::Invalid;
+use crate::common::limits;
+use crate::model::types::Invalid;
 
 /// Domain separation label, so that a key ID differs from any other hash of the key.
 const ID_LABEL: &[u8] = b"dynamomini gossip key id 1";

@@ -14,17 +14,8 @@ mod window;
 #[cfg(test)]
 mod tests;
 
-pub use datagram::OVERHEAD;
-pub use datagram::Opened;
-pub use datagram::Opener;
-pub use datagram::ProcessId;
-pub use datagram::Refused;
-pub use datagram::Sealer;
-pub use keyring::Key;
-pub use keyring::KeyEntry;
-pub use keyring::KeyId;
-pub use keyring::Keyring;
-pub use keyring::KeyringError;
+pub use datagram::{OVERHEAD, Opened, Opener, ProcessId, Refused, Sealer};
+pub use keyring::{Key, KeyEntry, KeyId, Keyring, KeyringError};
 
 /// Deprecated alias for [`ProcessId`].
 #[deprecated(note = "use `ProcessId`")]

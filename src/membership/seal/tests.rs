@@ -5,8 +5,8 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::limits;
-use crate::types::{ClusterName, NodeId};
+use crate::common::limits;
+use crate::model::types::{ClusterName, NodeId};
 
 const NOW: Duration = Duration::from_secs(100);
 

@@ -5,23 +5,15 @@
 
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::event::Event;
-use crate::swim::event::Standing;
-use crate::swim::member::Death;
-use crate::swim::member::Member;
-use crate::swim::member::State;
-use crate::swim::member::Suspicion;
-use crate::swim::message::Accusation;
-use crate::swim::message::Accuser;
-use crate::swim::message::Part;
-use crate::swim::probe::REFUSAL_COUNTS;
-use crate::swim::record::Envelope;
-use crate::swim::record::RecordError;
-use crate::swim::record::Signed;
-use crate::swim::timers::Timer;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::event::{Event, Standing};
+use crate::membership::swim::member::{Death, Member, State, Suspicion};
+use crate::membership::swim::message::{Accusation, Accuser, Part};
+use crate::membership::swim::probe::REFUSAL_COUNTS;
+use crate::membership::swim::record::{Envelope, RecordError, Signed};
+use crate::membership::swim::timers::Timer;
+use crate::model::types::NodeId;
 
 /// Maximum age, in tenths of a second, of a death claim that can apply to a reachable member. An older claim may come
 /// from the side of a network partition that was itself cut off.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::limits;
+use crate::common::limits;
 
 /// Timing parameters for probing, suspicion and dissemination.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use core::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::swim::record::Record;
-use crate::types::NodeId;
+use crate::membership::swim::record::Record;
+use crate::model::types::NodeId;
 
 /// An input from the driver.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +56,7 @@ pub enum Effect {
         /// The member to check.
         peer: NodeId,
     },
-    /// Send `bytes` over QUIC to the member's [`crate::swim::Swim::answer_ping`], and pass the response as
+    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::answer_ping`], and pass the response as
     /// [`Input::StreamPong`]. The timeout should be about two seconds, and at most five.
     StreamPing {
         /// The member to ping.
@@ -66,7 +66,7 @@ pub enum Effect {
         /// The request payload.
         bytes: Vec<u8>,
     },
-    /// Send `bytes` over QUIC to the member's [`crate::swim::Swim::answer_sync`], and pass the response as
+    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::answer_sync`], and pass the response as
     /// [`Input::SyncReply`]. The timeout should be about five seconds.
     Sync {
         /// The member to sync with.

@@ -3,14 +3,12 @@
 use core::net::SocketAddr;
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::member::State;
-use crate::swim::message::Belief;
-use crate::swim::message::Part;
-use crate::swim::message::Writer;
-use crate::swim::timers::Timer;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::member::State;
+use crate::membership::swim::message::{Belief, Part, Writer};
+use crate::membership::swim::timers::Timer;
+use crate::model::types::NodeId;
 
 /// Minimum time between rounds of retrying dead members.
 const ROUND: Duration = Duration::from_millis(200);

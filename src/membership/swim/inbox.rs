@@ -6,19 +6,14 @@
 use core::net::SocketAddr;
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::event::Effect;
-use crate::swim::member::State;
-use crate::swim::message::Belief;
-use crate::swim::message::Datagram;
-use crate::swim::message::Header;
-use crate::swim::message::Part;
-use crate::swim::message::Writer;
-use crate::swim::message::decode;
-use crate::swim::record::Edition;
-use crate::swim::timers::Timer;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::event::Effect;
+use crate::membership::swim::member::State;
+use crate::membership::swim::message::{Belief, Datagram, Header, Part, Writer, decode};
+use crate::membership::swim::record::Edition;
+use crate::membership::swim::timers::Timer;
+use crate::model::types::NodeId;
 
 /// Minimum time between unsolicited corrections sent to one member.
 const TELL_EVERY: Duration = Duration::from_millis(100);

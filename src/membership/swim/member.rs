@@ -4,16 +4,15 @@
 //! the digest that lets two members detect that their views differ.
 
 use core::net::SocketAddr;
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::swim::chance::mix;
-use crate::swim::event::Standing;
-use crate::swim::message::Accuser;
-use crate::swim::record::{Edition, Signed};
-use crate::types::NodeId;
+use crate::membership::swim::chance::mix;
+use crate::membership::swim::event::Standing;
+use crate::membership::swim::message::Accuser;
+use crate::membership::swim::record::{Edition, Signed};
+use crate::model::types::NodeId;
 
 /// Window in which deaths are counted to detect flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(120);

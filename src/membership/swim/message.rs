@@ -4,9 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::swim::record::{Edition, Envelope};
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::record::{Edition, Envelope};
+use crate::model::types::NodeId;
 
 /// The wire format version.
 pub(super) const VERSION: u8 = 1;
@@ -15,7 +15,7 @@ pub(super) const VERSION: u8 = 1;
 mod id {
     use serde::{Deserializer, Serializer};
 
-    use crate::types::NodeId;
+    use crate::model::types::NodeId;
 
     pub(super) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
         postcard::fixint::le::serialize(&id.0, to)

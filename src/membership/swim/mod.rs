@@ -127,36 +127,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::chance::Chance;
 pub use self::config::Config;
 pub use self::counters::Counters;
-pub use self::event::Effect;
-pub use self::event::Event;
-pub use self::event::Input;
-pub use self::event::Seen;
-pub use self::event::Standing;
-pub use self::record::Certificate;
-pub use self::record::ClusterState;
-pub use self::record::Edition;
-pub use self::record::Notary;
-pub use self::record::Record;
-pub use self::record::RecordError;
-pub use self::record::Signed;
-pub use self::record::StorageHealth;
-
-use self::chance::Chance;
+pub use self::event::{Effect, Event, Input, Seen, Standing};
 use self::heal::Seeds;
 use self::health::LocalHealth;
-use self::member::Member;
-use self::member::State;
-use self::member::Table;
-use self::probe::Probe;
-use self::probe::Relayed;
+use self::member::{Member, State, Table};
+use self::probe::{Probe, Relayed};
+pub use self::record::{Certificate, ClusterState, Edition, Notary, Record, RecordError, Signed, StorageHealth};
 use self::spread::News;
 use self::sync::SyncState;
-use self::timers::Timer;
-use self::timers::Timers;
-use crate::limits;
-use crate::types::NodeId;
+use self::timers::{Timer, Timers};
+use crate::common::limits;
+use crate::model::types::NodeId;
 
 /// Maximum number of timers fired in one call. Any others remain due, so the driver calls again immediately.
 const TIMERS_AT_ONCE: usize = 4 * limits::MEMBERS_REMEMBERED_MAX;

@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::event::Event;
-use crate::swim::member::digest;
-use crate::swim::message::Belief;
-use crate::swim::record::Envelope;
-use crate::swim::record::Record;
-use crate::swim::record::RecordError;
-use crate::swim::record::Signed;
-use crate::swim::record::StorageHealth;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::event::Event;
+use crate::membership::swim::member::digest;
+use crate::membership::swim::message::Belief;
+use crate::membership::swim::record::{Envelope, Record, RecordError, Signed, StorageHealth};
 
 /// Time for which a leaving member keeps gossiping, so that peers learn of its departure.
 const FAREWELL: Duration = Duration::from_millis(1_500);
@@ -156,7 +152,8 @@ mod tests {
 
     #[test]
     fn of_two_processes_the_one_that_lacks_what_the_member_held_ends_whatever_its_clock_said() {
-        let record = |process_id, storage| Record { process_id, storage, ..crate::swim::tests::record("a") };
+        let record =
+            |process_id, storage| Record { process_id, storage, ..crate::membership::swim::tests::record("a") };
         let both = |one: (u64, StorageHealth), other: (u64, StorageHealth)| {
             let (one, other) = (record(one.0, one.1), record(other.0, other.1));
             (yields(&one, &other), yields(&other, &one))

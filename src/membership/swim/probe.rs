@@ -13,18 +13,13 @@
 
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::event::Effect;
-use crate::swim::event::Event;
-use crate::swim::member::Member;
-use crate::swim::member::State;
-use crate::swim::message::Accusation;
-use crate::swim::message::Part;
-use crate::swim::message::Writer;
-use crate::swim::message::decode;
-use crate::swim::timers::Timer;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::event::{Effect, Event};
+use crate::membership::swim::member::{Member, State};
+use crate::membership::swim::message::{Accusation, Part, Writer, decode};
+use crate::membership::swim::timers::Timer;
+use crate::model::types::NodeId;
 
 /// Minimum time between probes of one member that are triggered by port-unreachable errors.
 const REFUSAL_EVERY: Duration = Duration::from_millis(200);

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::types::{NodeId, NodeName, Zone};
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{NodeId, NodeName, Zone};
 
 /// A member's data ownership phase, which is independent of whether the member is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

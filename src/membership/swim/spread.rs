@@ -4,17 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::swim::Swim;
-use crate::swim::member::State;
-use crate::swim::message::Accusation;
-use crate::swim::message::Accuser;
-use crate::swim::message::Belief;
-use crate::swim::message::Header;
-use crate::swim::message::Part;
-use crate::swim::message::VERSION;
-use crate::swim::message::Writer;
-use crate::swim::timers::Timer;
-use crate::types::NodeId;
+use crate::membership::swim::Swim;
+use crate::membership::swim::member::State;
+use crate::membership::swim::message::{Accusation, Accuser, Belief, Header, Part, VERSION, Writer};
+use crate::membership::swim::timers::Timer;
+use crate::model::types::NodeId;
 
 /// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
 const AT_ONCE: Duration = Duration::from_millis(5);

@@ -9,19 +9,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::limits;
-use crate::swim::Swim;
-use crate::swim::event::Effect;
-use crate::swim::member::State;
-use crate::swim::message::Accusation;
-use crate::swim::message::Belief;
-use crate::swim::message::Holding;
-use crate::swim::message::SyncReply;
-use crate::swim::message::SyncRequest;
-use crate::swim::message::VERSION;
-use crate::swim::record::Edition;
-use crate::swim::record::Signed;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::swim::Swim;
+use crate::membership::swim::event::Effect;
+use crate::membership::swim::member::State;
+use crate::membership::swim::message::{Accusation, Belief, Holding, SyncReply, SyncRequest, VERSION};
+use crate::membership::swim::record::{Edition, Signed};
+use crate::model::types::NodeId;
 
 /// Time for which views may differ before a sync starts. Updates that are being gossiped arrive sooner than this.
 const TOLERATED: Duration = Duration::from_millis(700);

@@ -3,17 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::message::Accusation;
-use super::message::Accuser;
-use super::message::Belief;
-use super::message::Header;
-use super::message::Part;
-use super::message::VERSION;
-use super::message::Writer;
-use super::message::decode;
+use super::message::{Accusation, Accuser, Belief, Header, Part, VERSION, Writer, decode};
 use super::*;
-use crate::types::NodeName;
-use crate::types::Zone;
+use crate::model::types::{NodeName, Zone};
 
 struct Plain;
 

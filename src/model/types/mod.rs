@@ -4,18 +4,15 @@
 
 mod partition;
 
-pub use partition::Bucket;
-pub use partition::PartitionId;
-pub use partition::Partitions;
-
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use partition::{Bucket, PartitionId, Partitions};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::limits;
+use crate::common::limits;
 
 /// The error for an invalid name or number. Its message states which values are allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -170,7 +167,7 @@ impl Default for Namespace {
     }
 }
 
-/// The internal ID of a node: the hash of its name (see [`crate::hash::ClusterHash::node_id`]).
+/// The internal ID of a node: the hash of its name (see [`crate::model::hash::ClusterHash::node_id`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);

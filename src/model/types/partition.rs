@@ -3,12 +3,10 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::limits;
-use crate::types::Invalid;
+use crate::common::limits;
+use crate::model::types::Invalid;
 
 /// One of the equal ranges of the hash space: the unit of ownership, anti-entropy and transfers.
 ///
@@ -102,7 +100,7 @@ impl Partitions {
     }
 
     /// Returns the largest recommended number of equally weighted nodes for this count. Up to that size, load stays
-    /// balanced and a join or leave moves little more data than necessary (see [`crate::ring`] for measurements).
+    /// balanced and a join or leave moves little more data than necessary (see [`crate::placement::ring`] for measurements).
     /// Larger clusters work, but move more data.
     pub fn suits_nodes(self) -> usize {
         // Q >= 4 n^1.5, squared to stay in integer arithmetic.

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::version::dot::{Actor, Dot};
+use crate::common::limits;
+use crate::model::version::dot::{Actor, Dot};
 
 /// How two contexts (or the states under them) relate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Epoch, NodeId};
+use crate::model::types::{Epoch, NodeId};
 
 /// Who issues dots: a node in one life of its storage. The epoch changes whenever the storage may have forgotten
 /// writes, so a counter that starts again can never name an old write anew.
@@ -56,7 +56,7 @@ impl RequestId {
     /// Set in the sequence where the request was sent more than once. Clients count from 0 and never come this far.
     const TWICE: u64 = 1 << 63;
 
-    /// The name, with the note that the request was sent more than once: see [`crate::version::names`].
+    /// The name, with the note that the request was sent more than once: see [`crate::model::version::names`].
     #[must_use]
     pub fn sent_twice(self) -> Self {
         Self { sequence: self.sequence | Self::TWICE, ..self }

@@ -16,8 +16,8 @@
 //! which it goes on. That lets a reader leave a twin out at once. Where no record has the name, the replicas do: see
 //! `replica::replaced`.
 
-use crate::limits;
-use crate::version::dot::RequestId;
+use crate::common::limits;
+use crate::model::version::dot::RequestId;
 
 /// Adds a name as the latest. Beyond [`limits::SUPERSEDED_MAX`] the earliest goes that was sent once; if there is none
 /// but the latest, the earliest.

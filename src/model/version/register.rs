@@ -15,12 +15,12 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::{Epoch, NodeId};
-use crate::version::context::Context;
-use crate::version::dot::{Actor, Dot, RequestId};
-use crate::version::hlc::Stamp;
-use crate::version::siblings::{Siblings, Version};
+use crate::common::limits;
+use crate::model::types::{Epoch, NodeId};
+use crate::model::version::context::Context;
+use crate::model::version::dot::{Actor, Dot, RequestId};
+use crate::model::version::hlc::Stamp;
+use crate::model::version::siblings::{Siblings, Version};
 
 /// A Paxos ballot. Zero stands for "no proposal".
 ///
@@ -169,7 +169,7 @@ impl Siblings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::NewVersion;
+    use crate::model::version::NewVersion;
 
     const WRITER: Actor = Actor { node: NodeId(7), epoch: Epoch(1) };
 

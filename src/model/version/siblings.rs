@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::limits;
-use crate::version::context::{Causality, Context};
-use crate::version::dot::{Actor, Dot, RequestId};
-use crate::version::hlc::Stamp;
-use crate::version::names;
+use crate::common::limits;
+use crate::model::version::context::{Causality, Context};
+use crate::model::version::dot::{Actor, Dot, RequestId};
+use crate::model::version::hlc::Stamp;
+use crate::model::version::names;
 
 /// One write that has not been superseded.
 #[derive(Debug, Clone, PartialEq, Eq)]

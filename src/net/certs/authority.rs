@@ -5,38 +5,23 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rand::Rng;
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::CertificateSigningRequestParams;
-use rcgen::DistinguishedName;
-use rcgen::DnType;
-use rcgen::IsCa;
-use rcgen::Issuer;
-use rcgen::KeyPair;
-use rcgen::KeyUsagePurpose;
-use rcgen::PKCS_ECDSA_P256_SHA256;
-use rcgen::PKCS_ED25519;
-use rcgen::PublicKeyData;
-use rcgen::SanType;
-use rcgen::SerialNumber;
-use rcgen::SubjectPublicKeyInfo;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SerialNumber,
+    SubjectPublicKeyInfo,
+};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use time::Duration;
-use time::OffsetDateTime;
+use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::FromDer;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::certs::CertsError;
-use crate::certs::store;
-use crate::certs::subject::Subject;
-use crate::certs::verify;
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::types::{ClusterName, Invalid};
+use crate::net::certs::subject::Subject;
+use crate::net::certs::{CertsError, store, verify};
 use crate::net::identity::Identity;
-use crate::types::ClusterName;
-use crate::types::Invalid;
 
 /// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";

@@ -1,17 +1,14 @@
 //! Describes the certificates, requests and keys in a PEM file, without revealing private key material.
 
-use rcgen::KeyPair;
-use rcgen::PublicKeyData;
+use rcgen::{KeyPair, PublicKeyData};
 use ring::digest;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::macros::format_description;
 use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::extensions::GeneralName;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::pem::Pem;
-use x509_parser::prelude::FromDer;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::net::identity::Identity;

@@ -22,11 +22,10 @@ mod tests;
 
 use std::path::PathBuf;
 
-pub use authority::Authority;
-pub use authority::Issued;
+pub use authority::{Authority, Issued};
 pub use subject::Subject;
 
-use crate::types::Invalid;
+use crate::model::types::Invalid;
 
 /// An error from creating or reading a certificate.
 #[derive(Debug, thiserror::Error)]

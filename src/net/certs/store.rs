@@ -1,16 +1,12 @@
 //! Stores keys and certificates on disk. Each file is written atomically, and keys are created with mode 0600.
 
-use std::fs;
 use std::fs::OpenOptions;
-use std::io;
-use std::io::ErrorKind;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use crate::certs::CertsError;
-use crate::certs::files;
+use crate::net::certs::{CertsError, files};
 
 const PRIVATE: u32 = 0o600;
 const PUBLIC: u32 = 0o644;

@@ -2,23 +2,14 @@
 
 use std::net::IpAddr;
 
-use rcgen::CertificateParams;
-use rcgen::DistinguishedName;
-use rcgen::DnType;
-use rcgen::ExtendedKeyUsagePurpose;
-use rcgen::IsCa;
-use rcgen::KeyUsagePurpose;
-use rcgen::SanType;
+use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 use rustls::pki_types::DnsName;
 
-use crate::certs::CertsError;
-use crate::limits;
-use crate::net::grants::Grant;
-use crate::net::grants::Grants;
+use crate::common::limits;
+use crate::model::types::{Invalid, Namespace, NodeName};
+use crate::net::certs::CertsError;
+use crate::net::grants::{Grant, Grants};
 use crate::net::identity::Identity;
-use crate::types::Invalid;
-use crate::types::Namespace;
-use crate::types::NodeName;
 
 /// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]

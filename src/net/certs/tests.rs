@@ -5,23 +5,16 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use crate::certs::Authority;
-use crate::certs::CertsError;
-use crate::certs::Subject;
-use crate::certs::authority;
-use crate::certs::authority::Algorithm;
-use crate::certs::describe::Described;
-use crate::certs::describe::describe;
-use crate::certs::store;
-use crate::certs::subject::parse_grant;
-use crate::certs::verify;
-use crate::certs::verify::Expected;
-use crate::env::Env;
-use crate::env::still::at;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::env::still::at;
+use crate::common::limits;
+use crate::model::types::{ClusterName, NodeName};
 use crate::net::TlsFiles;
-use crate::types::ClusterName;
-use crate::types::NodeName;
+use crate::net::certs::authority::Algorithm;
+use crate::net::certs::describe::{Described, describe};
+use crate::net::certs::subject::parse_grant;
+use crate::net::certs::verify::Expected;
+use crate::net::certs::{Authority, CertsError, Subject, authority, store, verify};
 
 /// Returns an environment whose clock is fixed at the time of the first call, shared by all tests.
 fn now() -> Env {

@@ -6,28 +6,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::CertificateError;
-use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::UnixTime;
 use rustls::pki_types::pem::PemObject;
-use rustls::server::ParsedCertificate;
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, RootCertStore};
 
-use crate::certs::describe;
-use crate::certs::files;
-use crate::certs::files::Unusable;
+use crate::model::types::NodeName;
 use crate::net::TlsFiles;
-use crate::net::identity::Certificate;
-use crate::net::identity::Identity;
+use crate::net::certs::files::Unusable;
+use crate::net::certs::{describe, files};
+use crate::net::identity::{Certificate, Identity};
 use crate::net::pem::separated;
-use crate::net::tls::PemFile;
-use crate::net::tls::TlsMaterial;
-use crate::net::tls::ring_provider;
-use crate::types::NodeName;
+use crate::net::tls::{PemFile, TlsMaterial, ring_provider};
 
 /// The identity that a certificate is expected to have.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,18 +2,11 @@
 
 use std::process::Command;
 
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::IsCa;
-use rcgen::Issuer;
-use rcgen::KeyPair;
-use rcgen::SanType;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 
 use super::*;
-use crate::net::Credential;
-use crate::net::CredentialError;
-use crate::net::RecordSigner;
-use crate::types::ClusterName;
+use crate::model::types::ClusterName;
+use crate::net::{Credential, CredentialError, RecordSigner};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 

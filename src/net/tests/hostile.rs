@@ -3,8 +3,7 @@
 use quinn::crypto::rustls::QuicClientConfig;
 use rcgen::ExtendedKeyUsagePurpose;
 
-use super::raw::bind;
-use super::raw::config;
+use super::raw::{bind, config};
 use super::*;
 use crate::net::counters::HandshakeFailure;
 use crate::net::tls::ALPN;

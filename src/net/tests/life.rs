@@ -1,19 +1,13 @@
 //! Tests of the connection lifecycle: restarts, address changes and shutdown.
 
-use std::sync::Mutex;
-
-use tokio::task::AbortHandle;
-use tokio::task::JoinSet;
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::*;
-use crate::env::BoxTask;
-use crate::env::World;
-use crate::limits;
-use crate::net::Link;
-use crate::net::LinkSettings;
-use crate::net::LinkState;
-use crate::net::Pool;
+use crate::common::env::{BoxTask, World};
+use crate::common::limits;
+use crate::net::{Link, LinkSettings, LinkState, Pool};
 
 fn link(client: &Endpoint, addresses: Vec<String>) -> Link {
     let settings = LinkSettings { connect_timeout: Duration::from_secs(1), ..LinkSettings::default() };
@@ -122,14 +116,14 @@ struct MortalWorld(Mutex<Vec<AbortHandle>>);
 
 impl MortalWorld {
     fn kill(&self) {
-        self.0.lock().unwrap().drain(..).for_each(|task| task.abort());
+        self.0.lock().drain(..).for_each(|task| task.abort());
     }
 }
 
 impl World for MortalWorld {
     #[expect(clippy::disallowed_methods, reason = "a world is what starts tasks")]
     fn spawn(&self, task: BoxTask) {
-        self.0.lock().unwrap().push(tokio::spawn(task).abort_handle());
+        self.0.lock().push(tokio::spawn(task).abort_handle());
     }
 }
 

@@ -11,31 +11,18 @@ mod traffic;
 pub(crate) mod certs;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
+use certs::{Authority, Issued};
 
-use crate::env::Env;
-use crate::net::BindConfig;
-use crate::net::Connection;
-use crate::net::Endpoint;
-use crate::net::EndpointKeys;
-use crate::net::Expect;
-use crate::net::Handler;
-use crate::net::Incoming;
-use crate::net::NetError;
-use crate::net::PemFile;
-use crate::net::Socket;
-use crate::net::TlsMaterial;
-use crate::net::TransportSettings;
-use crate::net::tls::TlsError;
-use crate::net::tls::ring_provider;
-
-use certs::Authority;
-use certs::Issued;
+use crate::common::env::Env;
+use crate::net::tls::{TlsError, ring_provider};
+use crate::net::{
+    BindConfig, Connection, Endpoint, EndpointKeys, Expect, Handler, Incoming, NetError, PemFile, Socket, TlsMaterial,
+    TransportSettings,
+};
 
 /// A timeout that no passing test reaches.
 const PATIENCE: Duration = Duration::from_secs(20);

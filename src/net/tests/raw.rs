@@ -1,13 +1,10 @@
 //! Tests with a raw QUIC peer that can write arbitrary bytes to its streams.
 
-use quinn::ConnectionError;
-use quinn::RecvStream;
-use quinn::SendStream;
+use quinn::{ConnectionError, RecvStream, SendStream};
 
 use super::*;
-use crate::limits;
-use crate::net::settings::QuicConfig;
-use crate::net::settings::QuicSource;
+use crate::common::limits;
+use crate::net::settings::{QuicConfig, QuicSource};
 
 pub(super) struct RawPeer {
     _endpoint: quinn::Endpoint,

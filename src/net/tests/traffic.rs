@@ -1,13 +1,12 @@
 //! Tests of requests and replies between well-behaved peers.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::limits;
+use crate::common::limits;
 
 #[tokio::test]
 async fn small_and_large_bodies_come_back_as_they_went() {

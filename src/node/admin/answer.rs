@@ -1,20 +1,13 @@
 //! Routes admin HTTP requests and builds the responses.
 
-use hyper::HeaderMap;
-use hyper::Method;
-use hyper::Response;
-use hyper::StatusCode;
-use hyper::header;
 use hyper::header::HeaderValue;
-use serde_json::Value;
-use serde_json::json;
+use hyper::{HeaderMap, Method, Response, StatusCode, header};
+use serde_json::{Value, json};
 
-use crate::admin::desk::Desk;
-use crate::admin::overview;
-use crate::admin::render;
-use crate::admin::report::findings;
-use crate::admin::report::report;
 use crate::node::Observer;
+use crate::node::admin::desk::Desk;
+use crate::node::admin::report::{findings, report};
+use crate::node::admin::{overview, render};
 
 const INDEX: &str = "\
 /              with a browser: a page about the cluster

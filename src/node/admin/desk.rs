@@ -1,9 +1,8 @@
 //! The state shared by the admin handlers: startup progress at first, then the running node.
 
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::OnceLock;
-use std::sync::PoisonError;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::node::Observer;
 
@@ -26,7 +25,7 @@ impl Desk {
 
     /// Sets or clears the condition that startup is waiting for.
     pub fn waits_for(&self, what: Option<String>) {
-        *self.0.waits_for.lock().unwrap_or_else(PoisonError::into_inner) = what;
+        *self.0.waits_for.lock() = what;
     }
 
     pub(crate) fn node(&self) -> Option<&Observer> {
@@ -35,7 +34,7 @@ impl Desk {
 
     /// Returns the reasons why the node is not available yet.
     pub(crate) fn start(&self) -> Vec<String> {
-        let waits_for = self.0.waits_for.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let waits_for = self.0.waits_for.lock().clone();
         std::iter::once("the node is starting".to_owned()).chain(waits_for).collect()
     }
 }

@@ -8,22 +8,18 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::Request;
-use hyper::body::Bytes;
-use hyper::body::Incoming;
+use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use hyper_util::rt::TokioTimer;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::admin::answer;
-use crate::admin::desk::Desk;
-use crate::env::Env;
-use crate::limits;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::node::admin::answer;
+use crate::node::admin::desk::Desk;
 
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);

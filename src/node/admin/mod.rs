@@ -12,13 +12,7 @@ mod render;
 mod report;
 
 pub use desk::Desk;
-pub use listener::Admin;
-pub use listener::AdminError;
-pub use process::disk;
-pub use process::said;
-pub use process::usage;
+pub use listener::{Admin, AdminError};
+pub use process::{disk, said, usage};
 pub use render::text;
-pub use report::findings;
-pub use report::hints_for;
-pub use report::report;
-pub use report::sync;
+pub use report::{findings, hints_for, report, sync};

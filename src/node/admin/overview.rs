@@ -2,18 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::admin::report;
 use crate::doctor::Answer;
-use crate::node::Overview;
-use crate::node::Share;
-use crate::wire::examine::Checkup;
-use crate::wire::examine::Spell;
+use crate::node::admin::report;
+use crate::node::{Overview, Share};
+use crate::wire::examine::{Checkup, Spell};
 use crate::wire::gossip::MemberStatus;
-use crate::wire::tasks::Task;
-use crate::wire::tasks::TaskKind;
+use crate::wire::tasks::{Task, TaskKind};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::process::Resource;
-use rustix::process::getrlimit;
+use rustix::process::{Resource, getrlimit};
 
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
@@ -86,7 +85,7 @@ mod tests {
         assert_eq!(usage.pid, std::process::id());
         assert!(usage.resident > 100_000 && usage.virtual_bytes >= usage.resident, "{usage:?}");
         assert!(usage.open_files >= 3 && usage.open_files_max >= usage.open_files, "{usage:?}");
-        let now = crate::env::Env::real().wall_ms() / 1_000;
+        let now = crate::common::env::Env::real().wall_ms() / 1_000;
         assert!(usage.threads > 0 && usage.started_s <= now + 1 && usage.started_s + 3_600 > now, "{usage:?}");
     }
 }

@@ -2,9 +2,7 @@
 
 use std::fmt::Display;
 
-use crate::meter::Family;
-use crate::meter::Sample;
-use crate::meter::Value;
+use crate::common::meter::{Family, Sample, Value};
 
 /// Renders the metric families in the given order.
 pub fn text(families: &[Family]) -> String {
@@ -55,7 +53,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::meter::Histogram;
+    use crate::common::meter::Histogram;
 
     #[test]
     fn each_kind_is_written_as_prometheus_reads_it() {

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
+use crate::common::meter::Distribution;
 use crate::doctor::Finding;
-use crate::meter::Distribution;
 use crate::wire::hints::HintsFor;
-use crate::wire::status::LayoutStatus;
-use crate::wire::status::NodeStatus;
+use crate::wire::status::{LayoutStatus, NodeStatus};
 use crate::wire::sync::SyncStatus;
 
 /// Converts a node's status to a JSON object.

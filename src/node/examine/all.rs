@@ -5,17 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::common::env::millis;
 use crate::doctor::{self, Answer};
-use crate::env::join_all;
-use crate::env::millis;
-use crate::members::peers::Peers;
-use crate::members::peers::unexpected;
+use crate::membership::members::peers::{Peers, unexpected};
+use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::own;
 use crate::node::examine::rounds::{Activity, Examination};
-use crate::types::{NodeId, NodeName};
 use crate::wire::examine::{Checkup, ExamineRequest, Examined, Spell};
 use crate::wire::rpc::{Reply, Request};
 

@@ -3,12 +3,12 @@
 
 use tokio::time::Instant;
 
-use crate::coordinate::scope::Stages;
-use crate::members::Note;
-use crate::meter::micros;
+use crate::common::meter::micros;
+use crate::membership::members::Note;
+use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
-use crate::types::TraceId;
+use crate::replication::coordinate::scope::Stages;
 use crate::wire::examine::{AskedPeer, ExamineRequest, Examined, Explained};
 use crate::wire::rpc::{Reply, Request, Traced};
 
@@ -72,7 +72,7 @@ impl Drop for Explaining<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Namespace;
+    use crate::model::types::Namespace;
     use crate::wire::examine::Work;
     use crate::wire::rpc::GetRequest;
 

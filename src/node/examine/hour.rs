@@ -1,14 +1,14 @@
 //! What clients had this node do in the last hour, in spells of half a minute.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::env::millis;
-use crate::meter::Distribution;
-use crate::stats::Meters;
+use crate::common::env::millis;
+use crate::common::meter::Distribution;
+use crate::replication::stats::Meters;
 use crate::wire::about::Kind;
 use crate::wire::examine::Spell;
 
@@ -63,7 +63,7 @@ impl Hour {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn end_spell(&self, meters: &Meters) {
@@ -107,7 +107,7 @@ impl Hour {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stats::Outcome;
+    use crate::replication::stats::Outcome;
 
     #[tokio::test(start_paused = true)]
     async fn an_hour_of_spells_is_kept_and_damage_is_forgotten_with_it() {

@@ -1,13 +1,12 @@
 //! What this node holds of one key.
 
-use crate::base::Base;
-use crate::record;
-use crate::replica::hint_record;
-use crate::replica::places::Owners;
-use crate::replica::places::Places;
-use crate::store::StorageKey;
-use crate::types::Namespace;
-use crate::version::Version;
+use crate::model::record;
+use crate::model::types::Namespace;
+use crate::model::version::Version;
+use crate::replication::base::Base;
+use crate::replication::replica::hint_record;
+use crate::replication::replica::places::{Owners, Places};
+use crate::storage::StorageKey;
 use crate::wire::examine::{HeldVersion, KeyContent, KeyState};
 use crate::wire::rpc::{self, ServeError};
 use crate::wire::sync::TreeId;

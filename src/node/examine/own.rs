@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::Base;
+use crate::common::limits;
+use crate::common::meter::quantity;
 use crate::doctor::renewed_by;
-use crate::limits;
-use crate::members::gossip::{Sight, Sights};
-use crate::members::views;
-use crate::meter::quantity;
+use crate::membership::members::gossip::{Sight, Sights};
+use crate::membership::members::views;
+use crate::model::types::NodeId;
 use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::node::status;
-use crate::repair::sync;
-use crate::transfer::tasks;
-use crate::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::sync;
+use crate::replication::transfer::tasks;
 use crate::wire::examine::{CertificateEnd, Checkup, OpenFiles, PeerSight, StorageState};
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;

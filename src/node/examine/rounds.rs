@@ -1,8 +1,9 @@
 //! What all members said when they were asked last. Many who look at once share one round of questions.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::doctor::{Answer, Finding};
@@ -40,7 +41,7 @@ pub(super) struct Round<T> {
 
 impl<T> Round<T> {
     pub(super) fn last(&self) -> Option<(Instant, Arc<T>)> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last.lock().clone()
     }
 
     /// What was learnt at most so long ago, or else is now.
@@ -57,7 +58,7 @@ impl<T> Round<T> {
         }
 
         let learnt = Arc::new(ask.await);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), learnt.clone()));
+        *self.last.lock() = Some((Instant::now(), learnt.clone()));
         learnt
     }
 }

@@ -1,15 +1,11 @@
 //! Decides when an ownership change can advance to its next stage.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::layout::Layout;
-use crate::layout::Next;
-use crate::layout::Stage;
-use crate::types::NodeName;
+use crate::model::types::NodeName;
+use crate::placement::layout::{Layout, Next, Stage};
 
 /// A member's progress, expressed as layout versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

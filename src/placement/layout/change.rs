@@ -1,22 +1,12 @@
 //! The ownership changes that can be requested, and the layouts that they produce.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::layout::Layout;
-use crate::layout::Next;
-use crate::layout::Placement;
-use crate::layout::Role;
-use crate::layout::Stage;
-use crate::limits;
-use crate::types::Consistency;
-use crate::types::Namespace;
-use crate::types::NodeName;
-use crate::types::Partitions;
-use crate::types::Zone;
+use crate::common::limits;
+use crate::model::types::{Consistency, Namespace, NodeName, Partitions, Zone};
+use crate::placement::layout::{Layout, Next, Placement, Role, Stage};
 
 /// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,12 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::layout::Change;
-use crate::layout::Layout;
-use crate::layout::Placement;
-use crate::layout::Roles;
-use crate::types::Namespace;
-use crate::types::NodeName;
+use crate::model::types::{Namespace, NodeName};
+use crate::placement::layout::{Change, Layout, Placement, Roles};
 
 impl Layout {
     /// Returns the parts of the change in progress: a split, then member changes, then replica counts. The list is

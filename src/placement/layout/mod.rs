@@ -28,33 +28,16 @@ mod differences;
 mod placement;
 mod vote;
 
-pub use advance::Obstacle;
-pub use advance::Progress;
-pub use advance::Report;
-pub use advance::Watch;
-pub use advance::advance;
-pub use change::Change;
-pub use change::ChangeError;
-pub use placement::Placement;
-pub use placement::Role;
-pub use placement::Roles;
-pub use vote::Ballot;
-pub use vote::Prepared;
-pub use vote::Refusal;
-pub use vote::Vote;
+use std::collections::{BTreeMap, BTreeSet};
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+pub use advance::{Obstacle, Progress, Report, Watch, advance};
+pub use change::{Change, ChangeError};
+pub use placement::{Placement, Role, Roles};
+use serde::{Deserialize, Serialize};
+pub use vote::{Ballot, Prepared, Refusal, Vote};
 
-use serde::Deserialize;
-use serde::Serialize;
-
-use crate::limits;
-use crate::types::Copies;
-use crate::types::Namespace;
-use crate::types::NodeId;
-use crate::types::NodeName;
-use crate::types::Partitions;
+use crate::common::limits;
+use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
 
 /// The number of versions in an era. An imposed layout starts a new era ([`Layout::imposed_by`]), which is far longer
 /// than any sequence of versions that a cluster agrees on.

@@ -1,16 +1,11 @@
 //! The inputs to data placement. A layout holds one placement for the current owners and one for the next owners.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::Namespace;
-use crate::types::NodeName;
-use crate::types::Partitions;
-use crate::types::Zone;
+use crate::common::limits;
+use crate::model::types::{Namespace, NodeName, Partitions, Zone};
 
 /// A member's entry in a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

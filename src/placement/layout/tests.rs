@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::NodeId;
-use crate::types::Partitions;
+use crate::model::types::{NodeId, Partitions};
 
 fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()

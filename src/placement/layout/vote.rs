@@ -4,11 +4,10 @@
 //! Version n, which every voter must know, defines the voters for version n+1 ([`Layout::voters`]). Each instance
 //! therefore has a fixed set of voters. A vote must be durable before the voter replies.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::layout::Layout;
-use crate::types::NodeId;
+use crate::model::types::NodeId;
+use crate::placement::layout::Layout;
 
 /// A Paxos ballot number, which orders the attempts to decide one version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

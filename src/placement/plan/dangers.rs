@@ -1,17 +1,9 @@
 //! Safety checks that find out whether a change would endanger data or availability, or might never complete.
 
-use crate::layout::Change;
-use crate::layout::Layout;
-use crate::plan::Facts;
-use crate::plan::NodePlan;
-use crate::plan::Plan;
-use crate::plan::ZonePlan;
-use crate::types::Consistency;
-use crate::types::Copies;
-use crate::types::Namespace;
-use crate::types::NamespacePolicy;
-use crate::types::NodeName;
-use crate::view::ClusterView;
+use crate::model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeName};
+use crate::placement::layout::{Change, Layout};
+use crate::placement::plan::{Facts, NodePlan, Plan, ZonePlan};
+use crate::placement::view::ClusterView;
 
 /// The ratio of actual to ideal load above which a plan gets a note about imbalance.
 const UNEVEN: f64 = 1.05;

@@ -1,28 +1,21 @@
 //! Dry runs of ownership changes. A plan predicts the data movement, its duration, the number of live replicas during
 //! the change, the final balance and the risks.
 //!
-//! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on [`crate::layout`],
+//! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on [`crate::placement::layout`],
 //! not on the code that executes a change.
 
 mod dangers;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::hash::ClusterHash;
-use crate::layout::Change;
-use crate::layout::ChangeError;
-use crate::layout::Layout;
-use crate::ring::Ring;
-use crate::types::Copies;
-use crate::types::NodeId;
-use crate::types::NodeName;
-use crate::types::Zone;
-use crate::view::ClusterView;
-use crate::view::ViewError;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Copies, NodeId, NodeName, Zone};
+use crate::placement::layout::{Change, ChangeError, Layout};
+use crate::placement::ring::Ring;
+use crate::placement::view::{ClusterView, ViewError};
 
 /// Observations about the nodes, as input to a plan.
 #[derive(Debug, Clone, Default)]
@@ -203,8 +196,9 @@ fn ring_plan(view: &ClusterView, rings: &Rings<'_>, facts: &Facts) -> RingPlan {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let live =
         |owners: &[NodeId]| owners.iter().filter(|node| !dead.contains(*node) && is_alive(view, **node, facts)).count();
-    let least =
-        |of: &dyn Fn(crate::types::PartitionId) -> usize| rings.now.partitions().iter().map(of).min().unwrap_or(0);
+    let least = |of: &dyn Fn(crate::model::types::PartitionId) -> usize| {
+        rings.now.partitions().iter().map(of).min().unwrap_or(0)
+    };
     let now = least(&|partition| {
         rings.now.preference_list(partition).iter().filter(|node| is_alive(view, **node, facts)).count()
     });
@@ -225,7 +219,7 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], facts: &Facts, per_copy: Optio
     for load in rings.iter().flat_map(|rings| rings.next.balance().nodes) {
         *ideals.entry(load.node).or_default() += load.ideal;
     }
-    let plan = |(name, role): (&NodeName, &crate::layout::Role)| {
+    let plan = |(name, role): (&NodeName, &crate::placement::layout::Role)| {
         let node = ClusterHash::node_id(name);
         let mut owned = (0, 0);
         let mut gains = 0;

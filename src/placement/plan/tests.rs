@@ -1,12 +1,9 @@
 //! Tests for plans on small clusters.
 
 use super::*;
-use crate::layout::Next;
-use crate::layout::Stage;
-use crate::types::NamespacePolicy;
-use crate::types::Partitions;
-use crate::wire::rpc::ClusterInfo;
-use crate::wire::rpc::MemberInfo;
+use crate::model::types::{NamespacePolicy, Partitions};
+use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
+use crate::placement::layout::{Next, Stage};
 
 fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
@@ -146,7 +143,7 @@ fn more_copies_are_made_where_they_lack_and_what_protects_less_is_named() {
     assert_eq!(danger(&six, 4), "");
     assert!(danger(&THREE, 5).contains("there would be 3 nodes for 5 copies"));
     let mut info = view(&six).info().clone();
-    let one = crate::types::Consistency::Count(2);
+    let one = crate::model::types::Consistency::Count(2);
     (info.namespaces[0].1.r, info.namespaces[0].1.w) = (one, one);
     let numbers = ClusterView::new(info).unwrap();
     let plan = |n| Plan::of(&numbers, &copies(n), &facts(&all));

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::ring::Ring;
-use crate::ring::RingMember;
-use crate::ring::share::Shares;
-use crate::types::NodeId;
+use crate::model::types::NodeId;
+use crate::placement::ring::share::Shares;
+use crate::placement::ring::{Ring, RingMember};
 
 /// The actual and ideal load of one node.
 #[derive(Debug, Clone, PartialEq)]

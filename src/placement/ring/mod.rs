@@ -48,19 +48,13 @@ mod share;
 #[cfg(test)]
 mod tests;
 
-pub use balance::Balance;
-pub use balance::Moves;
-pub use balance::NodeLoad;
-
 use std::collections::BTreeSet;
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::types::Namespace;
-use crate::types::NodeId;
-use crate::types::PartitionId;
-use crate::types::Partitions;
-use crate::types::Zone;
+pub use balance::{Balance, Moves, NodeLoad};
+
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Namespace, NodeId, PartitionId, Partitions, Zone};
 
 /// The properties of a member that affect placement.
 #[derive(Debug, Clone, PartialEq, Eq)]

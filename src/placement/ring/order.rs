@@ -2,17 +2,12 @@
 //!
 //! The order only affects request routing, so changing it moves no data.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::hash::ClusterHash;
-use crate::ring::Counts;
-use crate::ring::RingMember;
-use crate::ring::score::Scores;
-use crate::ring::score::Use;
-use crate::ring::share;
-use crate::ring::share::Shares;
+use crate::model::hash::ClusterHash;
+use crate::placement::ring::score::{Scores, Use};
+use crate::placement::ring::share::Shares;
+use crate::placement::ring::{Counts, RingMember, share};
 
 /// Turns each partition's set of owners, given as indices into `members`, into a preference list.
 pub(super) fn order(

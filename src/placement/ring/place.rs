@@ -7,18 +7,14 @@
 //!
 //! The `order` module sorts the owners afterwards.
 
-use std::collections::BTreeMap;
-use std::collections::BinaryHeap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::ring::Counts;
-use crate::ring::RingMember;
-use crate::ring::score::Scores;
-use crate::ring::score::Use;
-use crate::ring::share::Shares;
-use crate::types::Partitions;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::Partitions;
+use crate::placement::ring::score::{Scores, Use};
+use crate::placement::ring::share::Shares;
+use crate::placement::ring::{Counts, RingMember};
 
 /// Returns the unordered owners of each partition, as indices into `members`.
 pub(super) fn place(hash: &ClusterHash, counts: Counts, members: &[&RingMember], shares: &Shares) -> Vec<Vec<usize>> {

@@ -12,11 +12,9 @@
 //! All machines must compute identical scores, so this module uses only basic floating-point arithmetic, which IEEE 754
 //! specifies exactly. It implements `ln` itself, because library versions differ between platforms.
 
-use crate::hash::ClusterHash;
-use crate::ring::Counts;
-use crate::ring::RingMember;
-use crate::types::NodeId;
-use crate::types::PartitionId;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{NodeId, PartitionId};
+use crate::placement::ring::{Counts, RingMember};
 
 /// The purpose of a score. It salts the hash, so that scores for different purposes are independent.
 #[derive(Clone, Copy)]
@@ -154,8 +152,7 @@ fn ln(x: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ClusterName;
-    use crate::types::Partitions;
+    use crate::model::types::{ClusterName, Partitions};
 
     #[test]
     fn the_logarithm_agrees_with_the_library() {

@@ -5,11 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::hash::ClusterHash;
-use crate::ring::RingMember;
-use crate::ring::score;
-use crate::types::Partitions;
-use crate::types::Zone;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Partitions, Zone};
+use crate::placement::ring::{RingMember, score};
 
 /// The fraction by which a node may exceed its ideal load.
 const SLACK: f64 = 0.05;

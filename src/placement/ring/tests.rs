@@ -1,14 +1,12 @@
 //! Tests the ring's guarantees across cluster sizes, weights, zones and replica counts.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::ClusterName;
-use crate::types::NodeName;
+use crate::model::types::{ClusterName, NodeName};
 
 fn hash() -> ClusterHash {
     ClusterHash::new(&ClusterName::new("test").unwrap())

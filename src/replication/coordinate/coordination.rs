@@ -1,21 +1,22 @@
 //! What the keys of one put have in common at its coordinator: its terms, checked once, and its answer.
 //!
-//! The last [`Entry`](crate::coordinate::entry::Entry) that ends answers the request, so nothing has to wait for them.
+//! The last [`Entry`](crate::replication::coordinate::entry::Entry) that ends answers the request, so nothing has to wait for them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::Span;
 
-use crate::coordinate::scope::{OwnedScope, RequestScope, Stages};
-use crate::coordinate::{Coordinator, Reader, needed, needed_to_write, policy};
-use crate::env::{Env, millis};
-use crate::limits;
-use crate::replica::Extent;
-use crate::types::{ConflictPolicy, Copies, NamespacePolicy};
-use crate::version::RequestId;
-use crate::view::ClusterView;
+use crate::common::env::{Env, millis};
+use crate::common::limits;
+use crate::model::types::{ConflictPolicy, Copies, NamespacePolicy};
+use crate::model::version::RequestId;
+use crate::placement::view::ClusterView;
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Stages};
+use crate::replication::coordinate::{Coordinator, Reader, needed, needed_to_write, policy};
+use crate::replication::replica::Extent;
 use crate::wire::rpc::{PutDone, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
 /// Items of one request of which the other owners are asked first at the same time.
@@ -194,13 +195,13 @@ impl Coordination {
 
     /// Keeps the outcome of an item for the answer.
     pub(super) fn note(&self, at: usize, outcome: Result<PutDone, ServeError>) {
-        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner)[at] = Some(outcome);
+        self.outcomes.lock()[at] = Some(outcome);
     }
 
     /// Answers, unless another entry is still under way.
     pub(super) fn release(self: Arc<Self>) {
         let Some(request) = Arc::into_inner(self) else { return };
-        let outcomes = request.outcomes.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let outcomes = request.outcomes.into_inner();
 
         let broken = || Err(ServeError::Uncertain("the coordinator broke off in the middle of the write".to_owned()));
         let outcomes = outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(broken)).collect();

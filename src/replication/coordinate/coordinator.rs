@@ -9,18 +9,18 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::base::Base;
-use crate::coordinate::consensus::{OutgoingAccept, Queues};
-use crate::coordinate::digests::Question;
-use crate::coordinate::hedge::ReadHedge;
-use crate::coordinate::outbox::Outbox;
-use crate::coordinate::scope::Stages;
-use crate::coordinate::spread::Spreader;
-use crate::limits;
-use crate::replica::grade;
-use crate::replica::in_flight::Work;
-use crate::stats::Stage;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::coordinate::consensus::{OutgoingAccept, Queues};
+use crate::replication::coordinate::digests::Question;
+use crate::replication::coordinate::hedge::ReadHedge;
+use crate::replication::coordinate::outbox::Outbox;
+use crate::replication::coordinate::scope::Stages;
+use crate::replication::coordinate::spread::Spreader;
+use crate::replication::replica::grade;
+use crate::replication::replica::in_flight::Work;
+use crate::replication::stats::Stage;
 
 /// How long replicas are waited for.
 #[derive(Debug, Clone, Copy)]

@@ -6,9 +6,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
-use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
-use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
-use crate::types::NodeId;
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
+use crate::model::types::NodeId;
+use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
 use crate::wire::rpc::{Fetched, Reply, Request, StorageKeyRef};
 
 type Answer = Result<Fetched, PeerError>;

@@ -2,13 +2,13 @@
 
 use tokio::time::Instant;
 
-use crate::coordinate::coordination::Coordination;
-use crate::coordinate::quorum_error;
-use crate::members::peers::PeerError;
-use crate::quorum::Miss;
-use crate::stats::Stage;
-use crate::store::Health;
-use crate::types::NodeId;
+use crate::membership::members::peers::PeerError;
+use crate::model::types::NodeId;
+use crate::replication::coordinate::coordination::Coordination;
+use crate::replication::coordinate::quorum_error;
+use crate::replication::quorum::Miss;
+use crate::replication::stats::Stage;
+use crate::storage::Health;
 use crate::wire::rpc::{PutDone, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
 
 impl Coordination {

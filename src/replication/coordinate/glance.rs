@@ -9,18 +9,17 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-use crate::coordinate::Coordinator;
-use crate::coordinate::digests::Answering;
-use crate::coordinate::get::{self, Begun, Found, Level, Mode, Outcomes, Reader};
-use crate::coordinate::scope::{OwnedScope, Stages};
-use crate::coordinate::{needed, policy, ring};
-use crate::record;
-use crate::replica::places::{Place, key_ref};
-use crate::replica::stored::decode_one;
-use crate::stats::Stage;
-use crate::types::{ConflictPolicy, Namespace};
-use crate::version::Siblings;
-use crate::view::ClusterView;
+use crate::model::record;
+use crate::model::types::{ConflictPolicy, Namespace};
+use crate::model::version::Siblings;
+use crate::placement::view::ClusterView;
+use crate::replication::coordinate::digests::Answering;
+use crate::replication::coordinate::get::{self, Begun, Found, Level, Mode, Outcomes, Reader};
+use crate::replication::coordinate::scope::{OwnedScope, Stages};
+use crate::replication::coordinate::{Coordinator, needed, policy, ring};
+use crate::replication::replica::places::{Place, key_ref};
+use crate::replication::replica::stored::decode_one;
+use crate::replication::stats::Stage;
 use crate::wire::rpc::{self, Fetched, GetRequest, Verb};
 
 /// Takes the outcomes of a request, and how long its stages took. It is dropped instead if the node ends first.

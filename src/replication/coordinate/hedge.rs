@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use crate::meter::Budget;
-use crate::meter::Recent;
-use crate::meter::Rule;
+use crate::common::meter::{Budget, Recent, Rule};
 
 /// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow
 /// answers, while they are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.

@@ -9,16 +9,15 @@ use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{Coordinator, Fetch, are_enough, get};
-use crate::members::peers::CallOptions;
-use crate::members::peers::Peers;
-use crate::replica::Apply;
-use crate::replica::places::{Owners, key_ref};
-use crate::stats::Stage;
-use crate::store::StorageKey;
-use crate::types::NodeId;
-use crate::version::RequestId;
+use crate::membership::members::peers::{CallOptions, Peers};
+use crate::model::types::NodeId;
+use crate::model::version::RequestId;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, Fetch, are_enough, get};
+use crate::replication::replica::Apply;
+use crate::replication::replica::places::{Owners, key_ref};
+use crate::replication::stats::Stage;
+use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};
 
 /// Share of the time left that is spent on it.

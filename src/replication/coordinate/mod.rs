@@ -1,4 +1,4 @@
-//! The coordinator of one request: drives the decisions of [`crate::quorum`] against replicas.
+//! The coordinator of one request: drives the decisions of [`crate::replication::quorum`] against replicas.
 
 mod changes;
 pub(crate) mod consensus;
@@ -31,12 +31,12 @@ pub(crate) use put::{begin_put, put};
 pub(crate) use scan::{page, scan};
 pub(crate) use table::Table;
 
-use crate::base::Base;
-use crate::quorum::Miss;
-use crate::replica::places::Owners;
-use crate::ring::Ring;
-use crate::types::{Consistency, Namespace, NamespacePolicy, NodeId};
-use crate::view::ClusterView;
+use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
+use crate::placement::ring::Ring;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::quorum::Miss;
+use crate::replication::replica::places::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
 /// The policy of a namespace, or an error that names those there are.

@@ -8,16 +8,17 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
+use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tracing::Id;
 
-use crate::env::Env;
-use crate::env::join_all;
-use crate::limits;
-use crate::members::peers::{CallOptions, PeerError, Peers, empty};
-use crate::types::{NodeId, TraceId};
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty};
+use crate::model::types::{NodeId, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// Parcels of one message.
@@ -54,7 +55,7 @@ impl<P: Parcel> Outbox<P> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<P>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Posts something to a peer.

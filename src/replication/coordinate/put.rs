@@ -1,17 +1,17 @@
 //! A put at its coordinator. Each key becomes an [`Entry`].
 //!
-//! Overwrites and conditional writes go to [`consensus`](crate::coordinate::consensus). Other writes enter the [`Table`]:
+//! Overwrites and conditional writes go to [`consensus`](crate::replication::coordinate::consensus). Other writes enter the [`Table`]:
 //! this node assigns the dot and stores the version, sends it to the other owners, and acknowledges at W.
 
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::coordinate::coordination::{Answer, Coordination, Outcomes, Put};
-use crate::coordinate::entry::{Entry, Step};
-use crate::coordinate::scope::{OwnedScope, RequestScope, Stages};
-use crate::coordinate::table::{Entering, Table};
-use crate::replica::stopped_midway;
+use crate::replication::coordinate::coordination::{Answer, Coordination, Outcomes, Put};
+use crate::replication::coordinate::entry::{Entry, Step};
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Stages};
+use crate::replication::coordinate::table::{Entering, Table};
+use crate::replication::replica::stopped_midway;
 
 /// Writes each item, for whoever waits for it in a task.
 pub(crate) async fn put(table: &Arc<Table>, put: Put, scope: RequestScope<'_>) -> Outcomes {

@@ -21,16 +21,15 @@
 
 use std::sync::Arc;
 
-use crate::base::Base;
-use crate::coordinate::Coordinator;
-use crate::coordinate::get;
-use crate::coordinate::scope::RequestScope;
-use crate::limits;
-use crate::record;
-use crate::replica::places::Place;
-use crate::replica::{Apply, Minted};
-use crate::types::{Namespace, NodeId};
-use crate::version::Context;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{Namespace, NodeId};
+use crate::model::version::Context;
+use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, get};
+use crate::replication::replica::places::Place;
+use crate::replication::replica::{Apply, Minted};
 use crate::wire::rpc::{GetRequest, PutItem, ServeError};
 
 /// Stores a minted version anew, as one that has seen what it missed, too.

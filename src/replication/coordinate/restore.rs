@@ -13,20 +13,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
-use crate::base::Base;
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{are_enough, needed_to_write, of_both, policy, quorum_error};
-use crate::env::join_all;
-use crate::limits;
-use crate::members::peers::{CallOptions, PeerError};
-use crate::quorum::Miss;
-use crate::record;
-use crate::replica::Apply;
-use crate::replica::places::{Owners, Place, key_ref};
-use crate::store::StorageKey;
-use crate::types::{Copies, NodeId};
-use crate::version::{Dot, Siblings, Stamp};
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::model::record;
+use crate::model::types::{Copies, NodeId};
+use crate::model::version::{Dot, Siblings, Stamp};
+use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{are_enough, needed_to_write, of_both, policy, quorum_error};
+use crate::replication::quorum::Miss;
+use crate::replication::replica::Apply;
+use crate::replication::replica::places::{Owners, Place, key_ref};
+use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
 use crate::wire::recovery::{DroppedAnswer, DroppedRequest, KeyVersions};

@@ -5,25 +5,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::StreamExt;
-use futures_util::future::try_join_all;
-use futures_util::stream;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::coordinate::Coordinator;
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{get, needed, policy, quorum_error, ring};
-use crate::env::join_all;
-use crate::limits;
-use crate::members::peers::PeerError;
-use crate::quorum::Miss;
-use crate::record::{self, RecordError};
-use crate::ring::Ring;
-use crate::stats::Call;
-use crate::types::{Bucket, Namespace, NodeId, PartitionId};
-use crate::version::Siblings;
+use crate::common::limits;
+use crate::membership::members::peers::PeerError;
+use crate::model::record::{self, RecordError};
+use crate::model::types::{Bucket, Namespace, NodeId, PartitionId};
+use crate::model::version::Siblings;
+use crate::placement::ring::Ring;
+use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, get, needed, policy, quorum_error, ring};
+use crate::replication::quorum::Miss;
+use crate::replication::stats::Call;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{PageRequest, ScanCursor, ScanDone, ScanRequest, ServeError, Verb};
 
@@ -229,7 +225,7 @@ pub(crate) async fn page(
     let page = base.replica.scan(request.partition, &request.prefix, after, (limit, limits::SCAN_PAGE_BYTES)).await;
     base.meters.stored(Call::Scan, began.elapsed(), &page);
 
-    let page = page.map_err(|error| crate::replica::storage_error(&error))?;
+    let page = page.map_err(|error| crate::replication::replica::storage_error(&error))?;
     if page.damaged > 0 {
         base.replica.note_unreadable(request.partition, &RecordError::Damaged);
         return Err(ServeError::Unavailable("the storage's files have a damaged place there".to_owned()));

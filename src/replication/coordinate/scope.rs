@@ -1,15 +1,14 @@
 //! One request on its way through this node: its number, its deadline, and how long its stages took.
 
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::members::peers::CallOptions;
-use crate::replica::in_flight::Work;
-use crate::stats::Stage;
-use crate::types::TraceId;
+use crate::membership::members::peers::CallOptions;
+use crate::model::types::TraceId;
+use crate::replication::replica::in_flight::Work;
+use crate::replication::stats::Stage;
 use crate::wire::rpc::{Request, Traced};
 
 /// The numbers that a message is logged under: its own, or those of the requests that it is sent for.

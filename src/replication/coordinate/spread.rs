@@ -5,26 +5,27 @@
 //! find the entry all the same, and the last of them ends it. Only hints, which are rare, take work of their own then.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
-use crate::base::Base;
-use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{quorum_error, silent};
-use crate::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
-use crate::quorum::{PutQuorum, PutStep, SendTo};
-use crate::replica::Minted;
-use crate::replica::in_flight::Work;
-use crate::replica::places::{Place, key_ref};
-use crate::types::{Copies, NodeId, PartitionId};
-use crate::version::Context;
-use crate::view::ClusterView;
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
+use crate::model::types::{Copies, NodeId, PartitionId};
+use crate::model::version::Context;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{quorum_error, silent};
+use crate::replication::quorum::{PutQuorum, PutStep, SendTo};
+use crate::replication::replica::Minted;
+use crate::replication::replica::in_flight::Work;
+use crate::replication::replica::places::{Place, key_ref};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
@@ -139,7 +140,7 @@ impl Spread {
 
     /// What has come in so far.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn send(self: &Arc<Self>, state: &mut State, send: SendTo) {

@@ -5,18 +5,19 @@
 //! in a task of its own.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-use crate::coordinate::Coordinator;
-use crate::coordinate::entry::{Entry, Step, slow_storage};
-use crate::coordinate::spread::Spread;
-use crate::env::join_all;
-use crate::replica::{Mint, Minting, Replica, Room};
+use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::entry::{Entry, Step, slow_storage};
+use crate::replication::coordinate::spread::Spread;
+use crate::replication::replica::{Mint, Minting, Replica, Room};
 use crate::wire::rpc::ServeError;
 
 /// The deadlines of one bunch differ by at most this part of the time that is left. Its timer goes by the earliest.
@@ -37,7 +38,7 @@ impl Table {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Bunch>> {
-        self.bunches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bunches.lock()
     }
 }
 

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use crate::coordinate::Coordinator;
-use crate::members::peers::CallOptions;
-use crate::replica::places::{Owners, key_ref};
-use crate::store::StorageKey;
+use crate::membership::members::peers::CallOptions;
+use crate::replication::coordinate::Coordinator;
+use crate::replication::replica::places::{Owners, key_ref};
+use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ReplicaWrite;
 

@@ -8,12 +8,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::limits;
-use crate::merkle::forest::Check;
-use crate::merkle::forest::Forest;
-use crate::merkle::tree::Tree;
-use crate::types::Copies;
-use crate::types::PartitionId;
+use crate::common::limits;
+use crate::model::types::{Copies, PartitionId};
+use crate::replication::merkle::forest::{Check, Forest};
+use crate::replication::merkle::tree::Tree;
 
 /// A record on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,11 +4,10 @@
 //! records with [`PeerDigests`]. Neither side keeps state between exchanges, so an interrupted comparison starts over
 //! with the remaining differences.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits;
-use crate::merkle::tree::Shape;
+use crate::common::limits;
+use crate::replication::merkle::tree::Shape;
 
 /// The leaves in which two trees differ.
 #[derive(Debug, Clone, PartialEq, Eq)]

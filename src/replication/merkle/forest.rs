@@ -8,13 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::hash::ClusterHash;
-use crate::merkle::tree::Shape;
-use crate::merkle::tree::Tree;
-use crate::types::Copies;
-use crate::types::Epoch;
-use crate::types::PartitionId;
-use crate::types::Partitions;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Copies, Epoch, PartitionId, Partitions};
+use crate::replication::merkle::tree::{Shape, Tree};
 
 /// The trees of one partition, keyed by replica count, because each replica count has different owners.
 pub(crate) type Trees = BTreeMap<Copies, Tree>;

@@ -15,15 +15,7 @@ mod tree;
 #[cfg(test)]
 mod tests;
 
-pub use check::Item;
-pub use check::Page;
-pub use check::Window;
-pub use compare::Descent;
-pub use compare::Leaves;
-pub use compare::PeerDigests;
-pub use compare::Step;
-pub use forest::Change;
-pub use forest::Flight;
-pub use forest::Forest;
-pub use tree::Shape;
-pub use tree::Tree;
+pub use check::{Item, Page, Window};
+pub use compare::{Descent, Leaves, PeerDigests, Step};
+pub use forest::{Change, Flight, Forest};
+pub use tree::{Shape, Tree};

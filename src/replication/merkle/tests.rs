@@ -6,12 +6,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::hash::ClusterHash;
-use crate::types::ClusterName;
-use crate::types::Copies;
-use crate::types::Epoch;
-use crate::types::PartitionId;
-use crate::types::Partitions;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{ClusterName, Copies, Epoch, PartitionId, Partitions};
 
 /// The hash position of all keys in these tests.
 const POSITION: u64 = 3 << 54;
@@ -207,7 +203,7 @@ proptest! {
             differ.map(|(number, _)| shape.leaf(hash().tree_key(&key(*number)))).collect();
         let mut descent = Descent::new(shape);
         let found = loop {
-            prop_assert!(descent.nodes().len() <= crate::limits::SYNC_SUMS_MAX);
+            prop_assert!(descent.nodes().len() <= crate::common::limits::SYNC_SUMS_MAX);
             let sums = |tree: &Tree| tree.sums(descent.level(), descent.nodes()).unwrap();
             match descent.clone().take(&sums(&own), &sums(&theirs)).unwrap() {
                 Step::Deeper => { descent.take(&sums(&own), &sums(&theirs)); }
@@ -243,7 +239,7 @@ fn all_trees_of_a_node_stay_within_bounds_whatever_the_number_of_partitions() {
     for bits in 4..=16 {
         let count = 1_u32 << bits;
         let leaves = Shape::of(partitions(count)).leaves() * count;
-        assert!(leaves <= crate::limits::TREE_LEAVES_MAX, "{count} partitions have {leaves} leaves");
+        assert!(leaves <= crate::common::limits::TREE_LEAVES_MAX, "{count} partitions have {leaves} leaves");
     }
 }
 

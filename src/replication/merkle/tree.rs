@@ -1,7 +1,7 @@
 //! A hash tree, stored as an array of leaf sums. Inner nodes are computed on demand by summing their leaves.
 
-use crate::limits;
-use crate::types::Partitions;
+use crate::common::limits;
+use crate::model::types::Partitions;
 
 /// The base-2 logarithm of the number of children of an inner node.
 const FAN_BITS: u32 = 4;

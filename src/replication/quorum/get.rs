@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use crate::quorum::Miss;
-use crate::types::NodeId;
+use crate::model::types::NodeId;
+use crate::replication::quorum::Miss;
 
 /// The next action after a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,7 +11,7 @@ mod put;
 pub use get::{GetQuorum, GetStep, Role};
 pub use put::{PutQuorum, PutStep, SendTo};
 
-use crate::types::NodeId;
+use crate::model::types::NodeId;
 
 /// A node that did not contribute to a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::quorum::Miss;
-use crate::types::NodeId;
+use crate::model::types::NodeId;
+use crate::replication::quorum::Miss;
 
 /// An instruction to send the record to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

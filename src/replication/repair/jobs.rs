@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::repair::{Repairer, hints, names, reap, recovery, sync};
+use crate::replication::repair::{Repairer, hints, names, reap, recovery, sync};
 
 /// Starts all repair jobs.
 pub(crate) fn start(repairer: &Arc<Repairer>) {

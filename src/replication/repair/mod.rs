@@ -15,20 +15,19 @@ pub(crate) mod reap;
 pub(crate) mod recovery;
 pub(crate) mod sync;
 
-pub(crate) use jobs::start;
-
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use jobs::start;
 use rand::Rng;
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env::Env;
-use crate::repair::recovery::Recovery;
-use crate::repair::sync::SyncState;
-use crate::view::ClusterView;
+use crate::common::env::Env;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::recovery::Recovery;
+use crate::replication::repair::sync::SyncState;
 
 /// The interface from repair to ownership changes, which are implemented in a higher layer.
 pub(crate) trait OwnerChanges: Send + Sync {

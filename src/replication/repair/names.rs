@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env::{millis, pause};
-use crate::limits;
-use crate::members::peers::{CallOptions, Peers, unexpected};
-use crate::repair::sync::SyncState;
-use crate::types::NodeId;
+use crate::common::env::{millis, pause};
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, Peers, unexpected};
+use crate::model::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::sync::SyncState;
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
 

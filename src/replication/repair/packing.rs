@@ -1,6 +1,6 @@
 //! Splits records into messages of bounded size.
 
-use crate::limits;
+use crate::common::limits;
 
 /// Splits records, in order, into messages of at most `most` records. A message also ends with the record that makes it
 /// reach [`limits::SYNC_BYTES`], so it can exceed that size.

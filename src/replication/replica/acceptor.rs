@@ -7,14 +7,14 @@
 //! so they take a [`Ticket`] first, which tells them later whether the record has changed in between.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::limits;
-use crate::store::StorageKey;
-use crate::types::Epoch;
-use crate::version::{Ballot, Stamp};
+use crate::common::limits;
+use crate::model::types::Epoch;
+use crate::model::version::{Ballot, Stamp};
+use crate::storage::StorageKey;
 
 /// The distance from the highest known ballot to a new ceiling.
 pub(crate) const CEILING_MARGIN: u64 = 1 << 32;
@@ -97,7 +97,7 @@ impl Acceptor {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes the ceiling that the previous process has stored.
@@ -379,7 +379,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::types::Bucket;
+    use crate::model::types::Bucket;
 
     const KEY: StorageKey = StorageKey { bucket: Bucket(0), key: Bytes::from_static(b"k") };
 

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::limits;
-use crate::version::RequestId;
+use crate::common::limits;
+use crate::model::version::RequestId;
 
 /// Requests, each with a time of the wall clock by which it had been sent.
 #[derive(Debug, Default)]

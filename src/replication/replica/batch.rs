@@ -8,27 +8,27 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::env::millis;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::record::{self, RecordError};
-use crate::replica::acceptor::Acceptor;
-use crate::replica::asked::Asked;
-use crate::replica::forgotten::Forgotten;
-use crate::replica::hint_record::{self, HintRecord};
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::record::{self, RecordError};
+use crate::model::types::{Bucket, Epoch, NodeId};
+use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
+use crate::replication::replica::acceptor::Acceptor;
+use crate::replication::replica::asked::Asked;
+use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
-use crate::replica::op::Minting;
-use crate::replica::op::{
+use crate::replication::replica::op::Minting;
+use crate::replication::replica::op::{
     Apply, Extent, Forget, Merged, Mint, Minted, Op, PrepareVote, Proposal, Reap, RemoveHint, Step,
 };
-use crate::replica::replaced::{Replaced, Storing};
-use crate::replica::sent_twice::{self, Name};
-use crate::replica::stored::{Before, Stored, Unread};
-use crate::replica::system;
-use crate::stats::crowds;
-use crate::store::{Mutation, StorageKey};
-use crate::types::{Bucket, Epoch, NodeId};
-use crate::version::{Actor, Ballot, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
+use crate::replication::replica::replaced::{Replaced, Storing};
+use crate::replication::replica::sent_twice::{self, Name};
+use crate::replication::replica::stored::{Before, Stored, Unread};
+use crate::replication::replica::system;
+use crate::replication::stats::crowds;
+use crate::storage::{Mutation, StorageKey};
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 

@@ -12,15 +12,15 @@ use std::iter::successors;
 
 use bytes::Bytes;
 
-use crate::limits;
-use crate::record;
-use crate::replica::Replica;
-use crate::replica::errors::storage_error;
-use crate::replica::places::Owners;
-use crate::store::StorageKey;
-use crate::types::{PartitionId, Partitions};
-use crate::version::{Actor, Ballot, Dot, Siblings, Stamp};
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{PartitionId, Partitions};
+use crate::model::version::{Actor, Ballot, Dot, Siblings, Stamp};
+use crate::placement::view::ClusterView;
+use crate::replication::replica::Replica;
+use crate::replication::replica::errors::storage_error;
+use crate::replication::replica::places::Owners;
+use crate::storage::StorageKey;
 use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
@@ -104,8 +104,8 @@ fn dropped(versions: &[(Dot, Stamp)], held: Option<&Siblings>, frontier: Stamp) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, NodeId};
-    use crate::version::Context;
+    use crate::model::types::{Epoch, NodeId};
+    use crate::model::version::Context;
 
     #[test]
     fn what_was_dropped_before_a_partition_was_cut_was_dropped_from_its_parts() {

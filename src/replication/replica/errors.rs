@@ -1,6 +1,6 @@
 //! What errors of the storage mean to whoever asked.
 
-use crate::store::StoreError;
+use crate::storage::StoreError;
 use crate::wire::rpc::ServeError;
 
 /// The answer to whoever still asks while the node ends.

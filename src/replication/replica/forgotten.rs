@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::store::StorageKey;
-use crate::version::{Actor, Context};
+use crate::common::limits;
+use crate::model::version::{Actor, Context};
+use crate::storage::StorageKey;
 
 /// Bytes of a dropped key beside its key and context.
 const OVERHEAD: usize = 128;
@@ -92,8 +92,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::types::{Bucket, Epoch, NodeId};
-    use crate::version::Dot;
+    use crate::model::types::{Bucket, Epoch, NodeId};
+    use crate::model::version::Dot;
 
     fn storage_key(number: usize) -> StorageKey {
         StorageKey { bucket: Bucket(0), key: Bytes::from(number.to_string()) }

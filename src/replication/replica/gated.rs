@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::replica::Replica;
-use crate::replica::read_gate::ReadGate;
-use crate::store::{Held, StorageKey, StoreError};
-use crate::types::Epoch;
+use crate::model::types::Epoch;
+use crate::replication::replica::Replica;
+use crate::replication::replica::read_gate::ReadGate;
+use crate::storage::{Held, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -86,7 +86,7 @@ impl Replica {
     /// Renews the epoch of a storage that holds what it held.
     ///
     /// # Errors
-    /// As [`Engine::renew_epoch`](crate::store::Engine::renew_epoch).
+    /// As [`Engine::renew_epoch`](crate::storage::Engine::renew_epoch).
     pub(crate) async fn renew(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
         self.gate.renew(&self.engine, &self.trees, from, reason).await
     }

@@ -1,14 +1,15 @@
 //! How much the storage holds, for whoever asks: counted by one task at a time, and not anew for every question, since
 //! counting may read thousands of keys. Who asks and what becomes of it is not known here.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::env::Env;
-use crate::limits;
-use crate::store::{StoreError, StoreSize};
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::storage::{StoreError, StoreSize};
 
 /// The size as it was last counted.
 #[derive(Debug, Default)]
@@ -33,7 +34,7 @@ impl State {
 
 impl SizeGauge {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The size, of this moment or of shortly before. `None` when the storage does not say in time; its count goes on

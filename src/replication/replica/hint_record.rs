@@ -7,8 +7,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use crate::store::StorageKey;
-use crate::types::{Bucket, NodeId};
+use crate::model::types::{Bucket, NodeId};
+use crate::storage::StorageKey;
 
 const FIXED: usize = 8 + 4;
 

@@ -4,15 +4,15 @@
 //! and a bucket hint are is [`hint_record`]'s to say.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::limits;
-use crate::replica::hint_record;
-use crate::store::StorageKey;
-use crate::types::{Bucket, NodeId};
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::types::{Bucket, NodeId};
+use crate::placement::view::ClusterView;
+use crate::replication::replica::hint_record;
+use crate::storage::StorageKey;
 use crate::wire::hints::HintsFor;
 
 /// The hints for one target, as they were last counted and have grown since.
@@ -92,15 +92,15 @@ impl HintBudget {
     }
 
     fn kept(&self) -> MutexGuard<'_, BTreeMap<NodeId, HintCounts>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     fn delivering(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.delivering.lock().unwrap_or_else(PoisonError::into_inner)
+        self.delivering.lock()
     }
 
     fn fresh(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fresh.lock()
     }
 
     /// The hints of a target are on their way from now on.
@@ -180,7 +180,7 @@ impl HintBudget {
     }
 
     fn counting(&self) -> MutexGuard<'_, BTreeMap<NodeId, HintCounts>> {
-        self.counting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counting.lock()
     }
 
     /// From now on a target's hints are being counted. What is stored from here on is said to be, so that the next
@@ -219,9 +219,9 @@ impl HintBudget {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use bytes::Bytes;
+
+    use super::*;
 
     #[test]
     fn what_is_kept_while_hints_are_counted_is_not_lost_from_the_count() {

@@ -5,8 +5,9 @@
 //! leaves behind. Nothing is cancelled or held up here.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The work of one node. Clones share it.
@@ -28,7 +29,7 @@ struct Open {
 
 impl InFlight {
     fn open(&self) -> MutexGuard<'_, Open> {
-        self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.open.lock()
     }
 
     /// Begins a piece of work, which ends when what is returned, and every clone of it, is dropped.

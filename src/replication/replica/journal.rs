@@ -1,21 +1,21 @@
 //! What has changed here of late, for those who watch keys: places of records in the order in which they were written,
 //! in memory only, and only while somebody watches.
 //!
-//! Whoever asks for more than is remembered has the records read instead (see [`crate::coordinate::changes`]). So this
+//! Whoever asks for more than is remembered has the records read instead (see [`crate::replication::coordinate::changes`]). So this
 //! may forget whenever it is in doubt, and never needs to be complete; it must only never seem to be.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::replica::errors::leaves_open;
-use crate::store::{StorageKey, StoreError};
-use crate::types::{Bucket, Epoch};
-use crate::version::Stamp;
+use crate::common::limits;
+use crate::model::types::{Bucket, Epoch};
+use crate::model::version::Stamp;
+use crate::replication::replica::errors::leaves_open;
+use crate::storage::{StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Reach};
 
 /// How long changes are remembered after the last question: whoever was away for so long need not have all records
@@ -109,7 +109,7 @@ impl Journal {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Announces a batch before anything in it is named, in this epoch and above this count.

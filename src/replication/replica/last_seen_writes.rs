@@ -4,12 +4,13 @@
 //! process.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::limits;
-use crate::store::StorageKey;
-use crate::types::NodeId;
-use crate::version::Dot;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::model::version::Dot;
+use crate::storage::StorageKey;
 
 /// What was seen last.
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ pub(crate) struct Seen {
 
 impl LastSeenWrites {
     fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Seen>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn change(&self, node: NodeId, change: impl FnOnce(&mut Seen)) {

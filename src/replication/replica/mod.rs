@@ -35,47 +35,46 @@ pub(crate) mod voting;
 pub(crate) mod walk;
 mod writes;
 
-pub(crate) use errors::storage_error;
-pub(crate) use storage::grade;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use errors::storage_error;
+use futures_util::future::join_all;
 use rand::Rng;
+pub(crate) use storage::grade;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::env::join_all;
-use crate::env::{Env, millis};
-use crate::limits;
-use crate::record::{self, RecordError};
-use crate::replica::acceptor::Acceptor;
-use crate::replica::asked::Asked;
-pub(crate) use crate::replica::errors::stopped_midway;
-use crate::replica::errors::stopping;
-use crate::replica::forgotten::Forgotten;
-use crate::replica::gauge::SizeGauge;
-use crate::replica::hints::HintBudget;
-use crate::replica::journal::{Journal, Since};
-use crate::replica::last_seen_writes::LastSeenWrites;
-pub(crate) use crate::replica::op::{
+use crate::common::env::{Env, millis};
+use crate::common::limits;
+use crate::model::record::{self, RecordError};
+use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
+use crate::model::version::{Clock, Dot, RequestId, Siblings};
+use crate::replication::replica::acceptor::Acceptor;
+use crate::replication::replica::asked::Asked;
+pub(crate) use crate::replication::replica::errors::stopped_midway;
+use crate::replication::replica::errors::stopping;
+use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::gauge::SizeGauge;
+use crate::replication::replica::hints::HintBudget;
+use crate::replication::replica::journal::{Journal, Since};
+use crate::replication::replica::last_seen_writes::LastSeenWrites;
+pub(crate) use crate::replication::replica::op::{
     Apply, Extent, Forget, Merged, Mint, Minted, Minting, Proposal, Reap, RemoveHint, Room, Step,
 };
-use crate::replica::op::{Op, ReplyTo};
-use crate::replica::places::Places;
-use crate::replica::read_gate::ReadGate;
-use crate::replica::reads::{Read, serve_reads};
-use crate::replica::replaced::Shared;
-use crate::replica::trees::Trees;
-use crate::replica::walk::{Over, Walk};
-use crate::replica::writes::{Write, Writer};
-use crate::stats::Meters;
-use crate::store::{Engine, Held, ScanPage, StorageKey, StoreError};
-use crate::types::{Bucket, Epoch, NodeId, PartitionId};
-use crate::version::{Clock, Dot, RequestId, Siblings};
+use crate::replication::replica::op::{Op, ReplyTo};
+use crate::replication::replica::places::Places;
+use crate::replication::replica::read_gate::ReadGate;
+use crate::replication::replica::reads::{Read, serve_reads};
+use crate::replication::replica::replaced::Shared;
+use crate::replication::replica::trees::Trees;
+use crate::replication::replica::walk::{Over, Walk};
+use crate::replication::replica::writes::{Write, Writer};
+use crate::replication::stats::Meters;
+use crate::storage::{Engine, Held, ScanPage, StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Reach};
 use crate::wire::rpc::ServeError;
 

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::limits;
-use crate::record;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{NodeId, PartitionId};
+use crate::model::version::{Ballot, Context, Dot, RequestId, Siblings};
 #[cfg(doc)]
-use crate::replica::hint_record;
-use crate::replica::system;
-use crate::store::StorageKey;
-use crate::types::{NodeId, PartitionId};
-use crate::version::{Ballot, Context, Dot, RequestId, Siblings};
+use crate::replication::replica::hint_record;
+use crate::replication::replica::system;
+use crate::storage::StorageKey;
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
@@ -176,7 +176,7 @@ impl Extent {
 pub(crate) struct Merged {
     /// The versions here that a write would have to know to replace them (see [`Siblings::unseen_by`]).
     pub(crate) unseen: Option<Context>,
-    /// Whether the record held late twins (see [`crate::replica::replaced`]), which were left out. Others may have
+    /// Whether the record held late twins (see [`crate::replication::replica::replaced`]), which were left out. Others may have
     /// them, too.
     pub(crate) corrected: bool,
 }

@@ -21,14 +21,14 @@
 //! pieces are small, requests wait for one of them at most.
 
 use std::future::Future;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use crate::env::resting;
-use crate::meter::Distribution;
-use crate::stats::Meters;
+use crate::common::env::resting;
+use crate::common::meter::Distribution;
+use crate::replication::stats::Meters;
 use crate::wire::about::Kind;
 
 /// All of the time.
@@ -124,7 +124,7 @@ impl Pace {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The share of the time that work in the background may take, in thousandths.

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::record;
-use crate::ring::Ring;
-use crate::store::StorageKey;
-use crate::types::{Namespace, NodeId, PartitionId, Partitions};
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Namespace, NodeId, PartitionId, Partitions};
+use crate::placement::ring::Ring;
+use crate::placement::view::ClusterView;
+use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ServeError, StorageKeyRef};
 use crate::wire::sync::TreeId;

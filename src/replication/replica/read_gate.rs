@@ -7,15 +7,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::limits;
-use crate::replica::trees::Trees;
-use crate::store::{Engine, StoreError};
-use crate::types::Epoch;
+use crate::common::limits;
+use crate::model::types::Epoch;
+use crate::replication::replica::trees::Trees;
+use crate::storage::{Engine, StoreError};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
@@ -102,7 +102,7 @@ impl ReadGate {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Whether reads of a storage in this epoch are answered.
@@ -274,7 +274,7 @@ impl ReadGate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Copies, PartitionId};
+    use crate::model::types::{Copies, PartitionId};
 
     #[test]
     fn what_a_storage_holds_is_offered_only_in_the_epoch_of_which_it_is_known() {

@@ -6,13 +6,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::env::Env;
-use crate::limits;
-use crate::replica::errors::storage_error;
-use crate::replica::op::ReplyTo;
-use crate::replica::writes::{EPOCH_TRIES, next};
-use crate::stats::{Call, Meters, Stage};
-use crate::store::{Engine, Held, StorageKey, StoreError};
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::replication::replica::errors::storage_error;
+use crate::replication::replica::op::ReplyTo;
+use crate::replication::replica::writes::{EPOCH_TRIES, next};
+use crate::replication::stats::{Call, Meters, Stage};
+use crate::storage::{Engine, Held, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 
 /// A read of some records.

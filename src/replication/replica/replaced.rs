@@ -1,7 +1,7 @@
 //! Which requests were replaced here, so that a late copy of one changes nothing.
 //!
 //! The problem is a request that is coordinated twice, and one of its versions turns up when the other was replaced
-//! long ago: [`crate::version::names`] tells of it, and how the records themselves recognise most of these *late
+//! long ago: [`crate::model::version::names`] tells of it, and how the records themselves recognise most of these *late
 //! twins*. What they cannot hold is remembered here. A version that comes with a remembered name is left out of the
 //! record, and its dot counts as seen, so that it goes from every replica that has it. A coordinator that is asked for
 //! a write with such a name answers that it is done.
@@ -30,17 +30,18 @@
 //! counts that was stored before that was found.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::replica::sent_twice::{self, Name, Names, SentTwice, Update, notice};
-use crate::store::StorageKey;
-use crate::types::Epoch;
-use crate::version::RequestId;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::Epoch;
+use crate::model::version::RequestId;
+use crate::replication::replica::sent_twice::{self, Name, Names, SentTwice, Update, notice};
+use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 
 /// The memory of one replica, which its write loop keeps and others ask. Clones share it.
@@ -53,7 +54,7 @@ impl Shared {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Replaced> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A copy of such a request may lie on the disk of a node that is away, for days. So its name is kept as a tombstone
 //! is: neither its age nor the number of others removes it, only the proof that no copy is left (`repair::names`). Why
-//! that is enough says [`replaced`](crate::replica::replaced).
+//! that is enough says [`replaced`](crate::replication::replica::replaced).
 //!
 //! The names of one batch are one entry of the storage, under a rising number. All of them are in memory, too.
 
@@ -11,13 +11,13 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use crate::hash::{AlreadyHashed, ClusterHash};
-use crate::limits;
-use crate::replica::system;
-use crate::replica::walk::Walk;
-use crate::store::{Engine, Mutation, StorageKey, StoreError};
-use crate::types::NodeId;
-use crate::version::RequestId;
+use crate::common::limits;
+use crate::model::hash::{AlreadyHashed, ClusterHash};
+use crate::model::types::NodeId;
+use crate::model::version::RequestId;
+use crate::replication::replica::system;
+use crate::replication::replica::walk::Walk;
+use crate::storage::{Engine, Mutation, StorageKey, StoreError};
 
 /// Entries that one batch stores or removes at most.
 pub(crate) const MUTATIONS_MAX: usize = 128;
@@ -155,7 +155,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::types::ClusterName;
+    use crate::model::types::ClusterName;
 
     #[test]
     fn names_stay_whatever_their_number_until_they_are_released() {

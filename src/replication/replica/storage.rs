@@ -1,16 +1,15 @@
 //! How the storage behind a replica is: its health, its size, its epoch, and the trees of what it holds.
 
-use crate::env::Env;
-use crate::limits;
-use crate::record;
-use crate::replica::Replica;
-use crate::replica::system;
-use crate::replica::trees::Trees;
-use crate::replica::walk::Walk;
-use crate::store::{Health, StorageKey, StoreError, StoreSize, Warning};
-use crate::swim::StorageHealth;
-use crate::types::Epoch;
-use crate::version::Context;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::membership::swim::StorageHealth;
+use crate::model::record;
+use crate::model::types::Epoch;
+use crate::model::version::Context;
+use crate::replication::replica::trees::Trees;
+use crate::replication::replica::walk::Walk;
+use crate::replication::replica::{Replica, system};
+use crate::storage::{Health, StorageKey, StoreError, StoreSize, Warning};
 use crate::wire::sync::TreeId;
 
 impl Replica {

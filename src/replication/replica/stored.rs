@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::hash::ClusterHash;
-use crate::record::{self, RecordError};
-use crate::replica::hint_record;
-use crate::replica::op::Op;
-use crate::store::{Held, StorageKey};
-use crate::types::{Bucket, NodeId};
-use crate::version::{Dot, Siblings};
+use crate::model::hash::ClusterHash;
+use crate::model::record::{self, RecordError};
+use crate::model::types::{Bucket, NodeId};
+use crate::model::version::{Dot, Siblings};
+use crate::replication::replica::hint_record;
+use crate::replication::replica::op::Op;
+use crate::storage::{Held, StorageKey};
 
 /// What was stored at a place before a batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

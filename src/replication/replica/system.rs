@@ -6,10 +6,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::hash::ClusterHash;
-use crate::store::StorageKey;
-use crate::types::{Bucket, Epoch, NodeId, PartitionId};
-use crate::version::Stamp;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
+use crate::model::version::Stamp;
+use crate::storage::StorageKey;
 use crate::wire::recovery::Checkpoint;
 
 /// What keeps these checksums apart from those of records.
@@ -70,7 +70,7 @@ pub(crate) fn frontier_key(own: NodeId, partition: PartitionId, namespace: &str)
     storage_key(own, b"frontier", &[&partition.0.to_be_bytes()[..], namespace.as_bytes()].concat())
 }
 
-/// Where the least count of this node's dots is kept: see [`forgotten`](crate::replica::forgotten).
+/// Where the least count of this node's dots is kept: see [`forgotten`](crate::replication::replica::forgotten).
 pub(crate) fn floor_key(own: NodeId) -> StorageKey {
     storage_key(own, b"floor", b"")
 }
@@ -80,7 +80,7 @@ pub(crate) fn ceiling_key(own: NodeId) -> StorageKey {
     storage_key(own, b"ceiling", b"")
 }
 
-/// Where the name of a request that was sent twice is kept: see [`sent_twice`](crate::replica::sent_twice).
+/// Where the name of a request that was sent twice is kept: see [`sent_twice`](crate::replication::replica::sent_twice).
 pub(crate) fn sent_twice_key(own: NodeId, number: u64) -> StorageKey {
     storage_key(own, SENT_TWICE, &number.to_be_bytes())
 }
@@ -166,8 +166,8 @@ fn checked<'a>(hash: &ClusterHash, stored: &'a [u8]) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::hint_record;
-    use crate::types::ClusterName;
+    use crate::model::types::ClusterName;
+    use crate::replication::replica::hint_record;
 
     #[test]
     fn what_is_kept_is_read_back_unless_it_is_damaged() {

@@ -1,19 +1,19 @@
-//! Reading and writing what a node stores of its own; [`system`](crate::replica::system) says where and how.
+//! Reading and writing what a node stores of its own; [`system`](crate::replication::replica::system) says where and how.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use crate::limits;
-use crate::replica::Replica;
-use crate::replica::system::{
+use crate::common::limits;
+use crate::model::types::{Epoch, NodeId, PartitionId};
+use crate::model::version::Stamp;
+use crate::replication::replica::Replica;
+use crate::replication::replica::system::{
     Own, check_storage_key, decode, decode_frontier, encode, frontier_key, lineage_key, own_key, seen_key, seen_of,
     seen_prefix,
 };
-use crate::store::{Mutation, StorageKey, StoreError};
-use crate::types::{Epoch, NodeId, PartitionId};
-use crate::version::Stamp;
+use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
 
 impl Replica {

@@ -1,28 +1,28 @@
 //! Batches decided in memory, and what stays true over them.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::record;
-use crate::replica::Write;
-use crate::replica::asked::Asked;
-use crate::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
-use crate::replica::forgotten::Forgotten;
-use crate::replica::hint_record;
-use crate::replica::op::{Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, Reap, RemoveHint, Step, fitting};
-use crate::replica::replaced::Replaced;
-use crate::replica::stored::{Before, Unread, damaged as count_damaged, decode, storage_keys};
-use crate::replica::system;
-use crate::replica::writes::gather;
-use crate::store::{Held, Mutation, StorageKey, UNREADABLE};
-use crate::types::{Bucket, ClusterName, Epoch, NodeId};
-use crate::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
+use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
+use crate::replication::replica::asked::Asked;
+use crate::replication::replica::batch::{Changed, Minter, Named, Outcome, Plan, plan};
+use crate::replication::replica::forgotten::Forgotten;
+use crate::replication::replica::op::{
+    Apply, Extent, KEYS_MAX, Merged, Mint, Minted, Op, Reap, RemoveHint, Step, fitting,
+};
+use crate::replication::replica::replaced::Replaced;
+use crate::replication::replica::stored::{Before, Unread, damaged as count_damaged, decode, storage_keys};
+use crate::replication::replica::writes::gather;
+use crate::replication::replica::{Write, hint_record, system};
+use crate::storage::{Held, Mutation, StorageKey, UNREADABLE};
 use crate::wire::rpc::ServeError;
 
 /// A replica's storage and its planner, without a loop.
@@ -125,7 +125,7 @@ impl Bench {
             asked: &mut self.asked,
             forgotten: &mut self.forgotten,
             replaced: &self.replaced,
-            acceptor: &crate::replica::acceptor::Acceptor::new(0),
+            acceptor: &crate::replication::replica::acceptor::Acceptor::new(0),
         };
         let plan = plan(ops, storage_keys, stored, &mut minter);
         if plan.lacks_values.is_empty() {
@@ -315,7 +315,7 @@ fn a_damaged_record_from_a_peer_is_refused_and_a_stored_one_is_noticed() {
 fn siblings_are_bounded_and_a_repeated_request_is_let_through() {
     let mut bench = Bench::new(1);
     let storage_key = key("a");
-    for _ in 0..crate::limits::SIBLINGS_MAX {
+    for _ in 0..crate::common::limits::SIBLINGS_MAX {
         bench.mint(&storage_key, &[]);
     }
     let op = bench.mint_op(&storage_key, Some(Context::new()), &[]);
@@ -479,7 +479,7 @@ fn a_context_that_would_make_an_unreadable_record_is_refused_and_nothing_is_stor
     let before = bench.stored.clone();
     let actor = |node| Actor { node: NodeId(node), epoch: Epoch(1) };
     let most = Context::from_entries(vec![(actor(1), u64::MAX / 2)]).unwrap();
-    let many = (1..=crate::limits::CONTEXT_ACTORS_MAX as u64).map(|node| (actor(node + 100), 1)).collect();
+    let many = (1..=crate::common::limits::CONTEXT_ACTORS_MAX as u64).map(|node| (actor(node + 100), 1)).collect();
     for seen in [most, Context::from_entries(many).unwrap()] {
         let op = bench.mint_op(&storage_key, Some(seen), &[]);
         assert!(matches!(bench.run(&[op]).pop().unwrap(), Err(ServeError::Limit(_))));

@@ -1,27 +1,27 @@
 //! This node's hash trees, shared by the write loop, which keeps them, and anti-entropy, which compares them.
 //!
 //! The lock is held for the arithmetic of one batch or one page, never while anything is waited for. What the trees are
-//! is [`crate::merkle`]'s; this knows which namespace has how many copies, and reads records no further than their
+//! is [`crate::replication::merkle`]'s; this knows which namespace has how many copies, and reads records no further than their
 //! digests.
 
 pub(crate) mod file;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::hash::ClusterHash;
-use crate::merkle::{Change, Flight, Forest, Item, Shape};
-use crate::record::{self, RecordError};
-use crate::replica::batch::Changed;
-use crate::replica::errors::leaves_open;
-use crate::replica::stored::Before;
-use crate::store::StoreError;
-use crate::types::{Copies, Epoch, Namespace, PartitionId};
-use crate::view::ClusterView;
+use crate::model::hash::ClusterHash;
+use crate::model::record::{self, RecordError};
+use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
+use crate::placement::view::ClusterView;
+use crate::replication::merkle::{Change, Flight, Forest, Item, Shape};
+use crate::replication::replica::batch::Changed;
+use crate::replication::replica::errors::leaves_open;
+use crate::replication::replica::stored::Before;
+use crate::storage::StoreError;
 use crate::wire::sync::TreeId;
 
 /// How long a partition in which damage was met is left alone if more is met: reading it again takes a while, and its
@@ -135,7 +135,7 @@ impl Trees {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

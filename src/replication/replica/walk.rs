@@ -8,13 +8,13 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::record;
-use crate::replica::pace::Pace;
-use crate::replica::places::Places;
-use crate::stats::Meters;
-use crate::store::{Engine, ScanPage, StoreError};
-use crate::types::{Bucket, PartitionId};
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{Bucket, PartitionId};
+use crate::replication::replica::pace::Pace;
+use crate::replication::replica::places::Places;
+use crate::replication::stats::Meters;
+use crate::storage::{Engine, ScanPage, StoreError};
 
 /// What is gone through.
 pub(super) enum Over<'a> {
@@ -101,7 +101,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// Reads records of a partition as [`Engine::scan`](crate::store::Engine::scan) does of a bucket: up to so many, and up
+/// Reads records of a partition as [`Engine::scan`](crate::storage::Engine::scan) does of a bucket: up to so many, and up
 /// to about so many bytes. A page with more behind it is never empty.
 ///
 /// The partition's bucket is read, and what belongs to other partitions in it is passed over. Before partitions are cut

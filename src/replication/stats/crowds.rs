@@ -1,11 +1,11 @@
 //! The key with the most siblings that was written here of late: a sign of writers that never read.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::env::millis;
+use crate::common::env::millis;
 use crate::wire::examine::Crowd;
 
 /// Siblings from which on a key is noted: writers that meet now and then leave two or three.
@@ -27,7 +27,7 @@ struct Noted {
 impl Crowds {
     /// A key with many siblings was written.
     pub(crate) fn note(&self, namespace: &str, siblings: usize) {
-        let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.0.lock();
         if noted.as_ref().is_none_or(|noted| siblings >= noted.siblings || noted.at.elapsed() > LATE) {
             *noted = Some(Noted { at: Instant::now(), namespace: namespace.to_owned(), siblings });
         }
@@ -35,7 +35,7 @@ impl Crowds {
 
     /// It, if there is one.
     pub(crate) fn read(&self) -> Option<Crowd> {
-        let noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let noted = self.0.lock();
         let Noted { at, namespace, siblings } = noted.as_ref().filter(|noted| noted.at.elapsed() <= LATE)?;
         let siblings = u64::try_from(*siblings).unwrap_or(u64::MAX);
         Some(Crowd { namespace: namespace.clone(), siblings, ago_ms: millis(at.elapsed()) })

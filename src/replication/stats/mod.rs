@@ -5,14 +5,10 @@ pub(crate) mod crowds;
 
 use std::time::Duration;
 
-use crate::meter::Counter;
-use crate::meter::Gauge;
-use crate::meter::Histogram;
-use crate::meter::labels;
-use crate::stats::crowds::Crowds;
+use crate::common::meter::{Counter, Gauge, Histogram, labels};
+use crate::replication::stats::crowds::Crowds;
 use crate::wire::about::Kind;
-use crate::wire::rpc::Reply;
-use crate::wire::rpc::ServeError;
+use crate::wire::rpc::{Reply, ServeError};
 
 labels! {
     /// What became of a request: of one with several keys, the first failure.

@@ -2,9 +2,9 @@
 
 use tokio::time::Instant;
 
-use crate::layout::{Layout, Vote};
-use crate::transfer::state_file::{SavedLayout, Turn, save};
-use crate::transfer::{ABSTINENCE, Mover, tasks};
+use crate::placement::layout::{Layout, Vote};
+use crate::replication::transfer::state_file::{SavedLayout, Turn, save};
+use crate::replication::transfer::{ABSTINENCE, Mover, tasks};
 use crate::wire::rpc::ServeError;
 
 impl Mover {

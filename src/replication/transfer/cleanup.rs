@@ -9,22 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::env::{self, at_once};
-use crate::limits;
-use crate::record;
-use crate::repair::sync;
-use crate::replica::places::Owners;
-use crate::replica::{Reap, Step};
-use crate::transfer::Mover;
-use crate::transfer::orphans;
-use crate::transfer::tasks;
-use crate::transfer::{idle_pause, news};
-use crate::types::NodeId;
-use crate::version::Context;
-use crate::view::ClusterView;
+use crate::common::env::{self, at_once};
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::NodeId;
+use crate::model::version::Context;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::sync;
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::{Reap, Step};
+use crate::replication::transfer::{Mover, idle_pause, news, orphans, tasks};
 use crate::wire::sync::TreeId;
 
 /// The delay after a round that made progress. The remaining trees were usually blocked only briefly, by another
@@ -168,7 +165,7 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
             return Err("owners are changing".to_owned());
         }
 
-        let counted = |key: &[u8]| crate::replica::trees::copies_of(&copies, key) == Some(tree.copies);
+        let counted = |key: &[u8]| crate::replication::replica::trees::copies_of(&copies, key) == Some(tree.copies);
         let drops = records.into_iter().filter(|(key, _)| counted(key)).filter_map(|(key, stored)| {
             let digest = record::digest(&stored)?;
             let size = key.len() + stored.len();

@@ -13,19 +13,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use crate::base::Base;
-use crate::env::{at_once, pause};
-use crate::hash::ClusterHash;
-use crate::layout::Stage;
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::repair::sync;
-use crate::transfer::Mover;
-use crate::transfer::ask_by_name;
-use crate::transfer::{idle_pause, news};
-use crate::types::{Copies, NodeId};
-use crate::version::Ballot;
-use crate::view::ClusterView;
+use crate::common::env::{at_once, pause};
+use crate::common::limits;
+use crate::membership::members::peers::CallOptions;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Copies, NodeId};
+use crate::model::version::Ballot;
+use crate::placement::layout::Stage;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::sync;
+use crate::replication::transfer::{Mover, ask_by_name, idle_pause, news};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::sync::TreeId;
@@ -248,9 +246,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-
-    use crate::layout::{Layout, Next};
-    use crate::types::{Namespace, NamespacePolicy, Partitions};
+    use crate::model::types::{Namespace, NamespacePolicy, Partitions};
+    use crate::placement::layout::{Layout, Next};
     use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
     fn view(nodes: usize, now: u8, next: u8) -> ClusterView {

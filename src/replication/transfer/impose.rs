@@ -11,13 +11,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::layout::{Change, ChangeError, Layout};
-use crate::transfer::Mover;
-use crate::transfer::ask_by_name;
-use crate::transfer::propose::{PATIENCE, ProposeError, spread};
-use crate::types::NodeName;
+use futures_util::future::join_all;
+
+use crate::model::types::NodeName;
+use crate::placement::layout::{Change, ChangeError, Layout};
+use crate::replication::base::Base;
+use crate::replication::transfer::propose::{PATIENCE, ProposeError, spread};
+use crate::replication::transfer::{Mover, ask_by_name};
 use crate::wire::layout::LayoutRequest;
 use crate::wire::rpc::ServeError;
 
@@ -92,8 +92,8 @@ fn check(own: &NodeName, change: &Change, known: &Layout, answering: &BTreeSet<N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::{Placement, Role};
-    use crate::types::Partitions;
+    use crate::model::types::Partitions;
+    use crate::placement::layout::{Placement, Role};
 
     fn name(name: &str) -> NodeName {
         NodeName::new(name).unwrap()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::transfer::{Joining, Mover, cleanup, copy, join, lead};
+use crate::replication::transfer::{Joining, Mover, cleanup, copy, join, lead};
 
 /// Starts the jobs. The join job runs only if `joining` is given.
 pub(crate) fn start(mover: &Arc<Mover>, joining: Option<Joining>) {

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::{Backoff, pause};
-use crate::layout::Change;
-use crate::transfer::Mover;
-use crate::transfer::propose;
-use crate::types::Zone;
+use crate::common::env::{Backoff, pause};
+use crate::model::types::Zone;
+use crate::placement::layout::Change;
+use crate::replication::transfer::{Mover, propose};
 
 /// The initial and maximum backoff between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));

@@ -10,18 +10,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::env::join_all;
-use crate::env::pause;
-use crate::hash::ClusterHash;
-use crate::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};
-use crate::members::peers::Peers;
-use crate::transfer::Mover;
-use crate::transfer::{ask_by_name, ask_node, copy, propose};
-use crate::types::{Consistency, NodeId, NodeName};
-use crate::view::ClusterView;
+use crate::common::env::pause;
+use crate::membership::members::peers::Peers;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Consistency, NodeId, NodeName};
+use crate::placement::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};
+use crate::placement::view::ClusterView;
+use crate::replication::transfer::{Mover, ask_by_name, ask_node, copy, propose};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
 /// The polling interval during a change.

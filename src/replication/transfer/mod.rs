@@ -8,7 +8,7 @@
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
 //! 4. `cleanup` deletes the data from the previous owners.
 //!
-//! [`crate::layout`] defines layouts and the conditions for advancing a change.
+//! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 
 mod adopt;
 mod cleanup;
@@ -25,32 +25,30 @@ mod state_file;
 mod task_file;
 pub(crate) mod tasks;
 
-pub(crate) use jobs::start;
-pub use join::Joining;
-
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use jobs::start;
+pub use join::Joining;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::hash::ClusterHash;
-use crate::layout::{Ballot, Layout, Obstacle, Prepared, Refusal, Report, Vote};
-use crate::members::gossip::part;
-use crate::members::peers::CallOptions;
-use crate::members::peers::Peers;
-use crate::members::peers::{PeerError, unexpected};
-use crate::repair::{OwnerChanges, Repairer};
-use crate::swim::ClusterState;
-use crate::transfer::progress::Work;
-use crate::transfer::state_file::{Files, SavedLayout, save};
-use crate::transfer::task_file::Tasks;
-use crate::types::{Epoch, NodeId, NodeName};
-use crate::view::ClusterView;
+use crate::membership::members::gossip::part;
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
+use crate::membership::swim::ClusterState;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Epoch, NodeId, NodeName};
+use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Refusal, Report, Vote};
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::{OwnerChanges, Repairer};
+use crate::replication::transfer::progress::Work;
+use crate::replication::transfer::state_file::{Files, SavedLayout, save};
+use crate::replication::transfer::task_file::Tasks;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
@@ -251,7 +249,7 @@ impl Ownership {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Wakes the job that polls for layouts, because a peer uses a newer layout.

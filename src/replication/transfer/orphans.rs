@@ -3,15 +3,13 @@
 //! A hint for a remaining member is delivered even if that member no longer owns the record, because its cleanup hands
 //! the record over to the owners.
 
-use crate::base::Base;
-use crate::limits;
-use crate::replica::RemoveHint;
-use crate::replica::Replica;
-use crate::replica::hint_record::{self, HintRecord};
-use crate::replica::places::Owners;
-use crate::replica::storage_error;
-use crate::types::NodeId;
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::replica::hint_record::{self, HintRecord};
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::{RemoveHint, Replica, storage_error};
 use crate::wire::rpc::ServeError;
 
 /// Redirects all hints for removed members to the current owners. Returns whether none is left.

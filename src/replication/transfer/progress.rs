@@ -1,12 +1,12 @@
 //! Tracks this node's progress in fetching the trees that it gains and deleting the trees that it loses.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::types::Epoch;
+use crate::model::types::Epoch;
 use crate::wire::sync::TreeId;
 
 /// The progress tracker for one kind of work. It reports nothing until the work first begins.
@@ -46,7 +46,7 @@ pub(crate) struct Progress {
 
 impl Work {
     fn state(&self) -> MutexGuard<'_, Option<State>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Starts or resumes the work for the change that began in version `since`.
@@ -116,7 +116,7 @@ impl Work {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Copies, PartitionId};
+    use crate::model::types::{Copies, PartitionId};
 
     fn tree(partition: u32) -> TreeId {
         TreeId { partition: PartitionId(partition), copies: Copies::settled(3) }

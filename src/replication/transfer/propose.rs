@@ -11,18 +11,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::base::Base;
-use crate::env::Backoff;
-use crate::env::join_all;
-use crate::hash::ClusterHash;
-use crate::layout::{Ballot, Change, ChangeError, Layout, Refusal};
-use crate::plan::{Facts, Plan, PlanError};
-use crate::transfer::Mover;
-use crate::transfer::ask_by_name;
-use crate::types::NodeName;
+use crate::common::env::Backoff;
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeName;
+use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Refusal};
+use crate::placement::plan::{Facts, Plan, PlanError};
+use crate::replication::base::Base;
+use crate::replication::transfer::{Mover, ask_by_name};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 
 /// The timeout for one vote.

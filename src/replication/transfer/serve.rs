@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::layout::Layout;
-use crate::transfer::propose::ProposeError;
-use crate::transfer::{Mover, impose, propose};
+use crate::placement::layout::Layout;
+use crate::replication::transfer::propose::ProposeError;
+use crate::replication::transfer::{Mover, impose, propose};
 use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 

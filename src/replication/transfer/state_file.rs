@@ -5,10 +5,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::env::Env;
-use crate::layout::{Layout, Vote};
-use crate::store::StateFile;
-use crate::types::Epoch;
+use crate::common::env::Env;
+use crate::model::types::Epoch;
+use crate::placement::layout::{Layout, Vote};
+use crate::storage::StateFile;
 use crate::wire::rpc::ServeError;
 
 /// The contents of the layout file.

@@ -3,16 +3,17 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::base::Base;
-use crate::limits;
-use crate::store::StateFile;
-use crate::transfer::state_file::save;
-use crate::types::NodeName;
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::types::NodeName;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::transfer::state_file::save;
+use crate::storage::StateFile;
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::Task;
 
@@ -43,7 +44,7 @@ impl Tasks {
     }
 
     fn kept(&self) -> MutexGuard<'_, SavedTasks> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 
     pub(super) fn is_paused(&self, id: &str) -> bool {

@@ -1,15 +1,14 @@
 //! Presents ownership changes as tasks that administrators can list, pause and resume.
 //!
 //! `task_file` stores the paused and recently finished tasks. The progress of running tasks is derived from
-//! [`Work`](crate::transfer::progress::Work) and the layout.
+//! [`Work`](crate::replication::transfer::progress::Work) and the layout.
 
-use crate::base::Base;
-use crate::env::millis;
-use crate::layout::{Change, Layout, Stage};
-use crate::transfer::Mover;
-use crate::transfer::copy;
-use crate::transfer::progress::Progress;
-use crate::transfer::task_file::{cleanup_id, copy_id, whole_id};
+use crate::common::env::millis;
+use crate::placement::layout::{Change, Layout, Stage};
+use crate::replication::base::Base;
+use crate::replication::transfer::progress::Progress;
+use crate::replication::transfer::task_file::{cleanup_id, copy_id, whole_id};
+use crate::replication::transfer::{Mover, copy};
 use crate::wire::rpc::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 

@@ -2,23 +2,16 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
-use crate::collection::Value;
-use crate::limits;
-use crate::resp::commands::strings::part;
-use crate::resp::commands::strings::string;
+use crate::common::limits;
+use crate::model::collection::Value;
+use crate::resp::commands::strings::{part, string};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{integer, is};
 
 /// A bit's byte, and the byte with only this bit.
 fn place(word: &Bytes) -> Result<(usize, u8), Refusal> {

@@ -3,15 +3,12 @@
 
 use ring::digest;
 
-use crate::collection::Value;
+use crate::model::collection::Value;
 use crate::resp::commands::expiry::Span;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::words::{integer, is};
 use crate::wire::command::Expiry;
 
 /// Bytes of the hash that stands behind the stored form.

@@ -3,15 +3,10 @@
 use bytes::Bytes;
 
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{integer, is};
 use crate::wire::command::Expiry;
 
 /// In which unit, and from when on, the life of a key is told.

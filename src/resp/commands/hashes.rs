@@ -2,25 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::resp::commands::members::Members;
-use crate::resp::commands::members::draw;
-use crate::resp::commands::members::remove;
-use crate::resp::commands::members::wanted;
+use crate::model::collection::{Kind, Stored, Value};
+use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::commands::strings;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::ScanOptions;
-use crate::resp::words::float;
-use crate::resp::words::integer;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{ScanOptions, float, integer};
 
 type Field = (Bytes, Bytes);
 

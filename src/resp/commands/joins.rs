@@ -5,29 +5,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
-use crate::collection::Value;
-use crate::collection::by_score;
+use crate::model::collection::{Kind, Value, by_score};
 use crate::net::Permission;
-use crate::resp::commands::lists;
 use crate::resp::commands::lists::End;
-use crate::resp::commands::scores;
-use crate::resp::commands::scores::Scored;
-use crate::resp::commands::scores::members;
-use crate::resp::commands::scores::scored;
-use crate::resp::commands::scores::store;
+use crate::resp::commands::scores::{Scored, members, scored, store};
+use crate::resp::commands::{lists, scores};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::float;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::resp::words::limit;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{float, integer, is, limit};
 
 /// How several sorted sets become one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,28 +3,19 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use rand::RngExt;
 
-use crate::collection::Value;
-use crate::env::join_all;
-use crate::limits;
+use crate::common::limits;
+use crate::model::collection::Value;
+use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::resp::scope::CommandScope;
-use crate::resp::scope::KeyWrite;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::ScanOptions;
-use crate::resp::words::fits;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::resp::words::prefix;
-use crate::types::Namespace;
+use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{ScanOptions, fits, integer, is, prefix};
 
 /// Keys of one command that are deleted at the same time.
 const AT_ONCE: usize = 32;

@@ -2,15 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::limits;
+use crate::common::limits;
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::words::{integer, is};
 
 /// What is asked for in place of the subsequence itself.
 #[derive(Debug, Default)]

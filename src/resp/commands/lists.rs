@@ -4,22 +4,13 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
-use crate::collection::Stored;
-use crate::collection::Value;
+use crate::model::collection::{Kind, Stored, Value};
 use crate::resp::parse::Words;
 use crate::resp::refusals;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::amount;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::resp::words::span;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{amount, integer, is, span};
 
 pub(super) fn elements(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {
     match value.map(|value| value.read()) {

@@ -1,17 +1,15 @@
 //! What commands on collections have in common: finding members, and drawing some by chance.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::index;
 
-use crate::limits;
+use crate::common::limits;
 use crate::resp::reply::Refusal;
-use crate::resp::words::integer;
-use crate::resp::words::is;
+use crate::resp::words::{integer, is};
 
 /// Members looked for up to which each is looked for by itself.
 const FEW: usize = 4;

@@ -3,14 +3,12 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::limits;
+use crate::common::limits;
+use crate::model::types::{Bucket, Namespace};
 use crate::resp::reply::Refusal;
 use crate::resp::scope::CommandScope;
-use crate::types::Bucket;
-use crate::types::Namespace;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ScanCursor;
-use crate::wire::rpc::ScanRequest;
+use crate::wire::rpc::{ScanCursor, ScanRequest};
 
 /// Fewest keys of a page: asking for less costs as much.
 const PAGE: usize = 100;

@@ -4,24 +4,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::collection::Value;
-use crate::resp::commands::scores::Scored;
-use crate::resp::commands::scores::members;
-use crate::resp::commands::scores::read;
-use crate::resp::commands::scores::scored;
-use crate::resp::commands::scores::store;
+use crate::model::collection::Value;
+use crate::resp::commands::scores::{Scored, members, read, scored, store};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::float;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::resp::words::span;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{float, integer, is, span};
 
 /// By what a range is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,28 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::collection::by_score;
-use crate::resp::commands::hashes::scan_options;
-use crate::resp::commands::hashes::whole;
-use crate::resp::commands::members::Members;
-use crate::resp::commands::members::draw;
-use crate::resp::commands::members::remove;
-use crate::resp::commands::members::wanted;
+use crate::model::collection::{Kind, Stored, Value, by_score};
+use crate::resp::commands::hashes::{scan_options, whole};
+use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::resp::reply::show_score;
+use crate::resp::reply::{Answer, Refusal, Reply, show_score};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::amount;
-use crate::resp::words::float;
-use crate::resp::words::is;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{amount, float, is};
 use crate::wire::command::Expiry;
 
 /// A member with its score.

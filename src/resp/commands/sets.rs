@@ -4,26 +4,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::resp::commands::hashes::scan_options;
-use crate::resp::commands::hashes::whole;
-use crate::resp::commands::members::Members;
-use crate::resp::commands::members::draw;
-use crate::resp::commands::members::remove;
-use crate::resp::commands::members::wanted;
+use crate::model::collection::{Kind, Stored, Value};
+use crate::resp::commands::hashes::{scan_options, whole};
+use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
+use crate::resp::reply::{Answer, Refusal, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::amount;
-use crate::resp::words::integer;
-use crate::resp::words::limit;
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{amount, integer, limit};
 use crate::wire::command::Expiry;
 
 fn members(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {

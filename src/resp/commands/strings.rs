@@ -3,27 +3,17 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
-use crate::collection::Stored;
-use crate::collection::Value;
-use crate::limits;
+use crate::common::limits;
+use crate::model::collection::{Stored, Value};
 use crate::resp::commands::expiry::Span;
 use crate::resp::decimal;
 use crate::resp::parse::Words;
-use crate::resp::reply::Answer;
-use crate::resp::reply::Refusal;
-use crate::resp::reply::Reply;
-use crate::resp::scope::CommandScope;
-use crate::resp::scope::KeyWrite;
-use crate::resp::update::Parsed;
-use crate::resp::update::Write;
-use crate::resp::update::update;
-use crate::resp::words::float;
-use crate::resp::words::integer;
-use crate::resp::words::is;
-use crate::resp::words::span;
+use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::resp::update::{Parsed, Write, update};
+use crate::resp::words::{float, integer, is, span};
 use crate::wire::command::Expiry;
 
 const TOO_LONG: Refusal = Refusal::of("ERR string exceeds maximum allowed size (proto-max-bulk-len)");

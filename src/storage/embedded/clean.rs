@@ -7,24 +7,14 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::limits;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::disk::is_media_error;
-use crate::store::embedded::format;
-use crate::store::embedded::format::Content;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::Entry;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Framing;
-use crate::store::embedded::format::HEAD;
-use crate::store::embedded::format::HeaderLength;
-use crate::store::embedded::index::Found;
-use crate::store::embedded::log::Cleaner;
-use crate::store::embedded::log::Current;
-use crate::store::embedded::log::Log;
-use crate::store::embedded::log::Shared;
-use crate::store::embedded::table::Key;
-use crate::types::Bucket;
+use crate::common::limits;
+use crate::model::types::Bucket;
+use crate::storage::embedded::disk::{DiskFile, is_media_error};
+use crate::storage::embedded::format;
+use crate::storage::embedded::format::{Content, Entries, Entry, FrameHead, Framing, HEAD, HeaderLength};
+use crate::storage::embedded::index::Found;
+use crate::storage::embedded::log::{Cleaner, Current, Log, Shared};
+use crate::storage::embedded::table::Key;
 
 /// Read at once: the head of a frame, and mostly all of its entries.
 const GLANCE: u64 = 4096;

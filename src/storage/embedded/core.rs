@@ -7,54 +7,29 @@ use std::fs::File;
 use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::store::Durability;
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::StoreSize;
-use crate::store::Terms;
-use crate::store::UNREADABLE;
-use crate::store::embedded::clean::Moved;
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::format;
-use crate::store::embedded::format::Content;
-use crate::store::embedded::format::Entry;
-use crate::store::embedded::format::HeaderLength;
-use crate::store::embedded::index::Found;
-use crate::store::embedded::index::Index;
-use crate::store::embedded::keys;
-use crate::store::embedded::log::Log;
-use crate::store::embedded::log::Need;
-use crate::store::embedded::log::Shared;
-use crate::store::embedded::space::BatchEffect;
-use crate::store::embedded::space::ReclaimStep;
-use crate::store::epoch;
-use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::SavedPosition;
-use crate::store::epoch::StoragePosition;
-use crate::store::health::Pulse;
-use crate::store::health::Trouble;
-use crate::store::position_file;
-use crate::types::Bucket;
-use crate::types::Epoch;
-use crate::types::Partitions;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Bucket, Epoch, Partitions};
+use crate::storage::embedded::clean::Moved;
+use crate::storage::embedded::disk::Disk;
+use crate::storage::embedded::format::{Content, Entry, HeaderLength};
+use crate::storage::embedded::index::{Found, Index};
+use crate::storage::embedded::log::{Log, Need, Shared};
+use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
+use crate::storage::embedded::{format, keys};
+use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
+use crate::storage::health::{Pulse, Trouble};
+use crate::storage::{
+    Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, Terms, UNREADABLE, epoch,
+    position_file,
+};
 
 pub(crate) struct EngineCore {
     pub(super) disk: Arc<dyn Disk>,
@@ -371,7 +346,7 @@ impl EngineCore {
 
     /// Writes down how far the storage has come.
     pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
-        let _noting = self.noting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _noting = self.noting.lock();
         let saved = SavedPosition { position: self.position(), clean, synced: self.synced(), run: self.run.clone() };
         self.disk.write_note(&position_file::encode(&saved, &self.hash)?)
     }
@@ -394,7 +369,7 @@ impl EngineCore {
         log.current = None;
         log.spares.clear();
         // Closing is not enough: a child that is just being started has the file open, too.
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lock = self.lock.lock().take();
         let unlocked = lock.map_or(Ok(()), |lock| lock.unlock());
         closed.and(unlocked).map_err(|error| unavailable(&error))
     }
@@ -447,7 +422,7 @@ impl EngineCore {
     }
 
     pub(super) fn writer(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 }
 

@@ -3,23 +3,17 @@
 //! A trait, so that the same engine runs in simulations on a disk that fails from a seed. Nothing here knows what the
 //! files hold.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use crate::limits;
-use crate::store::embedded::format::BLOCK;
-use crate::store::files::create_directory;
-use crate::store::files::remove_file;
-use crate::store::files::replace_file;
-use crate::store::position_file::PositionFile;
+use crate::common::limits;
+use crate::storage::embedded::format::BLOCK;
+use crate::storage::files::{create_directory, remove_file, replace_file};
+use crate::storage::position_file::PositionFile;
 
 /// The error number of "Input/output error", which is the same on every Unix.
 pub(crate) const EIO: i32 = 5;

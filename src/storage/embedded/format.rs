@@ -6,10 +6,8 @@
 use siphasher::sip::SipHasher13;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::StoragePosition;
-use crate::types::Bucket;
-use crate::types::Epoch;
+use crate::model::types::{Bucket, Epoch};
+use crate::storage::epoch::{BatchTrailer, StoragePosition};
 
 /// Offset of the first frame in a file of the current format.
 pub(crate) const DATA: u64 = 2 * BLOCK as u64;
@@ -449,11 +447,9 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use proptest::prelude::{any, prop_assert_eq, proptest};
 
-    use proptest::prelude::any;
-    use proptest::prelude::prop_assert_eq;
-    use proptest::prelude::proptest;
+    use super::*;
 
     const SEAL: BatchTrailer = BatchTrailer {
         position: StoragePosition { epoch: Epoch(0x0102), opens: 3, commits: 0x0405 },

@@ -11,28 +11,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::store::Held;
-use crate::store::ScanRange;
-use crate::store::StoreSize;
-use crate::store::cache::Cache;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::disk::is_media_error;
-use crate::store::embedded::disk::read_with_retries;
-use crate::store::embedded::format;
-use crate::store::embedded::format::ENTRY;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::FileHead;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Framing;
-use crate::store::embedded::format::HEAD;
-use crate::store::embedded::format::Kind;
-use crate::store::embedded::format::Listed;
-use crate::store::embedded::table::Key;
-use crate::store::embedded::table::Location;
-use crate::store::embedded::table::Row;
-use crate::store::embedded::table::Table;
-use crate::types::Bucket;
-use crate::types::Partitions;
+use crate::model::types::{Bucket, Partitions};
+use crate::storage::cache::Cache;
+use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries};
+use crate::storage::embedded::format;
+use crate::storage::embedded::format::{ENTRY, Entries, FileHead, FrameHead, Framing, HEAD, Kind, Listed};
+use crate::storage::embedded::table::{Key, Location, Row, Table};
+use crate::storage::{Held, ScanRange, StoreSize};
 
 /// Where a record's value is, and what it must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,16 +6,10 @@
 
 use std::io;
 
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::format;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Framing;
-use crate::store::embedded::format::HEAD;
-use crate::store::embedded::walk::Chain;
-use crate::store::embedded::walk::Reader;
-use crate::store::embedded::walk::walk;
+use crate::storage::embedded::disk::{Disk, DiskFile};
+use crate::storage::embedded::format;
+use crate::storage::embedded::format::{Entries, FrameHead, Framing, HEAD};
+use crate::storage::embedded::walk::{Chain, Reader, walk};
 
 const PLACE: u64 = 8;
 const CHECKSUM_BYTES: usize = 8;
@@ -117,12 +111,12 @@ fn behind(head: &FrameHead, listed: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::embedded::disk::Folder;
-    use crate::store::embedded::format::{Content, DATA, Entry, HeaderLength};
-    use crate::store::embedded::walk::Evidence;
-    use crate::store::epoch::{BatchTrailer, StoragePosition};
-    use crate::store::position_file::PositionFile;
-    use crate::types::{Bucket, Epoch};
+    use crate::model::types::{Bucket, Epoch};
+    use crate::storage::embedded::disk::Folder;
+    use crate::storage::embedded::format::{Content, DATA, Entry, HeaderLength};
+    use crate::storage::embedded::walk::Evidence;
+    use crate::storage::epoch::{BatchTrailer, StoragePosition};
+    use crate::storage::position_file::PositionFile;
 
     /// Later versions believe the headers that they find in these files.
     #[test]

@@ -40,36 +40,15 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::disk::EIO;
-use crate::store::embedded::disk::read_salvaging;
-use crate::store::embedded::format;
-use crate::store::embedded::format::Beginning;
-use crate::store::embedded::format::DATA;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::FileHead;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Gap;
-use crate::store::embedded::format::Kind;
-use crate::store::embedded::index::Beside;
-use crate::store::embedded::index::Index;
-use crate::store::embedded::index::Stored;
-use crate::store::embedded::index::Unsynced;
-use crate::store::embedded::keys;
-use crate::store::embedded::log::Cleaner;
-use crate::store::embedded::log::Log;
-use crate::store::embedded::log::Shared;
-use crate::store::embedded::log::Spare;
-use crate::store::embedded::walk::Chain;
-use crate::store::embedded::walk::Evidence;
-use crate::store::embedded::walk::Reader;
-use crate::store::embedded::walk::walk;
-use crate::store::embedded::watermark;
-use crate::store::embedded::watermark::Watermark;
-use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::SavedPosition;
-use crate::types::Partitions;
+use crate::model::types::Partitions;
+use crate::storage::embedded::disk::{Disk, DiskFile, EIO, read_salvaging};
+use crate::storage::embedded::format::{Beginning, DATA, Entries, FileHead, FrameHead, Gap, Kind};
+use crate::storage::embedded::index::{Beside, Index, Stored, Unsynced};
+use crate::storage::embedded::log::{Cleaner, Log, Shared, Spare};
+use crate::storage::embedded::walk::{Chain, Evidence, Reader, walk};
+use crate::storage::embedded::watermark::Watermark;
+use crate::storage::embedded::{format, keys, watermark};
+use crate::storage::epoch::{BatchTrailer, SavedPosition};
 
 /// File numbers to skip when a file head cannot be read. That file may be the newest one, and if it becomes readable
 /// again, its number must not have been given to another file.

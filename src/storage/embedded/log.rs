@@ -7,36 +7,22 @@
 use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::RwLock;
-use std::sync::RwLockReadGuard;
-use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::limits;
-use crate::store::Terms;
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::format;
-use crate::store::embedded::format::DATA;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::Entry;
-use crate::store::embedded::format::FileHead;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Framing;
-use crate::store::embedded::format::Gap;
-use crate::store::embedded::format::Salt;
-use crate::store::embedded::index::Beside;
-use crate::store::embedded::index::Index;
-use crate::store::embedded::index::Stored;
-use crate::store::embedded::index::Unsynced;
-use crate::store::embedded::table::Key;
-use crate::store::embedded::watermark::Watermark;
-use crate::store::epoch::BatchTrailer;
-use crate::types::Bucket;
+use crate::common::limits;
+use crate::model::types::Bucket;
+use crate::storage::Terms;
+use crate::storage::embedded::disk::{Disk, DiskFile};
+use crate::storage::embedded::format;
+use crate::storage::embedded::format::{DATA, Entries, Entry, FileHead, FrameHead, Framing, Gap, Salt};
+use crate::storage::embedded::index::{Beside, Index, Stored, Unsynced};
+use crate::storage::embedded::table::Key;
+use crate::storage::embedded::watermark::Watermark;
+use crate::storage::epoch::BatchTrailer;
 
 /// The index, which readers share.
 pub(crate) struct Shared(RwLock<Index>);
@@ -47,11 +33,11 @@ impl Shared {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

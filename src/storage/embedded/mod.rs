@@ -36,39 +36,24 @@ mod process_tests;
 mod tests;
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::Interval;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::env::Env;
-use crate::env::StopOnDrop;
-use crate::limits;
-use crate::store::Durability;
-use crate::store::Health;
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::OpenError;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::StoreIdentity;
-use crate::store::StoreSize;
-use crate::store::Terms;
-use crate::store::Warning;
-use crate::store::embedded::core::Batch;
-use crate::store::embedded::core::EngineCore;
-use crate::store::embedded::disk::Folder;
-use crate::store::embedded::open::Opening;
-use crate::store::files::create_directory;
-use crate::store::position_file::PositionFile;
-use crate::types::Bucket;
-use crate::types::Epoch;
-use crate::types::Partitions;
+use crate::common::env::{Env, StopOnDrop};
+use crate::common::limits;
+use crate::model::types::{Bucket, Epoch, Partitions};
+use crate::storage::embedded::core::{Batch, EngineCore};
+use crate::storage::embedded::disk::Folder;
+use crate::storage::embedded::open::Opening;
+use crate::storage::files::create_directory;
+use crate::storage::position_file::PositionFile;
+use crate::storage::{
+    Durability, Health, Held, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
+    StoreSize, Terms, Warning,
+};
 
 /// How long closing waits for the keeper to finish what it is doing.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(30);

@@ -1,43 +1,24 @@
 //! Opening the embedded engine: whose storage is it, is it sound, and may its epoch stay.
 
-use std::fs;
-use std::fs::File;
-use std::fs::TryLockError;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::{fs, io};
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::store::Durability;
-use crate::store::OpenError;
-use crate::store::StoreIdentity;
-use crate::store::Terms;
-use crate::store::Warning;
-use crate::store::embedded::core::EngineCore;
-use crate::store::embedded::core::is_full;
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::is_media_error;
-use crate::store::embedded::format::Gap;
-use crate::store::embedded::format::VERSION;
-use crate::store::embedded::format::checksum;
-use crate::store::embedded::load::Loaded;
-use crate::store::embedded::load::Refusal;
-use crate::store::embedded::load::Wanted;
-use crate::store::embedded::load::load;
-use crate::store::embedded::log::Need;
-use crate::store::epoch;
-use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::StoragePosition;
-use crate::store::epoch::Verdict;
-use crate::store::health::Pulse;
-use crate::store::position_file;
-use crate::store::position_file::Found;
+use parking_lot::Mutex;
+
+use crate::common::env::Env;
+use crate::model::hash::ClusterHash;
+use crate::storage::embedded::core::{EngineCore, is_full};
+use crate::storage::embedded::disk::{Disk, is_media_error};
+use crate::storage::embedded::format::{Gap, VERSION, checksum};
+use crate::storage::embedded::load::{Loaded, Refusal, Wanted, load};
+use crate::storage::embedded::log::Need;
+use crate::storage::epoch::{BatchTrailer, StoragePosition, Verdict};
+use crate::storage::health::Pulse;
+use crate::storage::position_file::Found;
+use crate::storage::{Durability, OpenError, StoreIdentity, Terms, Warning, epoch, position_file};
 
 /// By how much the numbers of frames grow with each start, more than any session writes.
 const NUMBERS_A_SESSION: u64 = 1 << 32;

@@ -4,17 +4,13 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::limits;
-use crate::store::embedded::core::EngineCore;
-use crate::store::embedded::core::is_full;
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::index::Index;
-use crate::store::embedded::keys;
-use crate::store::embedded::log::Log;
-use crate::store::embedded::log::Spare;
-use crate::store::embedded::walk::Chain;
-use crate::store::embedded::walk::Evidence;
+use crate::common::limits;
+use crate::storage::embedded::core::{EngineCore, is_full};
+use crate::storage::embedded::disk::{Disk, DiskFile};
+use crate::storage::embedded::index::Index;
+use crate::storage::embedded::keys;
+use crate::storage::embedded::log::{Log, Spare};
+use crate::storage::embedded::walk::{Chain, Evidence};
 
 /// Zeros that are written at once. Linux caches a file in pieces as large as the writes that made it, and goes through
 /// a whole piece for each batch in it: with 1 MiB, a batch takes a sixth more processor time.

@@ -2,19 +2,13 @@
 //!
 //! The child is this test program itself, told by an environment variable to run the ignored function here.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::store::Durability;
-use crate::store::OpenError;
-use crate::store::contract::get;
-use crate::store::contract::put;
-use crate::store::embedded::tests::open;
-use crate::store::embedded::tests::try_open;
+use crate::storage::contract::{get, put};
+use crate::storage::embedded::tests::{open, try_open};
+use crate::storage::{Durability, OpenError};
 
 const DIRECTORY: &str = "DYNAMOMINI_TEST_STORE";
 
@@ -42,7 +36,7 @@ async fn every_acknowledged_write_survives_the_kill_of_the_process() {
     let mut epoch = None;
     for goal in [3, 250, 40] {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "store::embedded::process_tests::child_that_writes_until_it_is_killed"])
+            .args(["--exact", "storage::embedded::process_tests::child_that_writes_until_it_is_killed"])
             .args(["--ignored", "--nocapture"])
             .env(DIRECTORY, dir.path())
             .stdout(Stdio::piped())

@@ -11,16 +11,11 @@
 //! | other deletes | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner | nothing |
 
-use crate::limits;
-use crate::store::embedded::format::ALIGNMENT;
-use crate::store::embedded::format::DATA;
-use crate::store::embedded::format::HEAD;
-use crate::store::embedded::index::Index;
-use crate::store::embedded::index::Stored;
-use crate::store::embedded::keys;
-use crate::store::embedded::log::Current;
-use crate::store::embedded::log::Log;
-use crate::store::embedded::log::Spare;
+use crate::common::limits;
+use crate::storage::embedded::format::{ALIGNMENT, DATA, HEAD};
+use crate::storage::embedded::index::{Index, Stored};
+use crate::storage::embedded::keys;
+use crate::storage::embedded::log::{Current, Log, Spare};
 
 /// The most that a frame takes in addition to its entries and values.
 const FRAME_OVERHEAD: u64 = HEAD as u64 + ALIGNMENT;

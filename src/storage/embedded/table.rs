@@ -8,8 +8,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use smallvec::SmallVec;
 

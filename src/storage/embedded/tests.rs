@@ -7,22 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::env::Env;
-use crate::limits;
-use crate::store::Durability;
-use crate::store::Engine;
-use crate::store::Held;
-use crate::store::OpenError;
-use crate::store::StoreConfig;
-use crate::store::StoreError;
-use crate::store::UNREADABLE;
-use crate::store::Warning;
-use crate::store::contract;
-use crate::store::contract::copy_all;
-use crate::store::contract::get;
-use crate::store::contract::identity;
-use crate::store::contract::put;
-use crate::store::contract::storage_key;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::storage::contract::{copy_all, get, identity, put, storage_key};
+use crate::storage::{Durability, Engine, Held, OpenError, StoreConfig, StoreError, UNREADABLE, Warning, contract};
 
 const OFTEN: Durability = Durability::Interval(Duration::from_millis(20));
 
@@ -172,8 +160,8 @@ async fn a_second_opener_and_another_owner_are_refused_with_a_remedy() {
     engine.close().await.unwrap();
     let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: OFTEN, cache_bytes: 1 << 20 };
     let mut others = [identity("n2"), identity("n1"), identity("n1")];
-    others[1].cluster = crate::types::ClusterName::new("other").unwrap();
-    others[2].buckets = crate::types::Partitions::new(128).unwrap();
+    others[1].cluster = crate::model::types::ClusterName::new("other").unwrap();
+    others[2].buckets = crate::model::types::Partitions::new(128).unwrap();
     for other in others {
         let error = Engine::open(&config, &other, &Env::real()).await.unwrap_err();
         assert!(matches!(&error, OpenError::Foreign { .. }), "{error}");

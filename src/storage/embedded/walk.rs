@@ -4,16 +4,10 @@
 
 use std::io;
 
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::disk::read_salvaging;
-use crate::store::embedded::format;
-use crate::store::embedded::format::ALIGNMENT;
-use crate::store::embedded::format::Entries;
-use crate::store::embedded::format::FrameHead;
-use crate::store::embedded::format::Framing;
-use crate::store::embedded::format::Gap;
-use crate::store::embedded::format::HEAD;
-use crate::types::Epoch;
+use crate::model::types::Epoch;
+use crate::storage::embedded::disk::{DiskFile, read_salvaging};
+use crate::storage::embedded::format;
+use crate::storage::embedded::format::{ALIGNMENT, Entries, FrameHead, Framing, Gap, HEAD};
 
 /// Read at once.
 const CHUNK: u64 = 256 * 1024;

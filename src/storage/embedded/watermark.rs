@@ -8,10 +8,9 @@ use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::format;
-use crate::store::envelope;
+use crate::storage::embedded::disk::{Disk, DiskFile};
+use crate::storage::embedded::format;
+use crate::storage::envelope;
 
 pub(crate) const FILE_NAME: &str = "synced.mark";
 const MAGIC: &[u8; 8] = b"DMMARK01";

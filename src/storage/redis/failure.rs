@@ -1,11 +1,9 @@
 //! What Redis's errors mean for the caller and for the storage's health.
 
-use redis::ErrorKind;
-use redis::RedisError;
-use redis::ServerErrorKind;
+use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-use crate::store::StoreError;
-use crate::store::health::Trouble;
+use crate::storage::StoreError;
+use crate::storage::health::Trouble;
 
 /// An error of Redis, understood.
 #[derive(Debug, Clone, PartialEq, Eq)]

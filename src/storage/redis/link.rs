@@ -5,48 +5,29 @@
 //! hold any more; the next command begins another. Which commands are sent is not known here.
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use redis::AsyncConnectionConfig;
-use redis::Client;
-use redis::ClientTlsConfig;
-use redis::IntoConnectionInfo;
-use redis::TlsCertificates;
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Client, ClientTlsConfig, IntoConnectionInfo, TlsCertificates};
 use tokio::time::Instant;
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::store::OpenError;
-use crate::store::RedisConfig;
-use crate::store::RedisSecrets;
-use crate::store::RedisTls;
-use crate::store::StoreError;
-use crate::store::epoch;
-use crate::store::epoch::SavedPosition;
-use crate::store::epoch::StoragePosition;
-use crate::store::health::Pulse;
-use crate::store::health::Trouble;
-use crate::store::position_file::PositionFile;
-use crate::store::redis::failure::Failure;
-use crate::store::redis::failure::is_no_script;
-use crate::store::redis::scripts;
-use crate::store::redis::scripts::Guard;
-use crate::store::redis::scripts::Meta;
-use crate::store::redis::scripts::Reply;
-use crate::store::redis::scripts::Scripts;
-use crate::store::redis::sentinel::Finding;
-use crate::store::redis::sentinel::Sentinel;
-use crate::store::redis::server::Facts;
-use crate::store::redis::written::Written;
-use crate::types::Epoch;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::Epoch;
+use crate::storage::epoch::{SavedPosition, StoragePosition};
+use crate::storage::health::{Pulse, Trouble};
+use crate::storage::position_file::PositionFile;
+use crate::storage::redis::failure::{Failure, is_no_script};
+use crate::storage::redis::scripts;
+use crate::storage::redis::scripts::{Guard, Meta, Reply, Scripts};
+use crate::storage::redis::sentinel::{Finding, Sentinel};
+use crate::storage::redis::server::Facts;
+use crate::storage::redis::written::Written;
+use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch};
 
 /// How to reach the server.
 #[derive(Debug)]
@@ -78,7 +59,7 @@ impl Address {
 
     /// The client with the secrets of now, or with those of before while they cannot be read.
     fn client(&self) -> Client {
-        let mut kept = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.client.lock();
         if let Some(RedisSecrets(read)) = &self.config.secrets {
             let renewed = read().map_err(|error| error.to_string()).and_then(|(password, tls)| {
                 client(&self.config, password.as_deref(), &tls).map_err(|error| error.to_string())
@@ -249,7 +230,7 @@ impl Link {
 
     /// Ends this session, unless it was replaced already. Commands on their way fail by the next fence.
     pub(super) fn end(&self, session: &Session) {
-        let mut current = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.session.lock();
         if current.as_ref().is_some_and(|current| current.fence == session.fence) {
             *current = None;
         }
@@ -281,7 +262,7 @@ impl Link {
     }
 
     pub(super) fn current(&self) -> Option<Session> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.session.lock().clone()
     }
 
     /// Boxed, so that it is compiled once, and not with each call that may find no session.
@@ -314,7 +295,7 @@ impl Link {
                 if session.writable {
                     self.pulse.report(None);
                 }
-                *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.clone());
+                *self.session.lock() = Some(session.clone());
                 // Whoever renews must not take a database that was lost meanwhile for the one he knew.
                 if lost && renew.is_some() { Err(StoreError::EpochChanged) } else { Ok(session) }
             }
@@ -432,7 +413,7 @@ pub(super) async fn take(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::redis::test_server::TestServer;
+    use crate::storage::redis::test_server::TestServer;
 
     #[tokio::test]
     async fn a_password_that_was_changed_is_read_again_and_a_user_without_one_is_not_the_default_user() {
@@ -441,7 +422,7 @@ mod tests {
         let now = password.clone();
         let mut config = server.config();
         config.secrets =
-            Some(RedisSecrets(Arc::new(move || Ok((Some((*now.lock().unwrap()).to_owned()), RedisTls::default())))));
+            Some(RedisSecrets(Arc::new(move || Ok((Some((*now.lock()).to_owned()), RedisTls::default())))));
         let address = Address::new(&config).unwrap();
         let mut connection = address.connect().await.unwrap();
         let mut say = async |words: &[&str]| {
@@ -451,7 +432,7 @@ mod tests {
         say(&["CONFIG", "SET", "requirepass", "two"]).await;
         say(&["ACL", "SETUSER", "node", "on", "nopass", "~*", "+@all"]).await;
         assert!(address.connect().await.is_err(), "the old password was taken");
-        *password.lock().unwrap() = "two";
+        *password.lock() = "two";
         address.connect().await.unwrap();
 
         config.secrets = None;

@@ -19,40 +19,25 @@ mod test_server;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-use std::sync::PoisonError;
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::MissedTickBehavior;
 
-use crate::env::Env;
-use crate::env::StopOnDrop;
-use crate::limits;
-use crate::store::Health;
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::OpenError;
-use crate::store::RedisConfig;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::StoreIdentity;
-use crate::store::StoreSize;
-use crate::store::Terms;
-use crate::store::Warning;
-use crate::store::health::Trouble;
-use crate::store::redis::failure::Failure;
-use crate::store::redis::link::Link;
-use crate::store::redis::link::Session;
-use crate::store::redis::scripts::Reply;
-use crate::store::redis::server::Facts;
-use crate::types::Bucket;
-use crate::types::Epoch;
-use crate::types::Partitions;
+use crate::common::env::{Env, StopOnDrop};
+use crate::common::limits;
+use crate::model::types::{Bucket, Epoch, Partitions};
+use crate::storage::health::Trouble;
+use crate::storage::redis::failure::Failure;
+use crate::storage::redis::link::{Link, Session};
+use crate::storage::redis::scripts::Reply;
+use crate::storage::redis::server::Facts;
+use crate::storage::{
+    Health, Held, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
+    StoreSize, Terms, Warning,
+};
 
 /// How long closing waits for the keeper to finish what it is doing.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(10);
@@ -173,7 +158,7 @@ impl Redis {
 
         let connector = self.link.connector.lock().await;
         self.link.closed.store(true, Ordering::Release);
-        *self.link.session.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.link.session.lock() = None;
 
         checked?;
         let saved = self.link.save_position(&connector, clean).await;

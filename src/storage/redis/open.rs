@@ -1,36 +1,25 @@
 //! Opening the Redis engine: is the server fit, whose database is it, and may its epoch stay.
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use parking_lot::Mutex;
 use rand::RngExt;
-use redis::ErrorKind;
-use redis::RedisError;
+use redis::{ErrorKind, RedisError};
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::store::OpenError;
-use crate::store::RedisConfig;
-use crate::store::StoreIdentity;
-use crate::store::Warning;
-use crate::store::epoch;
-use crate::store::epoch::SavedPosition;
-use crate::store::epoch::StoragePosition;
-use crate::store::health::Pulse;
-use crate::store::position_file::Found;
-use crate::store::position_file::PositionFile;
-use crate::store::redis::failure::Failure;
-use crate::store::redis::link;
-use crate::store::redis::link::Address;
-use crate::store::redis::link::Connector;
-use crate::store::redis::link::Link;
-use crate::store::redis::scripts::Meta;
-use crate::store::redis::scripts::Scripts;
-use crate::store::redis::sentinel::Sentinel;
-use crate::store::redis::server::Facts;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::storage::epoch::{SavedPosition, StoragePosition};
+use crate::storage::health::Pulse;
+use crate::storage::position_file::{Found, PositionFile};
+use crate::storage::redis::failure::Failure;
+use crate::storage::redis::link;
+use crate::storage::redis::link::{Address, Connector, Link};
+use crate::storage::redis::scripts::{Meta, Scripts};
+use crate::storage::redis::sentinel::Sentinel;
+use crate::storage::redis::server::Facts;
+use crate::storage::{OpenError, RedisConfig, StoreIdentity, Warning, epoch};
 
 /// Longest prefix of the node's keys.
 const PREFIX_MAX: usize = 64;

@@ -7,17 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use redis::Cmd;
-use redis::Pipeline;
-use redis::Script;
-use redis::Value;
+use redis::{Cmd, Pipeline, Script, Value};
 
-use crate::store::Mutation;
-use crate::store::ScanPage;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::prefix_end;
-use crate::types::Bucket;
+use crate::model::types::Bucket;
+use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey, prefix_end};
 
 /// Returns `{1}` when the sentinel is not ARGV[1], or fewer writes were counted than ARGV[2].
 const GUARD: &str = r"

@@ -6,8 +6,8 @@
 
 use std::fmt;
 
-use crate::store::StoreIdentity;
-use crate::types::Epoch;
+use crate::model::types::Epoch;
+use crate::storage::StoreIdentity;
 
 /// The text's first word: its version.
 const VERSION: &str = "dm1";

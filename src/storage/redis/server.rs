@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 
-use crate::store::OpenError;
-use crate::store::Warning;
+use crate::storage::{OpenError, Warning};
 
 /// The facts that matter.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

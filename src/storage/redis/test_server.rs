@@ -2,18 +2,11 @@
 
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 
-use crate::env::Env;
-use crate::store::Engine;
-use crate::store::OpenError;
-use crate::store::RedisConfig;
-use crate::store::StoreConfig;
-use crate::store::Warning;
-use crate::store::contract::eventually;
-use crate::store::contract::identity;
+use crate::common::env::Env;
+use crate::storage::contract::{eventually, identity};
+use crate::storage::{Engine, OpenError, RedisConfig, StoreConfig, Warning};
 
 /// Where the program is looked for; set to `1`, tests fail instead of being skipped when there is none.
 const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS";

@@ -4,27 +4,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::env::Env;
-use crate::store::Engine;
-use crate::store::Health;
-use crate::store::OpenError;
-use crate::store::RedisTlsIdentity;
-use crate::store::StoreConfig;
-use crate::store::StoreError;
-use crate::store::contract;
-use crate::store::contract::eventually;
-use crate::store::contract::get;
-use crate::store::contract::identity;
-use crate::store::contract::put;
-use crate::store::contract::storage_key;
-use crate::store::redis::Redis;
-use crate::store::redis::scripts::Reply;
-use crate::store::redis::scripts::read_reply;
-use crate::store::redis::scripts::read_transaction;
-use crate::store::redis::test_server::TestServer;
-use crate::store::redis::test_server::free_port;
-use crate::store::redis::test_server::open;
-use crate::types::Epoch;
+use crate::common::env::Env;
+use crate::model::types::Epoch;
+use crate::storage::contract::{eventually, get, identity, put, storage_key};
+use crate::storage::redis::Redis;
+use crate::storage::redis::scripts::{Reply, read_reply, read_transaction};
+use crate::storage::redis::test_server::{TestServer, free_port, open};
+use crate::storage::{Engine, Health, OpenError, RedisTlsIdentity, StoreConfig, StoreError, contract};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
@@ -77,7 +63,7 @@ async fn a_flush_is_never_read_as_missing_and_is_noticed_without_traffic() {
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
     server.say("FLUSHDB").await.unwrap();
-    let page = engine.scan(crate::types::Bucket(1), b"", None, 10, 1000).await;
+    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await;
     assert_eq!(page, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
     server.say("DEL dm:meta").await.unwrap();
@@ -233,8 +219,8 @@ async fn the_database_of_another_is_refused_and_databases_are_apart() {
     let engine = server.open().await;
     assert!(writes(&engine, "a").await);
     let mut others = [identity("n2"), identity("n1"), identity("n1")];
-    others[1].cluster = crate::types::ClusterName::new("other").unwrap();
-    others[2].buckets = crate::types::Partitions::new(128).unwrap();
+    others[1].cluster = crate::model::types::ClusterName::new("other").unwrap();
+    others[2].buckets = crate::model::types::Partitions::new(128).unwrap();
     for other in others {
         let error = Engine::open(&StoreConfig::Redis(server.config()), &other, &Env::real()).await.unwrap_err();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
@@ -361,7 +347,7 @@ async fn a_replaced_record_that_somebody_has_removed_is_found_by_scans_again() {
     let (engine, epoch) = open_replacing(&server).await;
     server.say("DEL dm:h:1 dm:z:1").await.unwrap();
     engine.write(epoch, vec![put(1, "a", "again")]).await.unwrap();
-    let page = engine.scan(crate::types::Bucket(1), b"", None, 10, 1000).await.unwrap();
+    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await.unwrap();
     assert_eq!(page.items, [("a".into(), "again".into())]);
     assert_eq!((engine.size().await.unwrap().keys, engine.epoch()), (1, epoch));
 }

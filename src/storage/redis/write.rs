@@ -4,32 +4,24 @@
 //! is guarded by `WATCH`: after each such batch the meta hash is watched and read, and the next is carried out only if
 //! nobody has changed the hash since.
 
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
-
 use bytes::Bytes;
-use redis::Cmd;
-use redis::Value;
+use parking_lot::MutexGuard;
+use redis::{Cmd, Value};
 
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::StorageKey;
-use crate::store::StoreError;
-use crate::store::redis::failure::Failure;
-use crate::store::redis::link::Link;
-use crate::store::redis::link::Session;
-use crate::store::redis::link::Watch;
-use crate::store::redis::scripts;
-use crate::store::redis::written::Written;
-use crate::types::Epoch;
+use crate::model::types::Epoch;
+use crate::storage::redis::failure::Failure;
+use crate::storage::redis::link::{Link, Session, Watch};
+use crate::storage::redis::scripts;
+use crate::storage::redis::written::Written;
+use crate::storage::{Held, Mutation, StorageKey, StoreError};
 
 impl Session {
     pub(super) fn written(&self) -> MutexGuard<'_, Written> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.written.lock()
     }
 
     fn watch(&self) -> MutexGuard<'_, Watch> {
-        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watch.lock()
     }
 
     /// A batch is about to be sent, and may be written or not.

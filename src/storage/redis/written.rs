@@ -3,10 +3,8 @@
 //! A record is known from the server's acknowledgement on, until the next write of it begins. So a write whose answer
 //! never comes leaves nothing behind that may be wrong.
 
-use crate::store::Held;
-use crate::store::Mutation;
-use crate::store::StorageKey;
-use crate::store::cache::Cache;
+use crate::storage::cache::Cache;
+use crate::storage::{Held, Mutation, StorageKey};
 
 /// The records of one session.
 #[derive(Debug)]
@@ -60,9 +58,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::store::contract::delete;
-    use crate::store::contract::put;
-    use crate::store::contract::storage_key;
+    use crate::storage::contract::{delete, put, storage_key};
 
     #[test]
     fn a_record_is_known_from_its_write_until_the_next_begins() {

@@ -1,7 +1,6 @@
 //! The files of a simulated disk, sector by sector, and the ways in which reading and writing them fails.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -10,11 +9,9 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::store::embedded::disk;
-use crate::store::embedded::disk::DiskFile;
-use crate::store::embedded::watermark;
-use crate::store::simulated::Disk;
-use crate::store::simulated::Platter;
+use crate::storage::embedded::disk::DiskFile;
+use crate::storage::embedded::{disk, watermark};
+use crate::storage::simulated::{Disk, Platter};
 
 /// What a disk writes whole or not at all.
 const SECTOR: usize = 512;

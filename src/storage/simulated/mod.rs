@@ -14,32 +14,21 @@ mod space_tests;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::RngExt;
-use rand::SeedableRng;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
-use crate::env::Env;
-use crate::store::Durability;
-use crate::store::Embedded;
-use crate::store::OpenError;
-use crate::store::ScanRange;
-use crate::store::StorageKey;
-use crate::store::StoreIdentity;
-use crate::store::Warning;
-use crate::store::embedded::index::Place;
-use crate::store::embedded::load::Wanted;
-use crate::store::embedded::load::load;
-use crate::store::embedded::open::Opening;
-use crate::store::embedded::watermark;
-use crate::store::simulated::files::Files;
-use crate::store::simulated::files::Mounted;
-use crate::types::Bucket;
+use crate::common::env::Env;
+use crate::model::types::Bucket;
+use crate::storage::embedded::index::Place;
+use crate::storage::embedded::load::{Wanted, load};
+use crate::storage::embedded::open::Opening;
+use crate::storage::embedded::watermark;
+use crate::storage::simulated::files::{Files, Mounted};
+use crate::storage::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
 
 /// Shortest file of an engine's log here: so short that tests fill many.
 const FILE_MIN: u64 = 36 * 1024;
@@ -133,7 +122,7 @@ impl Disk {
     /// Opens the embedded engine on this disk. Whatever had the disk open before is a dead process from now on.
     ///
     /// # Errors
-    /// As [`crate::store::Engine::open`].
+    /// As [`crate::storage::Engine::open`].
     pub fn open(
         &self,
         durability: Durability,
@@ -290,6 +279,6 @@ impl Disk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Platter> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

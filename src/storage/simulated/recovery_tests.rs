@@ -2,12 +2,12 @@
 
 use super::tests::open;
 use super::*;
-use crate::hash::ClusterHash;
-use crate::store::contract::{contents, delete, eventually, get, identity, put, storage_key};
-use crate::store::embedded::format::{self, Beginning, Content, Entry, FileHead, Framing, Gap, HeaderLength};
-use crate::store::epoch::{BatchTrailer, SavedPosition, StoragePosition};
-use crate::store::{Engine, UNREADABLE, position_file};
-use crate::types::Epoch;
+use crate::model::hash::ClusterHash;
+use crate::model::types::Epoch;
+use crate::storage::contract::{contents, delete, eventually, get, identity, put, storage_key};
+use crate::storage::embedded::format::{self, Beginning, Content, Entry, FileHead, Framing, Gap, HeaderLength};
+use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
+use crate::storage::{Engine, UNREADABLE, position_file};
 
 const SYNCED: Durability = Durability::EveryBatch;
 /// The epoch of the format 2 stores that these tests build.

@@ -1,26 +1,13 @@
 //! The embedded engine on a disk that fails: whatever happens, it holds what it acknowledged, or says by its epoch that
 //! it may not.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::env::World;
-use crate::store::Engine;
-use crate::store::Health;
-use crate::store::Mutation;
-use crate::store::StoreError;
-use crate::store::UNREADABLE;
-use crate::store::contract::check;
-use crate::store::contract::check_reopening;
-use crate::store::contract::contents;
-use crate::store::contract::delete;
-use crate::store::contract::eventually;
-use crate::store::contract::get;
-use crate::store::contract::identity;
-use crate::store::contract::put;
-use crate::store::contract::storage_key;
-use crate::types::Epoch;
+use crate::common::env::World;
+use crate::model::types::Epoch;
+use crate::storage::contract::{check, check_reopening, contents, delete, eventually, get, identity, put, storage_key};
+use crate::storage::{Engine, Health, Mutation, StoreError, UNREADABLE};
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(100));
 const DURABILITIES: [Durability; 3] = [Durability::Off, INTERVAL, Durability::EveryBatch];

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::{Bucket, Condition, Consistency, Namespace};
-use crate::version::{Context, Dot, RequestId, Stamp, names};
+use crate::common::limits;
+use crate::model::types::{Bucket, Condition, Consistency, Namespace};
+use crate::model::version::{Context, Dot, RequestId, Stamp, names};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Request;
 

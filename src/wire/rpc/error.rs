@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits;
-use crate::types::{NodeName, TraceId};
+use crate::common::limits;
+use crate::model::types::{NodeName, TraceId};
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]

@@ -4,15 +4,21 @@
 //! golden-byte tests enforce that. Deadlines are carried by the lanes, not by the messages. Payloads that belong to one
 //! subsystem are defined in the sibling module named after it.
 
-mod cluster;
 mod data;
 mod error;
 mod replica;
 
+pub use data::{
+    GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, RetryRequest, ScanCursor, ScanDone, ScanRequest,
+    SiblingInfo, UntilRequest, WriteMode,
+};
+pub use error::{QuorumError, ServeError, Verb, check_key, check_value};
+pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
 use serde::{Deserialize, Serialize};
 
-use crate::types::TraceId;
-use crate::version::{Ballot, Context, RequestId};
+use crate::model::types::TraceId;
+use crate::model::version::{Ballot, Context, RequestId};
+pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesDone, ChangesRequest};
@@ -23,17 +29,10 @@ use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
 use crate::wire::recovery::{Checkpoint, DroppedAnswer, DroppedRequest, Sight};
 use crate::wire::status::NodeStatus;
-use crate::wire::sync::TreeRoot;
-use crate::wire::sync::{RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest};
-use crate::wire::tasks::{TasksReport, TasksRequest};
-
-pub use cluster::{ClusterInfo, MemberInfo};
-pub use data::{
-    GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, RetryRequest, ScanCursor, ScanDone, ScanRequest,
-    SiblingInfo, UntilRequest, WriteMode,
+use crate::wire::sync::{
+    RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,
 };
-pub use error::{QuorumError, ServeError, Verb, check_key, check_value};
-pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
+use crate::wire::tasks::{TasksReport, TasksRequest};
 
 /// The earlier name of [`StorageKeyRef`].
 #[deprecated(note = "use `StorageKeyRef`")]
@@ -97,7 +96,7 @@ pub enum Request {
     /// Administrators only: list or change the gossip keys.
     Keys(KeyOrder),
     /// Administrators only: return the node's log filters, after setting them if new ones are given. Filters have at
-    /// most [`crate::limits::LOG_FILTER_MAX`] bytes.
+    /// most [`crate::common::limits::LOG_FILTER_MAX`] bytes.
     Log(Option<String>),
     /// Long-poll for a cluster view with a different digest. If there is none, the node replies with
     /// [`Reply::Unchanged`] shortly before the deadline.
@@ -256,7 +255,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Bucket, Consistency, Namespace};
+    use crate::model::types::{Bucket, Consistency, Namespace};
     use crate::wire::blob;
     use crate::wire::golden::hex;
 
@@ -305,7 +304,7 @@ mod tests {
         let tasks = TasksRequest { order: crate::wire::tasks::TaskOrder::List, everywhere: true };
         assert_eq!(hex(&Request::Tasks(tasks)), "180001");
         assert_eq!(hex(&Reply::Tasks(Box::default())), "18000000");
-        let process_epoch = crate::wire::reap::ProcessEpoch { process: 1, epoch: crate::types::Epoch(2) };
+        let process_epoch = crate::wire::reap::ProcessEpoch { process: 1, epoch: crate::model::types::Epoch(2) };
         let checkpoint = Checkpoint { starts: 3, start_id: 4, sequence: 5 };
         assert_eq!(hex(&Reply::Reap(ReapAnswer { process_epoch, agreed: vec![true], checkpoint })), "1401020101030405");
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");

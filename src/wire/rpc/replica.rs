@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Bucket, Condition, NodeId, PartitionId};
-use crate::version::{Context, RequestId};
+use crate::model::types::{Bucket, Condition, NodeId, PartitionId};
+use crate::model::version::{Context, RequestId};
 use crate::wire::blob::Blob;
 
 /// The location of a record in a store.
@@ -20,7 +20,7 @@ pub struct StorageKeyRef {
 pub struct ReplicaWrite {
     /// The record's storage key.
     pub slot: StorageKeyRef,
-    /// The encoded record (see [`crate::record`]).
+    /// The encoded record (see [`crate::model::record`]).
     pub record: Blob,
     /// The owners for which the receiver is a fallback node. The receiver stores a hint for each.
     pub hints: Vec<NodeId>,

@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use dynamomini::swim::Event;
-use dynamomini::swim::Input;
-use dynamomini::swim::Standing;
-use rand::RngExt;
-use rand::SeedableRng;
+use dynamomini::membership::swim::{Event, Input, Standing};
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
-use super::judge;
 use super::net::Net;
-use super::seeds;
+use super::{judge, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::swim::Standing;
+use dynamomini::membership::swim::Standing;
 
 use super::net::Net;
 

@@ -5,23 +5,15 @@
 //! at all, an insider forges nobody's record, and a cluster that it lied to heals once it stops. No coverage is
 //! measured.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dynamomini::limits;
-use dynamomini::seal::Key;
-use dynamomini::seal::Keyring;
-use dynamomini::seal::Opener;
-use dynamomini::seal::ProcessId;
-use dynamomini::seal::Sealer;
-use dynamomini::swim::Input;
-use dynamomini::swim::Swim;
-use dynamomini::types::ClusterName;
-use dynamomini::types::NodeId;
-use rand::RngExt;
-use rand::SeedableRng;
+use dynamomini::common::limits;
+use dynamomini::membership::seal::{Key, Keyring, Opener, ProcessId, Sealer};
+use dynamomini::membership::swim::{Input, Swim};
+use dynamomini::types::{ClusterName, NodeId};
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::hostile::overheard;
 use super::judge;

@@ -3,21 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini::swim::Input;
-use dynamomini::swim::Standing;
-use dynamomini::swim::Swim;
+use dynamomini::membership::swim::{Input, Standing, Swim};
 use proptest::prelude::*;
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::net::Net;
 use super::seeds;
 
 /// All that a member holds of others, without what time does to it.
 fn holds(swim: &Swim) -> Vec<(u64, u64, u64, Standing)> {
-    let one =
-        |seen: dynamomini::swim::Seen| (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.standing);
+    let one = |seen: dynamomini::membership::swim::Seen| {
+        (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.standing)
+    };
     let mut all: Vec<_> = swim.members().map(one).collect();
     all.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Standing::Alive));
     all

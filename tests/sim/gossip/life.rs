@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use dynamomini::swim::Event;
-use dynamomini::swim::Standing;
-use dynamomini::swim::StorageHealth;
+use dynamomini::membership::swim::{Event, Standing, StorageHealth};
 
-use super::judge;
 use super::net::Net;
-use super::seeds;
+use super::{judge, seeds};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(5);

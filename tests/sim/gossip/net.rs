@@ -1,30 +1,18 @@
 //! The simulated network and its hosts: datagrams with loss, delay, reordering, duplication and one-way cuts; processes
 //! that stop, die and start again; streams that are slow under loss; a queue of moments.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini::membership::swim::{
+    Certificate, ClusterState, Config, Effect, Event, Input, Record, Restored, StorageHealth, Swim,
+};
 use dynamomini::net::datagram::PORT_PROBE;
-use dynamomini::swim::Certificate;
-use dynamomini::swim::ClusterState;
-use dynamomini::swim::Config;
-use dynamomini::swim::Effect;
-use dynamomini::swim::Event;
-use dynamomini::swim::Input;
-use dynamomini::swim::Record;
-use dynamomini::swim::Restored;
-use dynamomini::swim::StorageHealth;
-use dynamomini::swim::Swim;
-use dynamomini::types::NodeId;
-use dynamomini::types::NodeName;
-use dynamomini::types::Zone;
-use rand::RngExt;
-use rand::SeedableRng;
+use dynamomini::types::{NodeId, NodeName, Zone};
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::conditions::Conditions;
 use super::notary::SimNotary;
@@ -172,8 +160,8 @@ impl Net {
         net
     }
 
-    fn signed(&self, record: &Record) -> dynamomini::swim::Signed {
-        dynamomini::swim::Signed::new(record.clone(), &SimNotary(record.name.clone())).unwrap()
+    fn signed(&self, record: &Record) -> dynamomini::membership::swim::Signed {
+        dynamomini::membership::swim::Signed::new(record.clone(), &SimNotary(record.name.clone())).unwrap()
     }
 
     /// Adds machines on which nothing runs yet.
@@ -187,7 +175,7 @@ impl Net {
     pub(crate) fn add(&mut self) -> usize {
         let at = self.hosts.len();
         let name = NodeName::new(format!("node-{at}")).unwrap();
-        let id = dynamomini::hash::ClusterHash::node_id(&name);
+        let id = dynamomini::model::hash::ClusterHash::node_id(&name);
         let address = Self::address(at, 7401);
         self.by_address.insert(address, at);
         self.by_id.insert(id, at);

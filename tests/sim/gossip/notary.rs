@@ -2,8 +2,7 @@
 
 use std::hash::Hasher;
 
-use dynamomini::swim::Notary;
-use dynamomini::swim::Record;
+use dynamomini::membership::swim::{Notary, Record};
 use dynamomini::types::NodeName;
 
 /// Signs for one name, and knows how everybody signs.

@@ -3,13 +3,10 @@
 
 use std::time::Duration;
 
-use dynamomini::swim::Config;
-use dynamomini::swim::Event;
-use dynamomini::swim::Standing;
+use dynamomini::membership::swim::{Config, Event, Standing};
 
-use super::judge;
 use super::net::Net;
-use super::seeds;
+use super::{judge, seeds};
 
 /// The round trip between continents, and what is lost on each way.
 const FAR: Duration = Duration::from_millis(150);

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use dynamomini::swim::Standing;
+use dynamomini::membership::swim::Standing;
 
-use super::judge;
 use super::net::Net;
-use super::seeds;
+use super::{judge, seeds};
 
 /// Members. Unoptimised builds take a quarter, to stay within seconds.
 const MEMBERS: usize = if cfg!(debug_assertions) { 250 } else { 1_000 };

@@ -1,6 +1,6 @@
 //! How the hosts of a simulated network see each other.
 
-use dynamomini::swim::Standing;
+use dynamomini::membership::swim::Standing;
 
 use super::net::Net;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::store::{Damage, DiskCopy, DiskFaults};
+use dynamomini::storage::{Damage, DiskCopy, DiskFaults};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

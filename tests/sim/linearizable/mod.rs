@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::layout::Change;
-use dynamomini::limits;
-use dynamomini::store::Durability;
+use dynamomini::common::limits;
+use dynamomini::placement::layout::Change;
+use dynamomini::storage::Durability;
 use dynamomini::types::{Namespace, Partitions};
 use dynamomini::wire::layout::Despite;
 use futures_util::future::join_all;

@@ -1,7 +1,7 @@
 //! The number of copies of a namespace changes, and that of another one does not.
 
 use dynamomini::client::Client;
-use dynamomini::layout::Change;
+use dynamomini::placement::layout::Change;
 use dynamomini::types::Namespace;
 
 use crate::cluster::{Setup, second};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::layout::{Change, Stage};
+use dynamomini::placement::layout::{Change, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};

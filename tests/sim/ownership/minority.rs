@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::layout::{Change, Layout, Stage};
+use dynamomini::placement::layout::{Change, Layout, Stage};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};

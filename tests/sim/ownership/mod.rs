@@ -15,11 +15,11 @@ mod split;
 
 use std::time::Duration;
 
-use dynamomini::hash::ClusterHash;
-use dynamomini::layout::{Change, Stage};
-use dynamomini::store::{Engine, Mutation, StorageKey};
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::placement::layout::{Change, Stage};
+use dynamomini::placement::view::ClusterView;
+use dynamomini::storage::{Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Copies, Namespace, NodeName};
-use dynamomini::view::ClusterView;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, sleep_until};

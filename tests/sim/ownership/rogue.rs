@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::layout::{Layout, Next, Placement, Role, Stage};
+use dynamomini::placement::layout::{Layout, Next, Placement, Role, Stage};
+use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Namespace, Partitions};
-use dynamomini::view::ClusterView;
 use dynamomini::wire::layout::LayoutRequest;
 use dynamomini::wire::rpc::Request;
 use tokio::time::sleep;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dynamomini::hash::ClusterHash;
-use dynamomini::layout::Change;
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::placement::layout::Change;
+use dynamomini::placement::view::ClusterView;
 use dynamomini::types::{Copies, PartitionId};
-use dynamomini::view::ClusterView;
 
 use crate::cluster::Cluster;
 use crate::ownership::history::History;

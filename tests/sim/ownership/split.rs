@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::ScanOptions;
-use dynamomini::layout::{Change, Stage};
+use dynamomini::placement::layout::{Change, Stage};
 use dynamomini::types::Partitions;
 use tokio::time::sleep;
 

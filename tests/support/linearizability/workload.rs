@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{CausalContext, Client, ClientError, ErrorKind, Found, GetOptions, PutOptions, SetOptions};
-use dynamomini::collection;
+use dynamomini::model::collection;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -4,7 +4,6 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,27 +11,23 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-use crate::env::{Backoff, Turns};
-use crate::limits;
-use crate::members::gossip::members::SavedMembers;
-use crate::members::gossip::namesake;
-use crate::members::gossip::orders::Order;
-use crate::members::gossip::portrait::Portrait;
-use crate::members::gossip::warn::Warnings;
-use crate::members::gossip::{Gossip, GossipParts, OwnState, Prepared};
-use crate::members::peer::MemberHealth;
-use crate::members::peers::CallOptions;
-use crate::members::views::settings_hash;
-use crate::net::Datagrams;
-use crate::net::TlsMaterial;
+use crate::common::env::{Backoff, Turns};
+use crate::common::limits;
+use crate::membership::members::gossip::members::SavedMembers;
+use crate::membership::members::gossip::orders::Order;
+use crate::membership::members::gossip::portrait::Portrait;
+use crate::membership::members::gossip::warn::Warnings;
+use crate::membership::members::gossip::{Gossip, GossipParts, OwnState, Prepared, namesake};
+use crate::membership::members::peer::MemberHealth;
+use crate::membership::members::peers::CallOptions;
+use crate::membership::members::views::settings_hash;
+use crate::membership::seal::{Opener, Sealer};
+use crate::membership::swim::{Effect, Event, Input, Record, Seen, Swim};
+use crate::model::types::NodeId;
 use crate::net::datagram::PORT_PROBE;
-use crate::net::link;
-use crate::net::newest_protocol;
 use crate::net::tls::TlsError;
-use crate::seal::{Opener, Sealer};
-use crate::store::StateFile;
-use crate::swim::{Effect, Event, Input, Record, Seen, Swim};
-use crate::types::NodeId;
+use crate::net::{Datagrams, TlsMaterial, link, newest_protocol};
+use crate::storage::StateFile;
 use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest};
 use crate::wire::rpc::{Reply, Request};
@@ -127,9 +122,9 @@ impl Driver {
         parts: GossipParts,
         file: StateFile,
         kept: SavedMembers,
-    ) -> Result<Self, crate::swim::RecordError> {
+    ) -> Result<Self, crate::membership::swim::RecordError> {
         let address = own_address(&parts, &gossip).await;
-        *gossip.address.lock().unwrap_or_else(PoisonError::into_inner) = Some(address);
+        *gossip.address.lock() = Some(address);
         let record = own_record(own, &gossip, &parts, kept.incarnation, address);
 
         let now = gossip.now();

@@ -1,6 +1,6 @@
 //! Test fixtures for gossip.
 
-use crate::swim::{Certificate, ClusterState, Record, StorageHealth};
+use crate::membership::swim::{Certificate, ClusterState, Record, StorageHealth};
 
 /// Returns an unsigned record for a member.
 pub(crate) fn record(name: &str) -> Record {

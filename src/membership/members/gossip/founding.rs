@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::env::{Backoff, Env};
-use crate::limits;
-use crate::members::peers::encode;
+use crate::common::env::{Backoff, Env};
+use crate::common::limits;
+use crate::membership::members::peers::encode;
+use crate::model::types::{ClusterName, NodeName};
 use crate::net::{Endpoint, Expect, link};
-use crate::store::StateFile;
-use crate::types::{ClusterName, NodeName};
+use crate::storage::StateFile;
 use crate::wire::blob;
 use crate::wire::rpc::{ClusterInfo, Reply, Request, Traced};
 

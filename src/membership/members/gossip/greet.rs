@@ -12,21 +12,20 @@
 //! covers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use crate::env::{Backoff, pause};
-use crate::limits;
-use crate::members::gossip::orders::Order;
-use crate::members::gossip::{Gossip, Met};
-use crate::members::peers::CallOptions;
-use crate::members::peers::encode;
+use crate::common::env::{Backoff, pause};
+use crate::common::limits;
+use crate::membership::members::gossip::orders::Order;
+use crate::membership::members::gossip::{Gossip, Met};
+use crate::membership::members::peers::{CallOptions, encode};
+use crate::membership::seal::{Keyring, ProcessId};
+use crate::model::types::{NodeId, NodeName};
 use crate::net::{Connection, Expect, Identity, link};
-use crate::seal::{Keyring, ProcessId};
-use crate::types::{NodeId, NodeName};
 use crate::wire::blob::{self, Blob};
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
@@ -55,7 +54,7 @@ impl Gossip {
     }
 
     fn hello(&self, want_all: bool) -> Hello {
-        let address = *self.address.lock().unwrap_or_else(PoisonError::into_inner);
+        let address = *self.address.lock();
         let keyring = postcard::to_stdvec(&*self.keys.ring()).expect("a keyring always encodes into memory");
 
         Hello {
@@ -75,7 +74,7 @@ impl Gossip {
     fn hello_to(&self, node: NodeId, want_all: bool) -> Hello {
         let digest = self.keys.digest();
         let is_up_to_date = {
-            let all = self.met.lock().unwrap_or_else(PoisonError::into_inner);
+            let all = self.met.lock();
             all.get(&node).is_some_and(|met| met.told == digest && !met.lacking)
         };
 
@@ -156,7 +155,7 @@ impl Gossip {
         let met = Met { gossip, ahead_ms, digest, told, at: Instant::now(), lacking: false };
 
         let seeds = {
-            let mut all = self.met.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.met.lock();
             let moved = all.insert(node, met).is_none_or(|before| before.gossip != gossip);
             moved.then(|| all.values().map(|met| met.gossip).take(limits::SEEDS_MAX).collect())
         };
@@ -168,7 +167,7 @@ impl Gossip {
     /// Schedules a handshake with a member that sent records with unknown certificates, since it has those
     /// certificates.
     pub(crate) fn lacks_from(&self, node: NodeId) {
-        if let Some(met) = self.met.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&node) {
+        if let Some(met) = self.met.lock().get_mut(&node) {
             met.lacking = true;
         }
         self.greet.notify_one();
@@ -176,7 +175,7 @@ impl Gossip {
 
     /// Schedules a handshake with every peer, after the local certificate has changed.
     pub(crate) fn greet_anew(&self) {
-        self.met.lock().unwrap_or_else(PoisonError::into_inner).values_mut().for_each(|met| met.lacking = true);
+        self.met.lock().values_mut().for_each(|met| met.lacking = true);
         self.greet.notify_one();
     }
 
@@ -184,7 +183,7 @@ impl Gossip {
     fn due(&self, connected: &[NodeId]) -> (Vec<NodeId>, Option<NodeId>) {
         let own = self.keys.digest();
         let now = Instant::now();
-        let mut all = self.met.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.met.lock();
         all.retain(|node, _| connected.contains(node));
         let unknown = |node: &NodeId| all.get(node).is_none_or(|met| met.told != own || met.lacking);
         let strangers = connected.iter().copied().filter(unknown).collect();
@@ -224,7 +223,7 @@ impl Gossip {
 
 /// Runs the loop that performs handshakes with connected peers as they become due.
 pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
-    let under_way: Arc<std::sync::Mutex<BTreeSet<NodeId>>> = Arc::default();
+    let under_way: Arc<parking_lot::Mutex<BTreeSet<NodeId>>> = Arc::default();
     let mut in_vain = 0;
     loop {
         let (strangers, again) = gossip.due(&gossip.peers.linked());
@@ -233,7 +232,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
         in_vain = if quiet { CALM.min(in_vain + 1) } else { 0 };
 
         for node in strangers.into_iter().chain(again) {
-            let mut busy = under_way.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut busy = under_way.lock();
             if busy.len() >= limits::GREETINGS_AT_ONCE || !busy.insert(node) {
                 continue;
             }
@@ -244,7 +243,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
             let under_way = under_way.clone();
             gossip.env.clone().spawn("gossip/hello", async move {
                 let answered = gossip.greet_peer(node, want_all).await;
-                under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+                under_way.lock().remove(&node);
                 // A periodic handshake is no sign that more work is pending, so it does not wake the loop.
                 if answered && again != Some(node) {
                     gossip.greet.notify_one();
@@ -344,7 +343,7 @@ async fn greet_over(connection: &Connection, gossip: &Gossip) -> Result<NodeId, 
         return Ok(gossip.id);
     }
 
-    let node = crate::hash::ClusterHash::node_id(&name);
+    let node = crate::model::hash::ClusterHash::node_id(&name);
     let told = gossip.keys.digest();
     let hello = gossip.hello_to(node, true);
     let asked = (hello.wall_ms, Instant::now());

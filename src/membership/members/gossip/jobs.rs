@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::limits;
-use crate::members::gossip::{Gossip, OwnState, Prepared, driver, greet, upkeep};
+use crate::common::limits;
+use crate::membership::members::gossip::{Gossip, OwnState, Prepared, driver, greet, upkeep};
 
 /// Starts the background jobs and the driver task, which owns the state machine.
 pub(crate) fn start(own: Arc<dyn OwnState>, gossip: &Arc<Gossip>, prepared: Prepared) {

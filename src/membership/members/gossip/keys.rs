@@ -4,13 +4,14 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 
-use crate::env::Env;
-use crate::seal::{Key, KeyId, Keyring, KeyringError};
-use crate::store::StateFile;
+use crate::common::env::Env;
+use crate::membership::seal::{Key, KeyId, Keyring, KeyringError};
+use crate::storage::StateFile;
 use crate::wire::gossip::KeyStatus;
 
 /// The keyring and its backing file.
@@ -51,7 +52,7 @@ impl Keys {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the current keyring.
@@ -157,7 +158,7 @@ mod tests {
             keys.make(&env).unwrap();
             keys.save(&env)
         });
-        crate::env::join_all(saves).await;
+        futures_util::future::join_all(saves).await;
         assert_eq!(Keys::open(Some(dir.path())).unwrap().digest(), keys.digest());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a copy lies beside the keys");
     }

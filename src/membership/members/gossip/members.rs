@@ -6,10 +6,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::store::StateFile;
-use crate::swim::{Notary, Restored, Signed};
+use crate::common::env::Env;
+use crate::membership::swim::{Notary, Restored, Signed};
+use crate::model::hash::ClusterHash;
+use crate::storage::StateFile;
 use crate::wire::blob::Blob;
 
 /// Maximum age of a snapshot whose live members are assumed to be still alive at startup.

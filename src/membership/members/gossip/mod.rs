@@ -5,7 +5,7 @@
 //! - `upkeep` keeps the local member's record up to date.
 //! - `report` describes the membership for status requests.
 //!
-//! Membership decisions are made in [`crate::swim`]. Data ownership is decided elsewhere.
+//! Membership decisions are made in [`crate::membership::swim`]. Data ownership is decided elsewhere.
 
 mod driver;
 #[cfg(test)]
@@ -25,45 +25,43 @@ mod tally;
 mod upkeep;
 mod warn;
 
-pub use founding::Founding;
-pub use founding::FoundingError;
-pub(crate) use jobs::start;
-pub(crate) use orders::Order;
-pub(crate) use report::{Sight, Sights, part};
-pub(crate) use serve::keys as serve_keys;
-pub(crate) use serve::serve;
-
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+pub use founding::{Founding, FoundingError};
 use futures_util::future::BoxFuture;
+pub(crate) use jobs::start;
+pub(crate) use orders::Order;
+use parking_lot::Mutex;
 use rand::RngExt;
+pub(crate) use report::{Sight, Sights, part};
 use rustls::crypto::CryptoProvider;
+pub(crate) use serve::{keys as serve_keys, serve};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::members::gossip::keys::Keys;
-use crate::members::gossip::members::SavedMembers;
-use crate::members::gossip::notary::CertificateNotary;
-use crate::members::gossip::tally::Tally;
-use crate::members::lately::Lately;
-use crate::members::peers::Peers;
-use crate::members::views::Views;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::membership::members::gossip::keys::Keys;
+use crate::membership::members::gossip::members::SavedMembers;
+use crate::membership::members::gossip::notary::CertificateNotary;
+use crate::membership::members::gossip::tally::Tally;
+use crate::membership::members::lately::Lately;
+use crate::membership::members::peers::Peers;
+use crate::membership::members::views::Views;
+use crate::membership::seal::ProcessId;
+use crate::membership::swim::{ClusterState, Config, StorageHealth};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{ClusterName, NodeId, NodeName, Zone};
 use crate::net::tls::TlsError;
 use crate::net::{Datagrams, TlsMaterial};
-use crate::seal::ProcessId;
-use crate::store::StateFile;
-use crate::swim::{ClusterState, Config, StorageHealth};
-use crate::types::{ClusterName, NodeId, NodeName, Zone};
+use crate::storage::StateFile;
 
 /// A wakeup that is this late indicates that the process was paused or severely starved.
 const STOOD_STILL: Duration = Duration::from_secs(1);

@@ -7,16 +7,15 @@
 //!    reporting it as alive, and treat it as a conflict if they never do.
 //!
 //! Two processes that start during a network partition detect the conflict later, from each other's records. See
-//! [`crate::swim`].
+//! [`crate::membership::swim`].
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::limits;
-use crate::members::gossip::{Gossip, OwnState};
-use crate::members::peers::CallOptions;
-use crate::members::peers::encode;
+use crate::common::limits;
+use crate::membership::members::gossip::{Gossip, OwnState};
+use crate::membership::members::peers::{CallOptions, encode};
 use crate::net::{Expect, link};
 use crate::wire::blob;
 use crate::wire::gossip::MemberState;

@@ -4,17 +4,18 @@
 //! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustls::crypto::CryptoProvider;
 
-use crate::env::Env;
-use crate::limits;
-use crate::meter::Counter;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::common::meter::Counter;
+use crate::membership::swim;
+use crate::model::types::ClusterName;
 use crate::net::tls::TlsError;
 use crate::net::{Credential, RecordSigner, TlsMaterial, Vouched};
-use crate::swim;
-use crate::types::ClusterName;
 use crate::wire::blob::Blob;
 
 type Fingerprint = [u8; 32];
@@ -81,17 +82,17 @@ impl CertificateNotary {
     /// valid.
     pub(crate) fn renew(&self, material: &TlsMaterial) -> Result<(), TlsError> {
         let own = Own::new(material, &self.cluster)?;
-        *self.own.write().unwrap_or_else(PoisonError::into_inner) = own;
+        *self.own.write() = own;
         self.learn(&[self.own()]);
         Ok(())
     }
 
     fn mine(&self) -> Arc<Own> {
-        self.own.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.own.read().clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the local node's encoded credential.
@@ -220,11 +221,11 @@ impl swim::Notary for CertificateNotary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::gossip::fixture;
+    use crate::membership::members::gossip::fixture;
+    use crate::membership::swim::{Record, RecordError, Signed};
     use crate::net::PemFile;
     use crate::net::tests::certs;
     use crate::net::tls::ring_provider;
-    use crate::swim::{Record, RecordError, Signed};
 
     fn notary(name: &str) -> CertificateNotary {
         let authority = certs::Authority::new("notaries");

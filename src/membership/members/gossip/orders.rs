@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::members::gossip::portrait::Portrait;
+use crate::membership::members::gossip::portrait::Portrait;
+use crate::membership::seal::{KeyId, ProcessId};
+use crate::membership::swim::Record;
+use crate::model::types::NodeId;
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
-use crate::seal::{KeyId, ProcessId};
-use crate::swim::Record;
-use crate::types::NodeId;
 
 pub(crate) enum Order {
     /// Answer a peer's stream ping.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::swim::{Counters, Record, Seen, Standing, Swim};
+use crate::membership::swim::{Counters, Record, Seen, Standing, Swim};
 
 /// A snapshot of the state machine's view, taken at `now`.
 pub(crate) struct Portrait {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::env::millis;
-use crate::layout::Layout;
-use crate::members::gossip::Gossip;
-use crate::members::gossip::orders::Order;
-use crate::members::gossip::portrait::Portrait;
-use crate::swim::{ClusterState, Counters, Record, Seen, Standing};
-use crate::types::{NodeId, NodeName};
+use crate::common::env::millis;
+use crate::membership::members::gossip::Gossip;
+use crate::membership::members::gossip::orders::Order;
+use crate::membership::members::gossip::portrait::Portrait;
+use crate::membership::swim::{ClusterState, Counters, Record, Seen, Standing};
+use crate::model::types::{NodeId, NodeName};
+use crate::placement::layout::Layout;
 use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
 use crate::wire::rpc::ServeError;
 

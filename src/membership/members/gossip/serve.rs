@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::members::gossip::Gossip;
-use crate::members::gossip::orders::Order;
-use crate::seal::{KeyId, KeyringError};
-use crate::types::{NodeId, NodeName};
+use crate::common::limits;
+use crate::membership::members::gossip::Gossip;
+use crate::membership::members::gossip::orders::Order;
+use crate::membership::seal::{KeyId, KeyringError};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{NodeId, NodeName};
 use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport};
 use crate::wire::rpc::ServeError;
@@ -90,7 +89,7 @@ async fn spread(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
     let greetings = up.into_iter().map(|node| async move {
         let greeted = gossip.greet_peer(node, false);
         let answered = tokio::time::timeout(SPREAD, greeted).await.is_ok_and(|answered| answered);
-        let met = gossip.met.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let met = gossip.met.lock();
         let agrees = answered && met.get(&node).is_some_and(|met| met.told == digest && met.digest == digest);
         drop(met);
         (gossip.views.name_of(node), agrees)

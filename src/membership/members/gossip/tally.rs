@@ -1,7 +1,7 @@
 //! Counters for gossip traffic, including dropped datagrams by reason.
 
-use crate::meter::Counter;
-use crate::seal::Refused;
+use crate::common::meter::Counter;
+use crate::membership::seal::Refused;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tally {

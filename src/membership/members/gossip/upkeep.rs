@@ -2,20 +2,20 @@
 //! date, saves the keyring, and generates a cluster's first key. Storage health comes from regular operations and from
 //! a periodic check.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::common::env::pause;
+use crate::common::limits;
 use crate::doctor::wrong_clock;
-use crate::env::pause;
-use crate::limits;
-use crate::members::gossip::orders::Order;
-use crate::members::gossip::{Gossip, OwnState};
-use crate::members::views::settings_hash;
-use crate::swim::{ClusterState, Record, StorageHealth};
-use crate::types::{NodeId, Zone};
-use crate::view::ClusterView;
+use crate::membership::members::gossip::orders::Order;
+use crate::membership::members::gossip::{Gossip, OwnState};
+use crate::membership::members::views::settings_hash;
+use crate::membership::swim::{ClusterState, Record, StorageHealth};
+use crate::model::types::{NodeId, Zone};
+use crate::placement::view::ClusterView;
 
 /// Interval between storage checks, and between checks for an empty keyring.
 const CHECK: Duration = Duration::from_secs(10);
@@ -156,7 +156,7 @@ impl Owns {
 
 /// Returns how many milliseconds each connected member's clock is ahead of the local clock.
 fn clocks(gossip: &Gossip) -> Vec<i64> {
-    gossip.met.lock().unwrap_or_else(PoisonError::into_inner).values().map(|met| met.ahead_ms).collect()
+    gossip.met.lock().values().map(|met| met.ahead_ms).collect()
 }
 
 /// Returns how far the local clock is ahead of the median clock, given each peer's offset from the local clock. The

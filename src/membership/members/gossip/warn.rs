@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::limits;
+use crate::common::meter::quantity;
 use crate::doctor::{renewed_by, wrong_clock};
-use crate::limits;
-use crate::meter::quantity;
-use crate::swim::Record;
-use crate::types::NodeId;
+use crate::membership::swim::Record;
+use crate::model::types::NodeId;
 
 /// Grace period for a settings change to reach all members.
 const TELLING: Duration = Duration::from_secs(10);
@@ -137,7 +137,7 @@ impl Warnings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::gossip::fixture::record;
+    use crate::membership::members::gossip::fixture::record;
 
     #[test]
     fn each_disagreement_is_warned_of_once_until_it_changes() {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::env::millis;
-use crate::limits;
-use crate::types::{Condition, ConflictPolicy, NamespacePolicy};
-use crate::version::{Ballot, Context, NewValue, RequestId, Siblings, names};
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
+use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, names};
 use crate::wire::command::{Change, Effect, Entry, Expiry, Inputs, Interpreter};
 use crate::wire::consensus::{Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};

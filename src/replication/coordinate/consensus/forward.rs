@@ -2,15 +2,15 @@
 
 use tokio::time::Instant;
 
-use crate::coordinate::consensus::owners::{can_vote, is_healthy};
-use crate::coordinate::consensus::queue::{Key, Pending};
-use crate::coordinate::{Coordinator, policy, quorum_error};
-use crate::env::millis;
-use crate::members::peers::{CallOptions, PeerError, unexpected};
-use crate::quorum::Miss;
-use crate::replica::places::Owners;
-use crate::stats::Stage;
-use crate::types::NodeId;
+use crate::common::env::millis;
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::model::types::NodeId;
+use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
+use crate::replication::coordinate::consensus::queue::{Key, Pending};
+use crate::replication::coordinate::{Coordinator, policy, quorum_error};
+use crate::replication::quorum::Miss;
+use crate::replication::replica::places::Owners;
+use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 

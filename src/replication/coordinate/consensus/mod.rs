@@ -17,19 +17,18 @@ mod votes;
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
 pub(super) use owners::{Availability, availability, majority};
 pub(crate) use proposer::submit;
 pub(crate) use queue::Queues;
 pub(super) use queue::{Key, Pending};
+use tokio::sync::oneshot;
 pub(super) use votes::OutgoingAccept;
 
-use crate::base::Base;
-use crate::coordinate::scope::RequestScope;
-use crate::coordinate::{Coordinator, needed, policy};
-use crate::replica::places::Owners;
-use crate::replica::stopped_midway;
+use crate::replication::base::Base;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, needed, policy};
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{self, ServeError, Verb};

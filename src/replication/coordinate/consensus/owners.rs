@@ -1,15 +1,15 @@
 //! Which owners of a key can vote, and which of them should propose.
 
-use crate::base::Base;
-use crate::coordinate::{are_enough, of_both};
-use crate::replica::places::Owners;
-use crate::store::Health;
-use crate::types::{Namespace, NamespacePolicy, NodeId};
-use crate::view::ClusterView;
+use crate::model::types::{Namespace, NamespacePolicy, NodeId};
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::coordinate::{are_enough, of_both};
+use crate::replication::replica::places::Owners;
+use crate::storage::Health;
 
 /// Whether consensus can decide on a key, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::coordinate) enum Availability {
+pub(in crate::replication::coordinate) enum Availability {
     /// A majority of the owners can vote.
     Majority,
     /// No majority can vote, and some owners run a release without consensus.
@@ -19,7 +19,7 @@ pub(in crate::coordinate) enum Availability {
 }
 
 /// Returns the size of a majority among the current owners, and among the other owners during an ownership change.
-pub(in crate::coordinate) fn majority(
+pub(in crate::replication::coordinate) fn majority(
     view: &ClusterView,
     namespace: &Namespace,
     policy: &NamespacePolicy,
@@ -29,7 +29,11 @@ pub(in crate::coordinate) fn majority(
     of_both([policy.n / 2 + 1, other / 2 + 1], owners)
 }
 
-pub(in crate::coordinate) fn availability(base: &Base, owners: Owners<'_>, majority: [u8; 2]) -> Availability {
+pub(in crate::replication::coordinate) fn availability(
+    base: &Base,
+    owners: Owners<'_>,
+    majority: [u8; 2],
+) -> Availability {
     if are_enough(owners, majority, |node| can_vote(base, *node)) {
         Availability::Majority
     } else if owners.all().into_iter().any(|node| base.peer(node).predates_consensus()) {

@@ -2,22 +2,23 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::coordinate::scope::RequestScope;
-use crate::env::Env;
-use crate::limits;
-use crate::members::lately::Lately;
-use crate::replica::places::Place;
-use crate::store::StorageKey;
-use crate::types::{Namespace, TraceId};
-use crate::version::RequestId;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::membership::members::lately::Lately;
+use crate::model::types::{Namespace, TraceId};
+use crate::model::version::RequestId;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::replica::places::Place;
+use crate::storage::StorageKey;
 use crate::wire::command::Interpreter;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::ServeError;
@@ -28,13 +29,13 @@ const CONTENDED_FOR: Duration = Duration::from_secs(2);
 const CONTENTION_FLAGS: usize = 8 * 1024;
 
 /// Receives the result of an operation. It is dropped without a call if the node shuts down first.
-pub(in crate::coordinate) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
+pub(in crate::replication::coordinate) type Responder = Box<dyn FnOnce(Result<Applied, ServeError>) + Send + Sync>;
 
 /// A key and its location.
 #[derive(Debug, Clone)]
 pub(crate) struct Key {
-    pub(in crate::coordinate) namespace: Namespace,
-    pub(in crate::coordinate) place: Place,
+    pub(in crate::replication::coordinate) namespace: Namespace,
+    pub(in crate::replication::coordinate) place: Place,
 }
 
 /// An operation that has no result yet.
@@ -51,7 +52,11 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    pub(in crate::coordinate) fn new(submission: Submission, scope: RequestScope<'_>, respond: Responder) -> Self {
+    pub(in crate::replication::coordinate) fn new(
+        submission: Submission,
+        scope: RequestScope<'_>,
+        respond: Responder,
+    ) -> Self {
         let sent = scope.sent.unwrap_or(scope.arrived);
         let RequestScope { deadline, trace, .. } = scope;
         Self { submission, sent, deadline, trace, span: Span::current(), is_pinned: false, respond }
@@ -79,7 +84,7 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    pub(in crate::coordinate) fn new(env: &Env) -> Self {
+    pub(in crate::replication::coordinate) fn new(env: &Env) -> Self {
         Self {
             waiting: Mutex::default(),
             contended: std::iter::repeat_with(Lately::never).take(CONTENTION_FLAGS).collect(),
@@ -90,7 +95,7 @@ impl Queues {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<StorageKey, VecDeque<Pending>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Queues an operation behind a running proposer. If none runs, returns the operation, and the caller must start one.

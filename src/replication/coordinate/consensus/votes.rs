@@ -8,14 +8,14 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tracing::{Id, Span};
 
-use crate::base::Base;
-use crate::coordinate::outbox::{Outbox, Parcel, ask_for_all};
-use crate::members::peers::{CallOptions, PeerError, Peers, unexpected};
-use crate::quorum::Miss;
-use crate::replica::stopped_midway;
-use crate::store::StorageKey;
-use crate::types::NodeId;
-use crate::version::Ballot;
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
+use crate::model::types::NodeId;
+use crate::model::version::Ballot;
+use crate::replication::base::Base;
+use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
+use crate::replication::quorum::Miss;
+use crate::replication::replica::stopped_midway;
+use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
 use crate::wire::rpc::{Reply, Request};
 
@@ -96,7 +96,7 @@ impl Tally {
 }
 
 /// A proposal on its way to one owner. Proposals for the same owner share a message.
-pub(in crate::coordinate) struct OutgoingAccept {
+pub(in crate::replication::coordinate) struct OutgoingAccept {
     accept: Accept,
     options: CallOptions,
     span: Span,

@@ -8,17 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::limits;
-use crate::record;
-use crate::repair::Repairer;
-use crate::repair::hints::page::deliver_page;
-use crate::repair::sync;
-use crate::replica::RemoveHint;
-use crate::replica::hint_record::{self, HintRecord};
-use crate::replica::places::Owners;
-use crate::replica::trees::copies_of;
-use crate::types::{Bucket, NodeId};
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::{Bucket, NodeId};
+use crate::placement::view::ClusterView;
+use crate::replication::repair::hints::page::deliver_page;
+use crate::replication::repair::{Repairer, sync};
+use crate::replication::replica::RemoveHint;
+use crate::replication::replica::hint_record::{self, HintRecord};
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::trees::copies_of;
 use crate::wire::sync::TreeId;
 
 /// Delivers a bucket to the target and removes the bucket hint. An error describes why the delivery is incomplete.

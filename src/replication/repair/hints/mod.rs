@@ -1,7 +1,7 @@
 //! Hinted handoff: sends an owner the writes that it missed, once it is reachable again.
 //!
-//! The write path creates a hint for a record or for a whole bucket (see [`crate::replica::hint_record`]).
-//! [`crate::replica::hints`] counts the hints and chooses between the two kinds. This module scans each target's hints
+//! The write path creates a hint for a record or for a whole bucket (see [`crate::replication::replica::hint_record`]).
+//! [`crate::replication::replica::hints`] counts the hints and chooses between the two kinds. This module scans each target's hints
 //! at a throttled rate, sends the current records and removes the delivered hints. [`bucket`] delivers bucket hints. A
 //! fallback node deletes a record together with its last hint.
 
@@ -15,17 +15,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::base::Base;
-use crate::env::resting;
-use crate::limits;
-use crate::repair::Repairer;
-use crate::repair::hints::page::Page;
-use crate::repair::hints::page::deliver_page;
-use crate::replica::hint_record::{self, HintRecord};
-use crate::replica::hints::HintCounts;
-use crate::store::StorageKey;
-use crate::types::NodeId;
-use crate::view::ClusterView;
+use crate::common::env::resting;
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::hints::page::{Page, deliver_page};
+use crate::replication::replica::hint_record::{self, HintRecord};
+use crate::replication::replica::hints::HintCounts;
+use crate::storage::StorageKey;
 
 /// The delivery interval while hints are pending.
 const TICK: Duration = Duration::from_millis(500);

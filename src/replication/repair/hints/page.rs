@@ -6,21 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::members::peers::unexpected;
-use crate::record;
-use crate::repair::Repairer;
-use crate::repair::packing::pack;
-use crate::replica::RemoveHint;
-use crate::replica::hint_record::{self, HintRecord};
-use crate::replica::places::{Owners, key_ref};
-use crate::store::StorageKey;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, unexpected};
+use crate::model::record;
+use crate::model::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::packing::pack;
+use crate::replication::replica::RemoveHint;
+use crate::replication::replica::hint_record::{self, HintRecord};
+use crate::replication::replica::places::{Owners, key_ref};
+use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
 

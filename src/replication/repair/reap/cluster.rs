@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::members::peers::{PeerError, unexpected};
-use crate::repair::Repairer;
-use crate::repair::reap::obey::obey;
-use crate::repair::reap::round::{Members, propose};
-use crate::replica::places::Owners;
-use crate::store::StorageKey;
-use crate::types::NodeId;
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::reap::obey::obey;
+use crate::replication::repair::reap::round::{Members, propose};
+use crate::replication::replica::places::Owners;
+use crate::storage::StorageKey;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::{Reply, Request};

@@ -4,7 +4,7 @@
 //!
 //! 1. Every owner has exactly this record on disk, no other member has the key, and no member has a hint for it.
 //!    Members without the record commit to ignoring any version that the record supersedes.
-//! 2. Every member finishes the work that it had started ([`in_flight`](crate::replica::in_flight)). After that, no
+//! 2. Every member finishes the work that it had started ([`in_flight`](crate::replication::replica::in_flight)). After that, no
 //!    member has an older state of the record in memory, and none can have read one since.
 //! 3. The conditions of step 1 still hold, and no member has restarted or changed its store epoch.
 //!
@@ -22,12 +22,12 @@ mod tests;
 
 use std::sync::Arc;
 
-use crate::env::pause;
-use crate::repair::Repairer;
-use crate::repair::reap::obey::keeps;
-use crate::repair::reap::seek::seek;
-
 pub(crate) use obey::obey;
+
+use crate::common::env::pause;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::reap::obey::keeps;
+use crate::replication::repair::reap::seek::seek;
 
 /// The number of scans per `reap_after` period.
 const PASSES: u32 = 4;

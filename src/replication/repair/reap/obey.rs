@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::env::millis;
-use crate::limits;
-use crate::record;
-use crate::repair::Repairer;
-use crate::repair::recovery;
-use crate::replica::places::Owners;
-use crate::replica::{Reap, Step, storage_error};
-use crate::store::{Health, StorageKey};
-use crate::version::Context;
+use futures_util::future::join_all;
+
+use crate::common::env::millis;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::version::Context;
+use crate::replication::base::Base;
+use crate::replication::repair::{Repairer, recovery};
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::{Reap, Step, storage_error};
+use crate::storage::{Health, StorageKey};
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer, ReapOrder};
 use crate::wire::rpc::ServeError;
 

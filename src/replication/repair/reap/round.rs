@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
-use crate::limits;
-use crate::types::NodeId;
+use crate::common::limits;
+use crate::model::types::NodeId;
 use crate::wire::reap::{DeadRecord, ProcessEpoch, ReapAnswer};
 use crate::wire::recovery::Checkpoint;
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::limits;
-use crate::repair::Repairer;
-use crate::repair::reap::cluster::round;
-use crate::repair::reap::obey::{Dead, dead};
-use crate::replica::places::{Owners, key_ref};
-use crate::store::StoreError;
-use crate::types::PartitionId;
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::types::PartitionId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::Base;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::reap::cluster::round;
+use crate::replication::repair::reap::obey::{Dead, dead};
+use crate::replication::replica::places::{Owners, key_ref};
+use crate::storage::StoreError;
 use crate::wire::reap::DeadRecord;
 use crate::wire::sync::TreeId;
 

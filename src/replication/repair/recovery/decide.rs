@@ -4,24 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::env::{pause, resting};
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::members::peers::Peers;
+use crate::common::env::{pause, resting};
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, Peers};
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeId;
 use crate::net::Identity;
-use crate::repair::Repairer;
-use crate::repair::recovery::{TICK, last_seen_writes};
-use crate::replica::read_gate::{Known, Phase};
-use crate::replica::storage_error;
-use crate::replica::system::Own;
-use crate::store::StoreError;
-use crate::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::recovery::{TICK, last_seen_writes};
+use crate::replication::replica::read_gate::{Known, Phase};
+use crate::replication::replica::storage_error;
+use crate::replication::replica::system::Own;
+use crate::storage::StoreError;
 use crate::wire::recovery::{Checkpoint, SeenWrite, Sight};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
@@ -360,7 +359,7 @@ pub(crate) async fn keep(repairer: &Repairer, checkpoints: &[(NodeId, Checkpoint
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Epoch;
+    use crate::model::types::Epoch;
 
     #[test]
     fn only_a_storage_that_surely_holds_what_was_seen_of_it_is_trusted() {

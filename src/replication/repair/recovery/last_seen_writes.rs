@@ -4,12 +4,12 @@
 //! Kept in memory only, and one of each kind for each node, so it costs a write next to nothing. It goes with this
 //! process; what is older than the last checkpoint need not be kept.
 
-use crate::base::Base;
-use crate::replica::last_seen_writes::Seen;
-use crate::replica::places::{Owners, key_ref};
-use crate::store::StoreError;
-use crate::types::NodeId;
-use crate::version::Dot;
+use crate::model::types::NodeId;
+use crate::model::version::Dot;
+use crate::replication::base::Base;
+use crate::replication::replica::last_seen_writes::Seen;
+use crate::replication::replica::places::{Owners, key_ref};
+use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
 /// What a node's storage held when this node last saw anything of it.

@@ -3,13 +3,13 @@
 
 use futures_util::future::try_join_all;
 
-use crate::base::Base;
-use crate::limits;
-use crate::record;
-use crate::replica::places::Owners;
-use crate::replica::storage_error;
-use crate::store::StorageKey;
-use crate::types::PartitionId;
+use crate::common::limits;
+use crate::model::record;
+use crate::model::types::PartitionId;
+use crate::replication::base::Base;
+use crate::replication::replica::places::Owners;
+use crate::replication::replica::storage_error;
+use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 

@@ -16,12 +16,12 @@ mod pairs;
 pub(super) mod settle;
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::types::NodeId;
-
 pub(crate) use decide::{advance, answer, keep, last_word};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::model::types::NodeId;
 
 /// Pause between looks while something is not as it should be.
 const TICK: Duration = Duration::from_millis(500);
@@ -37,6 +37,6 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     fn heard(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heard.lock()
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::Base;
-use crate::env::join_all;
-use crate::repair::{Repairer, sync};
-use crate::replica::places::Owners;
-use crate::types::NodeId;
+use futures_util::future::join_all;
+
+use crate::model::types::NodeId;
+use crate::replication::base::Base;
+use crate::replication::repair::{Repairer, sync};
+use crate::replication::replica::places::Owners;
 use crate::wire::sync::TreeId;
 
 /// The number of pairs that are exchanged concurrently.

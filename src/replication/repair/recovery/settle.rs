@@ -9,19 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env::{at_once, join_all, pause};
-use crate::limits;
-use crate::members::peers::CallOptions;
-use crate::repair::Repairer;
-use crate::repair::recovery::TICK;
-use crate::repair::recovery::pairs::{FILLED_AT_ONCE, equal, pairs};
-use crate::repair::sync::fill;
-use crate::replica::acceptor::{CEILING_MARGIN, Unsettled};
-use crate::types::NodeId;
-use crate::version::Ballot;
+use crate::common::env::{at_once, pause};
+use crate::common::limits;
+use crate::membership::members::peers::CallOptions;
+use crate::model::types::NodeId;
+use crate::model::version::Ballot;
+use crate::replication::base::Base;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::recovery::TICK;
+use crate::replication::repair::recovery::pairs::{FILLED_AT_ONCE, equal, pairs};
+use crate::replication::repair::sync::fill;
+use crate::replication::replica::acceptor::{CEILING_MARGIN, Unsettled};
 use crate::wire::consensus::Fenced;
 
 /// How long a promise may stay open before its proposer is assumed to be gone.

@@ -5,12 +5,12 @@
 //! compares roots again or stays silent for too long.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::types::{NodeId, PartitionId};
+use crate::model::types::{NodeId, PartitionId};
 
 /// The time after a peer's last request at which its lease expires.
 const LEASE: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ impl Drop for Hold<'_> {
 
 impl Busy {
     fn held(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Holder>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Reserves a partition for a local exchange. Returns `None` if the partition is busy.

@@ -1,21 +1,20 @@
 //! Scans the store to maintain the hash trees. Unknown partitions are scanned immediately. Known partitions are
 //! rescanned slowly and continuously, to detect incorrect trees and corrupt records.
 //!
-//! This module reads the pages, paces the scan and reports the results. [`crate::merkle`] interprets the pages.
+//! This module reads the pages, paces the scan and reports the results. [`crate::replication::merkle`] interprets the pages.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::base::Base;
-use crate::env;
-use crate::limits;
-use crate::merkle::{Item, Page, Window};
-use crate::repair::Repairer;
-use crate::replica::pace::Haste;
-use crate::store::StoreError;
-use crate::types::PartitionId;
+use crate::common::{env, limits};
+use crate::model::types::PartitionId;
+use crate::replication::base::Base;
+use crate::replication::merkle::{Item, Page, Window};
+use crate::replication::repair::Repairer;
+use crate::replication::replica::pace::Haste;
+use crate::storage::StoreError;
 
 /// The delay after a read error.
 const REST: Duration = Duration::from_secs(2);
@@ -78,7 +77,9 @@ async fn read(repairer: &Arc<Repairer>, partition: PartitionId, pause: u32) -> R
     let mut unreadable = 0;
     loop {
         let began = Instant::now();
-        let Some(window) = repairer.replica.trees().with(crate::merkle::Forest::next_page) else { return Ok(()) };
+        let Some(window) = repairer.replica.trees().with(crate::replication::merkle::Forest::next_page) else {
+            return Ok(());
+        };
         let (items, more, damaged) = page(repairer, &window).await?;
         unreadable += damaged;
 

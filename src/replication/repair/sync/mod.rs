@@ -23,16 +23,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::limits;
-use crate::merkle::Leaves;
-use crate::repair::Repairer;
-use crate::repair::sync::exchange::{Exchange, Moved, Purpose, SyncError};
-use crate::replica::places::Owners;
-use crate::types::NodeId;
-use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
-
 pub(crate) use report::{knows_all, repair, repair_state, repair_task, status};
 pub(crate) use state::SyncState;
+
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::replication::merkle::Leaves;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::sync::exchange::{Exchange, Moved, Purpose, SyncError};
+use crate::replication::replica::places::Owners;
+use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// Random jitter for the interval between comparisons, which spreads them over time.
 const SPREAD: Range<Duration> = Duration::ZERO..Duration::from_secs(8);

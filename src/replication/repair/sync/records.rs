@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
-use crate::base::Base;
-use crate::limits;
-use crate::merkle::Leaves;
-use crate::store::StoreError;
+use crate::common::limits;
+use crate::replication::base::Base;
+use crate::replication::merkle::Leaves;
+use crate::storage::StoreError;
 use crate::wire::sync::TreeId;
 
 /// The leaves and the key range to scan.

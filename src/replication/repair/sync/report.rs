@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::env::millis;
-use crate::repair::Repairer;
-use crate::repair::sync::schedule::Progress;
-use crate::repair::sync::state::{Asked, lock};
-use crate::types::NodeId;
+use crate::common::env::millis;
+use crate::model::types::NodeId;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::sync::schedule::Progress;
+use crate::replication::repair::sync::state::{Asked, lock};
 use crate::wire::examine::RepairState;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};

@@ -8,13 +8,13 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::env::pause;
-use crate::limits;
-use crate::repair::Repairer;
-use crate::repair::sync::exchange::{Exchange, Purpose, SyncError, haste};
-use crate::repair::sync::{SPREAD, SyncState};
-use crate::types::NodeId;
-use crate::view::ClusterView;
+use crate::common::env::pause;
+use crate::common::limits;
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, haste};
+use crate::replication::repair::sync::{SPREAD, SyncState};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// The delay between a peer connecting and the first comparison. Hints deliver most missed writes more cheaply.

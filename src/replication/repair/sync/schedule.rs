@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::types::{Copies, NodeId, PartitionId};
+use crate::common::limits;
+use crate::model::types::{Copies, NodeId, PartitionId};
 use crate::wire::sync::TreeId;
 
 /// The retry delay when one side is not ready.

@@ -1,17 +1,18 @@
 //! The anti-entropy state that is kept in memory between rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::limits;
-use crate::repair::sync::busy::Busy;
-use crate::repair::sync::schedule::Schedule;
-use crate::types::{NodeId, PartitionId};
-use crate::view::ClusterView;
+use crate::common::limits;
+use crate::model::types::{NodeId, PartitionId};
+use crate::placement::view::ClusterView;
+use crate::replication::repair::sync::busy::Busy;
+use crate::replication::repair::sync::schedule::Schedule;
 use crate::wire::sync::TreeId;
 
 /// The state that the anti-entropy jobs and request handlers share.
@@ -53,7 +54,7 @@ pub(super) struct Asked {
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl SyncState {
@@ -151,11 +152,10 @@ impl SyncState {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use rand::SeedableRng;
 
-    use crate::types::Copies;
+    use super::*;
+    use crate::model::types::Copies;
 
     #[test]
     fn records_that_are_refused_again_and_again_are_worth_one_warning_until_the_trees_are_equal() {

@@ -2,9 +2,9 @@
 
 use super::unsynced::replica;
 use super::*;
-use crate::env::Env;
-use crate::replica::Replica;
-use crate::store::Disk;
+use crate::common::env::Env;
+use crate::replication::replica::Replica;
+use crate::storage::Disk;
 
 /// Whether a replica still says of a write that it was replaced, after a crash in which this happened to the replacing
 /// record.

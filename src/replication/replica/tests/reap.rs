@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::PartitionId;
+use crate::model::types::PartitionId;
 
 /// The tree that all keys are in.
 pub(crate) const PARTITION: PartitionId = PartitionId(17);

@@ -4,14 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::replica::sent_twice;
-use crate::version::names;
+use crate::model::version::names;
+use crate::replication::replica::sent_twice;
 
 /// Histories that must all end well.
 const SEEDS: u64 = 1_000;

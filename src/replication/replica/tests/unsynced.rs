@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::env::Env;
-use crate::replica::Replica;
-use crate::replica::places::Places;
-use crate::replica::trees::Trees;
-use crate::store::{Disk, Durability, Engine, StoreIdentity};
-use crate::types::{Namespace, NamespacePolicy, Partitions};
-use crate::view::ClusterView;
+use crate::common::env::Env;
+use crate::model::types::{Namespace, NamespacePolicy, Partitions};
+use crate::placement::view::ClusterView;
+use crate::replication::replica::Replica;
+use crate::replication::replica::places::Places;
+use crate::replication::replica::trees::Trees;
+use crate::storage::{Disk, Durability, Engine, StoreIdentity};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
 /// The loops of a replica on this disk.

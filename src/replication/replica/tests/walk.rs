@@ -1,14 +1,15 @@
 //! Going through records reads each once, wherever pages end, and rests after each page.
 
+use std::time::Duration;
+
 use super::unsynced::replica;
 use super::*;
-use crate::env::Env;
-use crate::replica::pace::Pace;
-use crate::replica::walk::Walk;
-use crate::store::Disk;
-use crate::types::{PartitionId, Partitions};
+use crate::common::env::Env;
+use crate::model::types::{PartitionId, Partitions};
+use crate::replication::replica::pace::Pace;
+use crate::replication::replica::walk::Walk;
+use crate::storage::Disk;
 use crate::wire::about::Kind;
-use std::time::Duration;
 
 /// The partition that is the bucket of [`key`].
 fn partition() -> PartitionId {

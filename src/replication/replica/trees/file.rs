@@ -10,13 +10,13 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::merkle::{Shape, Tree};
-use crate::replica::trees::Trees;
-use crate::store;
-use crate::store::envelope;
-use crate::types::{Copies, Epoch, Namespace, PartitionId};
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Copies, Epoch, Namespace, PartitionId};
+use crate::replication::merkle::{Shape, Tree};
+use crate::replication::replica::trees::Trees;
+use crate::storage;
+use crate::storage::envelope;
 
 const MAGIC: &[u8; 8] = b"DMTREE02";
 const DOMAIN: &[u8] = b"hash trees";
@@ -52,7 +52,7 @@ pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
     });
 
     let body = postcard::to_stdvec(&kept).map_err(io::Error::other)?;
-    store::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
+    storage::replace_file(path, &envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
 /// Reads what was kept, if anything, and removes it. Returns the number of partitions that are known now.
@@ -60,7 +60,7 @@ pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
 /// # Errors
 /// When the file can be neither emptied nor removed: a later start would believe it, however old it is by then.
 pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<usize> {
-    let read = store::read_file(path, limits::TREE_FILE_MAX);
+    let read = storage::read_file(path, limits::TREE_FILE_MAX);
     invalidate(path)?;
     let bytes = match read {
         Ok(Some(bytes)) => bytes,
@@ -102,7 +102,7 @@ fn invalidate(path: &Path) -> io::Result<()> {
         Err(error) => Err(error),
     };
 
-    match store::remove_file(path) {
+    match storage::remove_file(path) {
         Err(error) if emptied.is_ok() => {
             tracing::warn!(path = %path.display(), %error, "the kept hash trees could be emptied only, not removed");
             Ok(())
@@ -130,9 +130,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::merkle::{Item, Page};
-    use crate::types::{NamespacePolicy, Partitions};
-    use crate::view::ClusterView;
+    use crate::model::types::{NamespacePolicy, Partitions};
+    use crate::placement::view::ClusterView;
+    use crate::replication::merkle::{Item, Page};
     use crate::wire::rpc::{ClusterInfo, MemberInfo};
     use crate::wire::sync::TreeId;
 

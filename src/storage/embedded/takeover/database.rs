@@ -5,19 +5,14 @@ use std::io;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use fjall::CompressionType;
-use fjall::Database;
-use fjall::Keyspace;
-use fjall::KeyspaceCreateOptions;
-use fjall::KvSeparationOptions;
-use fjall::LsmError;
-use fjall::PersistMode;
-use fjall::Readable;
+use fjall::{
+    CompressionType, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError, PersistMode, Readable,
+};
 
-use crate::store::embedded::takeover::journal;
-use crate::store::embedded::takeover::journal::Tail;
-use crate::store::epoch::BatchTrailer;
-use crate::types::Bucket;
+use crate::model::types::Bucket;
+use crate::storage::embedded::takeover::journal;
+use crate::storage::embedded::takeover::journal::Tail;
+use crate::storage::epoch::BatchTrailer;
 
 /// A bucket that no cluster has, where facts about the storage stand.
 const FACTS: Bucket = Bucket(0x6661_6374);
@@ -47,12 +42,8 @@ pub(super) type Record = (Bucket, Vec<u8>, fjall::UserValue);
 
 impl From<io::Error> for Fault {
     fn from(error: io::Error) -> Self {
-        use ErrorKind::AlreadyExists;
-        use ErrorKind::InvalidData;
         // Of a place before the beginning: the file is shorter than what it ends with.
-        use ErrorKind::InvalidInput;
-        use ErrorKind::NotFound;
-        use ErrorKind::UnexpectedEof;
+        use ErrorKind::{AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof};
 
         match error.kind() {
             AlreadyExists | InvalidData | InvalidInput | NotFound | UnexpectedEof => Self::Damaged(error.to_string()),

@@ -7,17 +7,10 @@
 //! The format is that of fjall's third version: a batch is a start position with a count and a sequence number, that
 //! many items, and an end position with a checksum over the items; numbers are little-endian.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::io::BufReader;
-use std::io::ErrorKind;
-use std::io::Read;
-use std::io::Seek;
-use std::io::SeekFrom;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{File, OpenOptions};
+use std::io::{BufReader, ErrorKind, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use xxhash_rust::xxh3::Xxh3;
 

@@ -16,46 +16,30 @@ mod journal;
 #[cfg(test)]
 mod tests;
 
-use std::fs;
 use std::fs::File;
-use std::io;
 use std::io::ErrorKind;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use bytes::Bytes;
 use tracing::Dispatch;
 
-use crate::env::Env;
-use crate::hash::ClusterHash;
-use crate::limits;
-use crate::record;
-use crate::store::OpenError;
-use crate::store::StoreIdentity;
-use crate::store::Terms;
-use crate::store::Warning;
-use crate::store::embedded::disk::Folder;
-use crate::store::embedded::format::Content;
-use crate::store::embedded::format::Entry;
-use crate::store::embedded::format::HeaderLength;
-use crate::store::embedded::format::UNSALTED_OWNER_SUFFIX;
-use crate::store::embedded::index::Found;
-use crate::store::embedded::load::Loaded;
-use crate::store::embedded::load::Refusal;
-use crate::store::embedded::load::Wanted;
-use crate::store::embedded::load::load;
-use crate::store::embedded::log::Need;
-use crate::store::embedded::open::SALT_STREAM;
-use crate::store::embedded::open::name;
-use crate::store::embedded::takeover::database::Fault;
-use crate::store::embedded::takeover::database::Old;
-use crate::store::embedded::takeover::database::Record;
-use crate::store::epoch::BatchTrailer;
-use crate::store::epoch::StoragePosition;
-use crate::store::position_file::PositionFile;
-use crate::types::Bucket;
-use crate::types::Epoch;
+use crate::common::env::Env;
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Bucket, Epoch};
+use crate::storage::embedded::disk::Folder;
+use crate::storage::embedded::format::{Content, Entry, HeaderLength, UNSALTED_OWNER_SUFFIX};
+use crate::storage::embedded::index::Found;
+use crate::storage::embedded::load::{Loaded, Refusal, Wanted, load};
+use crate::storage::embedded::log::Need;
+use crate::storage::embedded::open::{SALT_STREAM, name};
+use crate::storage::embedded::takeover::database::{Fault, Old, Record};
+use crate::storage::epoch::{BatchTrailer, StoragePosition};
+use crate::storage::position_file::PositionFile;
+use crate::storage::{OpenError, StoreIdentity, Terms, Warning};
 
 /// A file in the old database that says that some of it could not be read.
 const DAMAGED: &str = "damaged";

@@ -1,19 +1,16 @@
 //! Storages of earlier versions are made by the database that they used, interrupted everywhere, and read back.
 
 use super::*;
-use crate::env::Env;
-use crate::store::Durability;
-use crate::store::Engine;
-use crate::store::contract;
-use crate::store::contract::identity;
-use crate::store::embedded::tests::open;
-use crate::store::embedded::tests::try_open;
-use crate::types::NodeId;
-use crate::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
+use crate::common::env::Env;
+use crate::model::types::NodeId;
+use crate::model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
+use crate::storage::contract::identity;
+use crate::storage::embedded::tests::{open, try_open};
+use crate::storage::{Durability, Engine, contract};
 
 /// A directory as an earlier version left it, closed in order or not, with its position file.
 fn earlier(directory: &Path, clean: bool) -> Epoch {
-    use crate::store::epoch::SavedPosition;
+    use crate::storage::epoch::SavedPosition;
 
     let position = StoragePosition { epoch: Epoch(77), opens: 3, commits: 9 };
     let old = Old::create(&directory.join("db"), &format!("{}, storage format 1", identity("n1")));
@@ -25,7 +22,7 @@ fn earlier(directory: &Path, clean: bool) -> Epoch {
     old.put(Bucket::SYSTEM.0, b"hint", b"");
     old.put_seal(&BatchTrailer { position, clean, synced: true });
     let position_file =
-        SavedPosition { position, clean, synced: true, run: crate::store::embedded::open::machine_run() };
+        SavedPosition { position, clean, synced: true, run: crate::storage::embedded::open::machine_run() };
     PositionFile::at(directory.join("store.memo"))
         .save(&position_file, &ClusterHash::new(&identity("n1").cluster))
         .unwrap();
@@ -135,7 +132,7 @@ async fn somebody_elses_earlier_storage_is_refused_and_stays() {
     let dir = tempfile::tempdir().unwrap();
     earlier(dir.path(), true);
     let path = dir.path().to_owned();
-    let config = crate::store::StoreConfig::Embedded { path, durability: Durability::Off, cache_bytes: 0 };
+    let config = crate::storage::StoreConfig::Embedded { path, durability: Durability::Off, cache_bytes: 0 };
     let error = Engine::open(&config, &identity("n2"), &Env::real()).await.unwrap_err();
     assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
     holds_all(&open(dir.path(), Durability::Off).await).await;

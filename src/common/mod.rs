@@ -1,0 +1,9 @@
+//! Building blocks that know nothing about keys or clusters.
+//!
+//! [`limits`] lists every maximum in the system, and [`meter`] has the counters and histograms. Start with
+//! [`mod@env`]: all other modules get their clock, random numbers and tasks from it, which makes simulations
+//! deterministic.
+
+pub mod env;
+pub mod limits;
+pub mod meter;

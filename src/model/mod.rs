@@ -1,0 +1,11 @@
+//! The data model: keys, values, versions and their encodings. Nothing here performs I/O.
+//!
+//! Start with [`version`], which defines dots and causal contexts and merges the versions of a key.
+
+#[cfg(feature = "server")]
+pub mod collection;
+pub mod hash;
+#[cfg(feature = "server")]
+pub mod record;
+pub mod types;
+pub mod version;

@@ -1,0 +1,11 @@
+//! Decides which nodes own which keys. Nothing here performs I/O.
+//!
+//! A [`layout`] records the members' roles and the stage of an ownership change. The [`ring`] assigns partitions to
+//! members from those roles. Start with [`view`], which combines both into the routing table of nodes and clients.
+
+pub mod cluster_info;
+pub mod layout;
+#[cfg(feature = "server")]
+pub mod plan;
+pub mod ring;
+pub mod view;

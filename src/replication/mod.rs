@@ -1,0 +1,20 @@
+//! Keeps the replicas of each key in agreement.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `coordinate` | Runs a client's read or write against the owners of the key. Start here. |
+//! | `quorum` | Decides when enough owners have responded. |
+//! | `replica` | The local copy of the data, with the write loop that every change goes through. |
+//! | `repair` | Background work: hinted handoff, anti-entropy and garbage collection of tombstones. |
+//! | `merkle` | The hash trees that anti-entropy compares. |
+//! | `transfer` | Moves data during an ownership change. |
+//! | `base`, `stats` | The handles and counters that the modules above share. |
+
+pub(crate) mod base;
+pub(crate) mod coordinate;
+pub mod merkle;
+pub mod quorum;
+pub(crate) mod repair;
+pub(crate) mod replica;
+pub(crate) mod stats;
+pub mod transfer;
