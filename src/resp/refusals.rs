@@ -65,14 +65,14 @@ mod tests {
     use super::*;
     use crate::resp::table;
 
-    const PAGE: &str = include_str!("../../docs/redis.md");
+    const PAGE: &str = include_str!("../../docs/redis-commands.md");
 
     #[test]
     fn the_page_lists_what_cannot_be_had() {
         for (names, why) in REFUSED {
             let names: Vec<String> = names.iter().map(|name| format!("`{}`", name.to_uppercase())).collect();
             let row = format!("| {} | {why} |", names.join(" "));
-            assert!(PAGE.contains(&row), "docs/redis.md lacks:\n{row}");
+            assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
         }
     }
 

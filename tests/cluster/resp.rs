@@ -19,7 +19,7 @@ const FORMS: &str = include_str!("../resp/forms.txt");
 /// Commands with other answers: what to run before, the command, the answer here, that of Redis, and why.
 const DIFFERENT: &str = include_str!("../resp/differences.tsv");
 /// The page for users, which shows them.
-const PAGE: &str = include_str!("../../docs/redis.md");
+const PAGE: &str = include_str!("../../docs/redis-commands.md");
 
 /// A connection on which whole answers are read.
 struct Connection<S>(BufReader<S>);
@@ -227,7 +227,7 @@ impl Forms {
 fn the_page_shows_all_differences() {
     for [_, line, ours, theirs, why] in lines(DIFFERENT).map(row) {
         let row = format!("| `{line}` | `{theirs}` | `{ours}` | {why} |");
-        assert!(PAGE.contains(&row), "docs/redis.md lacks:\n{row}");
+        assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
     }
 }
 
