@@ -1,167 +1,69 @@
-//! The rooms of `src`, as data: docs/design/overview.md shows the same table, and a test holds the two together.
+//! The layering of `src`, which ARCHITECTURE.md describes.
 
-/// One room: a module directly under `src`.
-pub(crate) struct Room {
-    /// Its floor. Rooms of one floor may use each other only where `uses` names them.
-    pub(crate) floor: &'static str,
-    /// Its name.
+use crate::source::{Source, Violation, is_within};
+
+/// A top-level directory of `src`.
+pub(crate) struct Layer {
     pub(crate) name: &'static str,
-    /// The rooms it may name; each stands above it in the table, so that no two can need each other.
-    pub(crate) uses: &'static [&'static str],
-    /// Whether it is free of input, output, clocks, randomness and tasks.
-    pub(crate) pure: bool,
+    /// The layers that this one may import, in addition to [`FOUNDATION`].
+    uses: &'static [&'static str],
 }
 
-const fn pure(floor: &'static str, name: &'static str, uses: &'static [&'static str]) -> Room {
-    Room { floor, name, uses, pure: true }
-}
+/// The layers that every later layer may import.
+const FOUNDATION: &[&str] = &["common", "model", "placement"];
 
-const fn worldly(floor: &'static str, name: &'static str, uses: &'static [&'static str]) -> Room {
-    Room { floor, name, uses, pure: false }
-}
-
-/// All rooms, lowest first.
-pub(crate) const ROOMS: &[Room] = &[
-    pure("0", "limits", &[]),
-    pure("0", "meter", &[]),
-    pure("0", "types", &["limits"]),
-    pure("0", "hash", &["types"]),
-    pure("1", "version", &["limits", "types"]),
-    pure("1", "record", &["hash", "types", "version"]),
-    pure("1", "collection", &["limits"]),
-    pure("1", "ring", &["limits", "types", "hash"]),
-    pure("1", "layout", &["limits", "types"]),
-    pure("1", "wire", &["limits", "meter", "types", "version", "layout"]),
-    pure("2", "rdb", &["collection"]),
-    pure("2", "backup", &["limits", "types", "hash", "record", "wire"]),
-    pure("2", "merkle", &["limits", "types", "hash"]),
-    pure("2", "quorum", &["types"]),
-    pure("2", "seal", &["limits", "types"]),
-    pure("2", "swim", &["limits", "types", "hash"]),
-    pure("2", "view", &["limits", "types", "hash", "ring", "layout", "wire"]),
-    pure("2", "doctor", &["limits", "meter", "types", "wire"]),
-    pure("2", "plan", &["types", "hash", "ring", "layout", "wire", "view"]),
-    worldly("2–3", "env", &[]),
-    worldly("3", "store", &["limits", "types", "hash", "version", "record", "env"]),
-    worldly("3", "net", &["limits", "meter", "types", "env"]),
-    worldly("4", "client", &["limits", "meter", "types", "version", "layout", "wire", "view", "env", "net"]),
-    worldly("5", "stats", &["meter", "types", "wire", "env"]),
-    worldly(
-        "5",
-        "replica",
-        &[
-            "limits", "meter", "types", "hash", "version", "record", "ring", "wire", "merkle", "swim", "view", "env",
-            "store", "stats",
-        ],
-    ),
-    worldly(
-        "5",
-        "members",
-        &[
-            "limits", "meter", "types", "hash", "version", "layout", "wire", "seal", "swim", "view", "doctor", "env",
-            "store", "net",
-        ],
-    ),
-    worldly("5", "base", &["types", "view", "env", "stats", "replica", "members"]),
-    worldly(
-        "5",
-        "coordinate",
-        &[
-            "limits", "meter", "types", "hash", "version", "record", "ring", "wire", "quorum", "swim", "view", "env",
-            "store", "net", "stats", "replica", "members", "base",
-        ],
-    ),
-    worldly(
-        "5",
-        "repair",
-        &[
-            "limits", "types", "hash", "version", "record", "wire", "merkle", "view", "env", "store", "net", "stats",
-            "replica", "members", "base",
-        ],
-    ),
-    worldly(
-        "5",
-        "transfer",
-        &[
-            "limits", "types", "hash", "version", "record", "layout", "wire", "swim", "view", "plan", "env", "store",
-            "replica", "members", "base", "repair",
-        ],
-    ),
-    worldly(
-        "5",
-        "node",
-        &[
-            "limits",
-            "meter",
-            "types",
-            "hash",
-            "version",
-            "record",
-            "ring",
-            "layout",
-            "wire",
-            "swim",
-            "view",
-            "doctor",
-            "env",
-            "store",
-            "net",
-            "stats",
-            "replica",
-            "members",
-            "base",
-            "coordinate",
-            "repair",
-            "transfer",
-        ],
-    ),
-    worldly("6", "admin", &["limits", "meter", "wire", "doctor", "env", "node"]),
-    worldly("6", "certs", &["limits", "types", "env", "net"]),
-    worldly("6", "config", &["limits", "types", "env", "net", "certs"]),
-    worldly(
-        "6",
-        "resp",
-        &["limits", "meter", "types", "version", "collection", "wire", "view", "env", "net", "node", "certs"],
-    ),
-    worldly(
-        "6",
-        "cli",
-        &[
-            "limits",
-            "meter",
-            "types",
-            "hash",
-            "version",
-            "record",
-            "collection",
-            "rdb",
-            "ring",
-            "layout",
-            "wire",
-            "backup",
-            "seal",
-            "swim",
-            "view",
-            "doctor",
-            "plan",
-            "env",
-            "store",
-            "net",
-            "client",
-            "members",
-            "transfer",
-            "node",
-            "admin",
-            "certs",
-            "config",
-            "resp",
-        ],
-    ),
-    worldly("6", "main", &["cli"]),
+/// All layers, lowest first. A layer can only import earlier ones, so there are no cycles between directories.
+pub(crate) const LAYERS: &[Layer] = &[
+    Layer { name: "common", uses: &[] },
+    Layer { name: "model", uses: &[] },
+    Layer { name: "placement", uses: &[] },
+    Layer { name: "wire", uses: &[] },
+    Layer { name: "net", uses: &[] },
+    Layer { name: "storage", uses: &[] },
+    Layer { name: "doctor", uses: &["wire"] },
+    Layer { name: "client", uses: &["wire", "net"] },
+    Layer { name: "membership", uses: &["wire", "net", "storage", "doctor"] },
+    Layer { name: "replication", uses: &["wire", "net", "storage", "membership"] },
+    Layer { name: "node", uses: &["wire", "net", "storage", "doctor", "membership", "replication"] },
+    Layer { name: "resp", uses: &["wire", "net", "node"] },
+    Layer { name: "config", uses: &["net", "client"] },
+    Layer { name: "backup", uses: &["wire", "storage", "client"] },
+    Layer { name: "daemon", uses: &["wire", "net", "storage", "membership", "replication", "node", "resp", "config"] },
+    Layer {
+        name: "cli",
+        uses: &["wire", "net", "storage", "doctor", "client", "membership", "node", "config", "backup", "daemon"],
+    },
 ];
 
-/// What pure rooms never name, in code: each would let the world in.
-pub(crate) const IMPURE: &[&str] = &[
+/// Imports that the layers would allow, but that would blur a boundary: the importer, then the imported module.
+const FORBIDDEN: &[(&str, &str)] = &[
+    // The local replica knows nothing about peers.
+    ("replication::replica", "net"),
+    ("replication::replica", "membership::members"),
+    // Client requests and background work are independent of each other.
+    ("replication::coordinate", "replication::repair"),
+    ("replication::coordinate", "replication::transfer"),
+    ("replication::repair", "replication::coordinate"),
+    ("replication::transfer", "replication::coordinate"),
+];
+
+/// Modules without I/O, clocks, randomness or tasks. They may only import each other.
+const PURE: &[&str] = &[
+    "common::limits",
+    "common::meter",
+    "model",
+    "placement",
+    "wire",
+    "doctor",
+    "membership::swim",
+    "membership::seal",
+    "replication::quorum",
+    "replication::merkle",
+    "backup::rdb",
+];
+
+/// Crates and functions that pure modules must not use.
+const IMPURE: &[&str] = &[
     "tokio",
     "quinn",
     "rustls",
@@ -177,28 +79,66 @@ pub(crate) const IMPURE: &[&str] = &[
     "SystemTime::now",
 ];
 
-/// The room with this name.
-pub(crate) fn room(name: &str) -> Option<&'static Room> {
-    ROOMS.iter().find(|room| room.name == name)
+fn is_pure(path: &str) -> bool {
+    PURE.iter().any(|module| is_within(path, module))
 }
 
-/// The table as docs/design/overview.md has it: floor, room, what it may use, pure or not.
-pub(crate) fn table() -> Vec<[String; 4]> {
-    let row = |room: &Room| {
-        let uses = if room.uses.is_empty() { "nothing".to_owned() } else { format!("`{}`", room.uses.join(" ")) };
-        let pure = if room.pure { "yes" } else { "no" };
-        [room.floor.to_owned(), format!("`{}`", room.name), uses, pure.to_owned()]
+/// Finds imports that break the layering.
+pub(crate) fn illegal_imports(source: &Source) -> Vec<Violation> {
+    let module = source.module("src");
+    if module.is_empty() {
+        return Vec::new();
+    }
+    let Some(index) = LAYERS.iter().position(|layer| is_within(&module, layer.name)) else {
+        return vec![source.violation(0, "this directory is not a layer; add it to tests/tidy/layers.rs")];
     };
-    ROOMS.iter().map(row).collect()
+    let layer = &LAYERS[index];
+    let lower = LAYERS[..index].iter().map(|lower| lower.name);
+    let allowed: Vec<&str> = lower.filter(|name| FOUNDATION.contains(name) || layer.uses.contains(name)).collect();
+
+    let is_legal = |path: &str| {
+        // This also rejects the old top-level paths that lib.rs re-exports, because they are not layers.
+        let follows_layers = is_within(path, layer.name) || allowed.iter().any(|name| is_within(path, name));
+        let is_forbidden = FORBIDDEN.iter().any(|(from, to)| is_within(&module, from) && is_within(path, to));
+        follows_layers && !is_forbidden && (is_pure(path) || !is_pure(&module))
+    };
+    let illegal = source.imports("src").into_iter().filter(|import| !is_legal(&import.path));
+    illegal.map(|import| source.violation(import.offset, format!("{module} must not import {}", import.path))).collect()
 }
 
-/// The first four cells of the rows of the one table in `markdown` whose header begins with layer and module.
-pub(crate) fn table_in(markdown: &str) -> Vec<[String; 4]> {
-    let rows = markdown.lines().skip_while(|line| !line.starts_with("| layer | module |")).skip(2);
-    let rows = rows.take_while(|line| line.starts_with('|'));
-    let cells = |line: &str| {
-        let mut cells = line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned());
-        std::array::from_fn(|_| cells.next().unwrap_or_default())
-    };
-    rows.map(cells).collect()
+/// Finds I/O, clocks and randomness in pure modules.
+pub(crate) fn impurities(source: &Source) -> Vec<Violation> {
+    if !is_pure(&source.module("src")) {
+        return Vec::new();
+    }
+    let uses = IMPURE.iter().flat_map(|token| source.find_token(token).map(move |offset| (token, offset)));
+    uses.filter(|(_, offset)| !source.is_test(*offset))
+        .map(|(token, offset)| source.violation(offset, format!("a pure module must not use {token}")))
+        .collect()
+}
+
+#[test]
+fn illegal_imports_are_detected() {
+    let count = |path, text| illegal_imports(&Source::new(path, text)).len();
+    let ring = "src/placement/ring/mod.rs";
+    assert_eq!(count(ring, "use crate::node::Node;"), 1);
+    assert_eq!(count(ring, "fn f() { crate::storage::open(); }"), 1);
+    assert_eq!(count(ring, "use crate::{model, wire};"), 1);
+    assert_eq!(count(ring, "use super::super::wire;"), 1);
+    assert_eq!(count(ring, "use crate::common::{env, limits};"), 1);
+    assert_eq!(count(ring, "use crate::limits;"), 1);
+    assert_eq!(count(ring, "use crate::model::hash::ClusterHash;\nuse super::layout;"), 0);
+    assert_eq!(count(ring, "//! See [`crate::node`].\nconst X: &str = \"crate::node\";"), 0);
+    assert_eq!(count("src/replication/replica/mod.rs", "use crate::net::Endpoint;"), 1);
+    assert_eq!(count("src/unknown/mod.rs", ""), 1);
+}
+
+#[test]
+fn impurities_are_detected() {
+    let count = |path, text: &str| impurities(&Source::new(path, text)).len();
+    for token in IMPURE {
+        assert_eq!(count("src/model/hash.rs", &format!("const X: u8 = {token};")), 1, "{token}");
+    }
+    assert_eq!(count("src/net/lane.rs", "use std::fs;"), 0);
+    assert_eq!(count("src/model/hash.rs", "#[cfg(test)]\nmod tests {\n    use std::fs;\n}\n"), 0);
 }

@@ -1,49 +1,46 @@
-//! Links between the pages: the file is there, and so is the heading. Addresses elsewhere are not asked.
+//! Checks that links between pages point to existing files and headings. External URLs are not checked.
 
 use std::collections::BTreeSet;
 
-use crate::source::{Fault, Source};
+use crate::source::{Source, Violation};
 
-/// The page that a package registry shows by itself.
+/// The page that a package registry displays.
 const FRONT_PAGE: &str = "README.md";
 
-/// One link of a page.
 struct Link<'a> {
-    /// Where it begins in the text.
+    /// The offset of the link in the page.
     at: usize,
-    /// What a reader sees.
     label: &'a str,
-    /// The path as it is written, empty for the page itself.
+    /// The path as written. It is empty for a link within the page.
     path: &'a str,
-    /// The heading, if one is named.
     anchor: Option<&'a str>,
 }
 
-/// Links of a page that lead nowhere. `is_there` knows the files and folders of the repository.
-pub(crate) fn broken(page: &Source, pages: &[Source], is_there: impl Fn(&str) -> bool) -> Vec<Fault> {
-    let mut faults = Vec::new();
+/// Returns the broken links of a page. `exists` checks a path in the repository.
+pub(crate) fn broken(page: &Source, pages: &[Source], exists: impl Fn(&str) -> bool) -> Vec<Violation> {
+    let mut violations = Vec::new();
 
     for link in links(&page.text) {
         let target = if link.path.is_empty() { page.path.clone() } else { resolve(&page.path, link.path) };
-        let shown = pages.iter().find(|other| other.path == target);
+        let target_page = pages.iter().find(|other| other.path == target);
 
-        if !is_there(&target) {
-            faults.push(page.fault(link.at, format!("there is no {target}")));
+        if !exists(&target) {
+            violations.push(page.violation(link.at, format!("{target} does not exist")));
         } else if let Some(anchor) = link.anchor
-            && !shown.is_some_and(|shown| anchors(&shown.text).contains(anchor))
+            && !target_page.is_some_and(|target_page| anchors(&target_page.text).contains(anchor))
         {
-            faults.push(page.fault(link.at, format!("{target} has no heading #{anchor}")));
+            violations.push(page.violation(link.at, format!("{target} has no heading #{anchor}")));
         }
 
-        // A registry drops relative links when it does not know the repository: the name of the file must be left.
-        if page.path == FRONT_PAGE && !link.path.is_empty() && link.label != link.path {
-            faults.push(page.fault(link.at, format!("a package page would lose this link: call it {}", link.path)));
+        // A registry that does not know the repository drops relative links, so the label has to name the file.
+        if page.path == FRONT_PAGE && link.path.ends_with(".md") && link.label != link.path {
+            violations.push(page.violation(link.at, format!("use the path as the label of this link: {}", link.path)));
         }
     }
-    faults
+    violations
 }
 
-/// The links to files and headings, those in blocks of code left out.
+/// Returns the relative links outside code blocks.
 fn links(text: &str) -> Vec<Link<'_>> {
     let mut found = Vec::new();
 
@@ -62,7 +59,7 @@ fn links(text: &str) -> Vec<Link<'_>> {
     found
 }
 
-/// Lines outside of blocks of code, and where each begins.
+/// Returns the lines outside code blocks, with their offsets.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let (mut start, mut in_code) = (0, false);
     text.split_inclusive('\n').filter_map(move |line| {
@@ -75,7 +72,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The names by which headings can be linked, as GitHub makes them.
+/// Returns the anchors that GitHub generates for the headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
 
@@ -88,7 +85,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
         let kept = kept.chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
         let name: String = kept.map(|letter| if letter == ' ' { '-' } else { letter }).collect();
 
-        // A second heading of the same name gets a number.
+        // A repeated heading gets a numeric suffix.
         let numbered = (1..).map(|number| format!("{name}-{number}"));
         let free = std::iter::once(name.clone()).chain(numbered).find(|name| !names.contains(name));
         names.extend(free);
@@ -96,7 +93,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     names
 }
 
-/// A path that is written in a page, from the root of the repository.
+/// Turns a path that is written in `page` into a path relative to the repository root.
 fn resolve(page: &str, path: &str) -> String {
     let mut parts: Vec<&str> = page.split('/').collect();
     parts.pop();
@@ -112,13 +109,13 @@ fn resolve(page: &str, path: &str) -> String {
 }
 
 #[test]
-fn links_that_lead_nowhere_are_caught() {
+fn broken_links_are_detected() {
     let page = |path: &str, text: &str| Source::new(path, text);
     let guide = page("docs/a.md", "# One thing\n## N, R & W\n## One thing\n```\n# no heading\n```\n");
-    let there = |path: &str| ["README.md", "docs/a.md", "docs/b.md", "docs"].contains(&path);
+    let exists = |path: &str| ["README.md", "docs/a.md", "docs/b.md", "docs"].contains(&path);
     let found = |from: &str, text: &str| {
         let pages = [page(from, text), page("docs/a.md", &guide.text)];
-        broken(&pages[0], &pages, there).len()
+        broken(&pages[0], &pages, exists).len()
     };
 
     assert_eq!(found("docs/b/c.md", "[a](../a.md) [b](../a.md#n-r--w) [c](../a.md#one-thing-1) [d](..)"), 0);

@@ -1,123 +1,103 @@
-//! The house rules that no compiler keeps: which room may name which, and what pure rooms are free
-//! of. Reads the sources as text and needs nothing but the standard library.
-//!
-//! Each rule is tried on a planted fault first (`faults`), so that a rule that catches nothing is noticed.
+//! Checks the rules that neither the compiler nor Clippy can: the layering of `src`, deterministic `select!`s and the
+//! links between documents. The checks read the sources as text. Each one is also tested on a planted violation.
 
-mod circles;
-mod faults;
+mod cycles;
 mod layers;
 mod links;
-mod rules;
 mod source;
 
 use std::fs;
 use std::path::Path;
 
-use crate::layers::ROOMS;
-use crate::rules::{FOR_ALL, FOR_SRC};
-use crate::source::{Fault, Source};
+use crate::layers::LAYERS;
+use crate::source::{Source, Violation};
 
-/// Folders with Rust files beside `src`.
-const BESIDE: &[&str] = &["tests", "benches", "examples", "netem"];
-/// What is written for people, and run by them: free of folders of one machine, too.
-const DOCUMENTS: &[&str] = &[
-    "README.md",
-    "ARCHITECTURE.md",
-    "CHANGELOG.md",
-    "docs",
-    "benches/README.md",
-    "certs",
-    "netem",
-    ".ci",
-    "tests/run",
-];
+/// Files and directories whose Markdown pages are checked.
+const DOCUMENTS: &[&str] = &["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs", "benches", "certs", "netem"];
 
-/// The files of a folder, or the one file, whose names have this ending.
-fn files(at: &str, ending: &str) -> Vec<Source> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(at);
-    if path.is_file() {
-        let text = fs::read_to_string(&path).expect("sources are text");
-        return if at.ends_with(ending) { vec![Source::new(at, text)] } else { Vec::new() };
+/// Reads the files with the given extension at or below `path`.
+fn read_files(path: &str, extension: &str) -> Vec<Source> {
+    let absolute = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    if absolute.is_file() {
+        let read = || Source::new(path, fs::read_to_string(&absolute).unwrap());
+        return path.ends_with(extension).then(read).into_iter().collect();
     }
-    let Ok(entries) = fs::read_dir(&path) else { return Vec::new() };
-    let names = entries.map(|entry| entry.expect("folders of the repository can be read").file_name());
-    let mut names: Vec<String> = names.filter_map(|name| name.into_string().ok()).collect();
+    let entries = fs::read_dir(&absolute).unwrap_or_else(|error| panic!("failed to list {path}: {error}"));
+    let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
-    names.iter().flat_map(|name| files(&format!("{at}/{name}"), ending)).collect()
+    names.iter().flat_map(|name| read_files(&format!("{path}/{name}"), extension)).collect()
 }
 
-/// The Rust files of `src`, those of test modules marked.
-fn src() -> Vec<Source> {
-    let mut sources = files("src", ".rs");
-    assert!(sources.len() > 50, "only {} files were found under src", sources.len());
-    let tests: Vec<String> = sources.iter().flat_map(Source::test_modules).collect();
+/// Reads the Rust files of a crate, and marks those that belong to test modules.
+fn read_crate(root: &str) -> Vec<Source> {
+    let mut sources = read_files(root, ".rs");
+    assert!(sources.len() > 5, "found only {} files in {root}", sources.len());
+    let test_modules: Vec<String> = sources.iter().flat_map(Source::test_modules).collect();
     for source in &mut sources {
-        let of =
-            |test: &String| source.path.strip_prefix(test).is_some_and(|rest| rest == ".rs" || rest.starts_with('/'));
-        source.all_test = tests.iter().any(of);
+        let is_inside = |module: &String| {
+            source.path.strip_prefix(module).is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
+        };
+        source.test_only = test_modules.iter().any(is_inside) || source.path.contains("/tests/");
     }
     sources
 }
 
-/// Fails with every fault there is.
-fn assert_none(faults: impl IntoIterator<Item = Fault>) {
-    let faults: Vec<String> = faults.into_iter().map(|fault| fault.to_string()).collect();
-    assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+fn assert_none(violations: impl IntoIterator<Item = Violation>) {
+    let violations: Vec<String> = violations.into_iter().map(|violation| violation.to_string()).collect();
+    assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
+}
+
+/// Finds `select!`s that poll their branches in random order, which would make a simulation ignore its seed.
+fn unbiased_selects(source: &Source) -> Vec<Violation> {
+    let is_unbiased = |offset: &usize| {
+        let body = source.code[offset + "select!".len()..].trim_start().strip_prefix('{').map(str::trim_start);
+        !body.is_some_and(|body| body.starts_with("biased;"))
+    };
+    let offsets = source.find_token("select!").filter(is_unbiased);
+    offsets.map(|offset| source.violation(offset, "start with `biased;`, and poll cancellation first")).collect()
 }
 
 #[test]
-fn src_keeps_the_rules() {
-    let sources = src();
-    assert_none(sources.iter().flat_map(|source| FOR_SRC.iter().chain(FOR_ALL).flat_map(|rule| rule(source))));
+fn imports_follow_the_layers() {
+    assert_none(read_crate("src").iter().flat_map(layers::illegal_imports));
 }
 
 #[test]
-fn tests_benches_and_examples_keep_the_rules() {
-    let sources: Vec<Source> = BESIDE.iter().flat_map(|folder| files(folder, ".rs")).collect();
-    assert_none(sources.iter().flat_map(|source| FOR_ALL.iter().flat_map(|rule| rule(source))));
+fn pure_modules_perform_no_io() {
+    assert_none(read_crate("src").iter().flat_map(layers::impurities));
 }
 
 #[test]
-fn documents_name_no_folder_of_one_machine() {
-    let sources: Vec<Source> = DOCUMENTS.iter().flat_map(|document| files(document, "")).collect();
-    assert_none(sources.iter().flat_map(rules::absolute_paths));
-}
-
-#[test]
-fn rooms_use_only_rooms_above_them_in_the_table() {
-    for (at, room) in ROOMS.iter().enumerate() {
-        for used in room.uses {
-            let known = ROOMS[..at].iter().find(|other| other.name == *used);
-            let known = known.unwrap_or_else(|| panic!("{} uses {used}, which does not stand above it", room.name));
-            assert!(known.pure || !room.pure, "{} is pure and uses {used}, which is not", room.name);
-        }
+fn modules_have_no_import_cycles() {
+    for root in ["src", "netem/netlab"] {
+        assert_none(cycles::find(root, &read_crate(root)));
     }
 }
 
 #[test]
-fn files_of_a_room_need_each_other_in_one_direction() {
-    assert_none(circles::circles(&src()));
+fn architecture_page_lists_the_layers() {
+    let page = include_str!("../../ARCHITECTURE.md");
+    let listed = page.lines().filter_map(|line| line.strip_prefix("| [`")?.split('`').next());
+    let expected: Vec<&str> = LAYERS.iter().rev().map(|layer| layer.name).collect();
+    assert_eq!(listed.collect::<Vec<_>>(), expected);
 }
 
 #[test]
-fn every_room_of_the_table_exists() {
-    let sources = src();
-    for room in ROOMS {
-        let exists = sources.iter().any(|source| source.room() == Some(room.name));
-        assert!(exists, "the table has a room {} that src does not have", room.name);
-    }
+fn selects_are_biased() {
+    let sources = ["src", "tests", "benches", "examples", "netem"].map(|root| read_files(root, ".rs"));
+    assert_none(sources.iter().flatten().flat_map(unbiased_selects));
 }
 
 #[test]
-fn the_overview_shows_the_table_of_rooms() {
-    let shown = layers::table_in(include_str!("../../docs/design/overview.md"));
-    assert_eq!(shown, layers::table(), "docs/design/overview.md and tests/tidy/layers.rs differ");
+fn unbiased_select_is_detected() {
+    let count = |text| unbiased_selects(&Source::new("src/net/link.rs", text)).len();
+    assert_eq!(count("tokio::select! {\n    a = b => {}\n}\n"), 1);
+    assert_eq!(count("tokio::select! {\n    // A comment.\n    biased;\n    a = b => {}\n}\n"), 0);
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
-    let pages: Vec<Source> = DOCUMENTS.iter().flat_map(|document| files(document, ".md")).collect();
+fn links_resolve() {
+    let pages: Vec<Source> = DOCUMENTS.iter().flat_map(|document| read_files(document, ".md")).collect();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let is_there = |path: &str| root.join(path).exists();
-    assert_none(pages.iter().flat_map(|page| links::broken(page, &pages, is_there)));
+    assert_none(pages.iter().flat_map(|page| links::broken(page, &pages, |path| root.join(path).exists())));
 }

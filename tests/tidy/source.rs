@@ -1,156 +1,177 @@
-//! A source file as the rules see it: its text, and its code with comments and the insides of literals blanked out.
-//!
-//! This knows just enough of the language to find words, braces and test modules. It does not expand macros.
+//! A source file with just enough parsing to find tokens, paths and test code. Macros are not expanded.
 
+use std::fmt;
 use std::ops::Range;
 
-/// One file.
+/// A file of the repository.
 pub(crate) struct Source {
-    /// Its path from the root of the repository, with `/`.
+    /// The path relative to the repository root.
     pub(crate) path: String,
-    /// Everything in it.
     pub(crate) text: String,
-    /// The same length, but comments and the insides of literals are spaces.
+    /// The text with comments and the contents of literals replaced by spaces.
     pub(crate) code: String,
-    /// Where `#[cfg(test)]` items lie.
-    tests: Vec<Range<usize>>,
+    /// The ranges of `#[cfg(test)]` items.
+    test_items: Vec<Range<usize>>,
     /// Whether the whole file belongs to a test module.
-    pub(crate) all_test: bool,
+    pub(crate) test_only: bool,
 }
 
-/// A rule that was broken.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
-    /// Where.
+/// A path to an item of the same crate, in a `use` declaration or in an expression.
+pub(crate) struct Import {
+    pub(crate) offset: usize,
+    /// The path relative to the crate root.
     pub(crate) path: String,
-    /// The line, from 1.
-    pub(crate) line: usize,
-    /// What is wrong, and what to do.
-    pub(crate) what: String,
+    pub(crate) is_reexport: bool,
 }
 
-impl std::fmt::Display for Fault {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}: {}", self.path, self.line, self.what)
+/// A broken rule and its location.
+pub(crate) struct Violation {
+    pub(crate) path: String,
+    line: usize,
+    message: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}: {}", self.path, self.line, self.message)
     }
 }
 
 impl Source {
-    /// Takes a file.
     pub(crate) fn new(path: impl Into<String>, text: impl Into<String>) -> Self {
         let (path, text) = (path.into(), text.into());
-        let code = blank(&text);
-        let tests = test_items(&code);
-        let all_test = !path.starts_with("src/");
-        Self { path, text, code, tests, all_test }
+        let code = if path.ends_with(".rs") { blank(&text) } else { String::new() };
+        let test_items = test_items(&code);
+        Self { path, text, code, test_items, test_only: false }
     }
 
-    /// The room it belongs to; `None` outside `src` and for `lib.rs`.
-    pub(crate) fn room(&self) -> Option<&str> {
-        let inside = self.path.strip_prefix("src/")?;
-        let name = inside.split('/').next()?;
-        let name = name.strip_suffix(".rs").unwrap_or(name);
-        (name != "lib").then_some(name)
+    /// Returns this file's module path in the crate at `root`. The crate root has the empty path.
+    pub(crate) fn module(&self, root: &str) -> String {
+        let relative = self.path[root.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod");
+        if matches!(relative, "lib" | "main") { String::new() } else { relative.replace('/', "::") }
     }
 
-    /// How deep its module lies: 0 for the root of a crate, 1 for a room.
-    pub(crate) fn depth(&self) -> usize {
-        let inside = self.path.trim_start_matches("src/").trim_end_matches(".rs").trim_end_matches("/mod");
-        if matches!(inside, "lib" | "main") { 0 } else { inside.split('/').count() }
+    pub(crate) fn violation(&self, offset: usize, message: impl Into<String>) -> Violation {
+        let line = 1 + self.text[..offset].matches('\n').count();
+        Violation { path: self.path.clone(), line, message: message.into() }
     }
 
-    /// A fault at a place of this file.
-    pub(crate) fn fault(&self, at: usize, what: impl Into<String>) -> Fault {
-        Fault { path: self.path.clone(), line: self.line(at), what: what.into() }
+    pub(crate) fn is_test(&self, offset: usize) -> bool {
+        self.test_only || self.test_items.iter().any(|range| range.contains(&offset))
     }
 
-    /// The line of a place, from 1.
-    pub(crate) fn line(&self, at: usize) -> usize {
-        1 + self.text.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count()
-    }
-
-    /// Whether a place belongs to tests.
-    pub(crate) fn is_test(&self, at: usize) -> bool {
-        self.all_test || self.tests.iter().any(|range| range.contains(&at))
-    }
-
-    /// Where this appears in the code as words of their own: not inside a longer name or path.
-    pub(crate) fn words<'a>(&'a self, word: &'a str) -> impl Iterator<Item = usize> + 'a {
+    /// Returns the offsets of `token` in the code, except where it is part of a longer identifier.
+    pub(crate) fn find_token<'a>(&'a self, token: &'a str) -> impl Iterator<Item = usize> + 'a {
         let code = self.code.as_bytes();
-        self.code.match_indices(word).map(|(at, _)| at).filter(move |at| {
-            let before = at.checked_sub(1).map(|before| code[before]);
-            let after = code.get(at + word.len()).copied();
-            let begins = !before.is_some_and(in_name) || !in_name(word.as_bytes()[0]);
-            let ends = !after.is_some_and(in_name) || !word.ends_with(|last: char| in_name(last as u8));
-            begins && ends
-        })
+        let splits_ident =
+            |at: usize| at > 0 && at < code.len() && is_ident_byte(code[at - 1]) && is_ident_byte(code[at]);
+        let offsets = self.code.match_indices(token).map(|(offset, _)| offset);
+        offsets.filter(move |offset| !splits_ident(*offset) && !splits_ident(offset + token.len()))
     }
 
-    /// The names of modules that are declared for tests only, as the paths where they may lie.
+    /// Returns the paths in the non-test code, relative to the crate at `root`.
+    ///
+    /// A path that starts with neither `crate` nor `super` is taken as relative to this module. If it really names
+    /// another crate or an imported type, the result is still inside this module, which no rule objects to.
+    pub(crate) fn imports(&self, root: &str) -> Vec<Import> {
+        let code = self.code.as_bytes();
+        let module = self.module(root);
+        let is_path_byte = |byte: u8| is_ident_byte(byte) || byte == b':';
+        let mut imports = Vec::new();
+        let mut next = 0;
+        while next < code.len() {
+            let offset = next;
+            let len = code[offset..].iter().take_while(|byte| is_path_byte(**byte)).count();
+            next += len.max(1);
+            if len == 0 || !self.code[offset..next].contains("::") || self.is_test(offset) {
+                continue;
+            }
+            let prefix = &self.code[offset..next];
+
+            // The import style has no nested groups, so `prefix::{a, b::C}` is the most complex form.
+            let mut suffixes = vec![""];
+            if code.get(next) == Some(&b'{') {
+                let end = closing_brace(&self.code, next);
+                suffixes =
+                    self.code[next + 1..end].split(',').filter_map(|item| item.split_whitespace().next()).collect();
+                next = end;
+            }
+            let is_reexport = ["pub use ", ") use "].iter().any(|start| self.code[..offset].ends_with(start));
+            for suffix in suffixes {
+                imports.push(Import { offset, path: resolve(&module, &format!("{prefix}{suffix}")), is_reexport });
+            }
+        }
+        imports
+    }
+
+    /// Returns the file paths, without extension, of the modules that this file declares for tests only.
     pub(crate) fn test_modules(&self) -> Vec<String> {
-        let folder = match self.path.rsplit_once('/') {
-            Some((folder, "mod.rs" | "lib.rs" | "main.rs")) => folder.to_owned(),
-            _ => self.path.trim_end_matches(".rs").to_owned(),
+        let directory = match self.path.rsplit_once('/') {
+            Some((directory, "mod.rs" | "lib.rs" | "main.rs")) => directory,
+            _ => self.path.trim_end_matches(".rs"),
         };
-        let declared = self.tests.iter().filter_map(|range| {
-            let item = self.code[range.clone()].strip_suffix(';')?;
-            let (_, name) = item.rsplit_once("mod ")?;
-            Some(format!("{folder}/{}", name.trim()))
-        });
-        declared.collect()
-    }
-
-    /// The modules written in place that hold a position.
-    pub(crate) fn modules_around(&self, at: usize) -> usize {
-        let open = |start: usize| {
-            let brace = start + self.code[start..].find(['{', ';'])?;
-            (self.code.as_bytes()[brace] == b'{').then(|| brace..closing(&self.code, brace))
+        let declared = |range: &Range<usize>| {
+            let (_, name) = self.code[range.clone()].strip_suffix(';')?.rsplit_once("mod ")?;
+            Some(format!("{directory}/{}", name.trim()))
         };
-        self.words("mod").filter_map(open).filter(|range| range.contains(&at)).count()
+        self.test_items.iter().filter_map(declared).collect()
     }
 }
 
-/// Whether a byte can be part of a name.
-pub(crate) fn in_name(byte: u8) -> bool {
+/// Returns whether `path` is `module` or an item inside it.
+pub(crate) fn is_within(path: &str, module: &str) -> bool {
+    path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+}
+
+/// Turns a path that is written in `module` into a path relative to the crate root.
+fn resolve(module: &str, path: &str) -> String {
+    let mut segments: Vec<&str> = module.split("::").filter(|segment| !segment.is_empty()).collect();
+    for segment in path.split("::") {
+        match segment {
+            "crate" => segments.clear(),
+            "super" => drop(segments.pop()),
+            "self" | "" => {}
+            name => segments.push(name),
+        }
+    }
+    segments.join("::")
+}
+
+fn is_ident_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-/// The place of the brace that closes the one at `open`; the end of the code if there is none.
-pub(crate) fn closing(code: &str, open: usize) -> usize {
+/// Returns the offset of the brace that closes the one at `open`, or the end of the code.
+fn closing_brace(code: &str, open: usize) -> usize {
     let mut depth = 0_usize;
-    for (at, byte) in code.bytes().enumerate().skip(open) {
+    for (offset, byte) in code.bytes().enumerate().skip(open) {
         match byte {
             b'{' => depth += 1,
-            b'}' => {
-                depth -= 1;
-                if depth == 0 {
-                    return at;
-                }
-            }
+            b'}' if depth == 1 => return offset,
+            b'}' => depth -= 1,
             _ => {}
         }
     }
     code.len()
 }
 
-/// Where items lie that only tests compile.
+/// Returns the ranges of the `#[cfg(test)]` items.
 fn test_items(code: &str) -> Vec<Range<usize>> {
-    let marks = code.match_indices("#[cfg(test)]").map(|(at, mark)| (at, at + mark.len()));
-    let item = |(start, from): (usize, usize)| {
-        let end = from + code[from..].find(['{', ';']).unwrap_or(0);
-        let end = if code.as_bytes()[end] == b'{' { closing(code, end) } else { end };
+    let item = |(start, _): (usize, &str)| {
+        let end = start + code[start..].find(['{', ';']).unwrap_or(0);
+        let end = if code.as_bytes()[end] == b'{' { closing_brace(code, end) } else { end };
         start..end + 1
     };
-    marks.map(item).collect()
+    code.match_indices("#[cfg(test)]").map(item).collect()
 }
 
-/// Replaces comments and the insides of literals by spaces; lines stay where they are.
+/// Replaces comments and the contents of literals with spaces, preserving all offsets.
 fn blank(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut code = bytes.to_vec();
     let mut at = 0;
     while at < bytes.len() {
-        let (inside, next) = skipped(bytes, at);
+        let (inside, next) = scan_token(bytes, at);
         for byte in &mut code[inside] {
             if *byte != b'\n' {
                 *byte = b' ';
@@ -161,34 +182,34 @@ fn blank(text: &str) -> String {
     String::from_utf8(code).expect("whole characters were replaced by spaces")
 }
 
-/// What to blank at this place, and where to go on.
-fn skipped(bytes: &[u8], at: usize) -> (Range<usize>, usize) {
+/// Returns the range to blank for the token at `at`, and the offset of the next token.
+fn scan_token(bytes: &[u8], at: usize) -> (Range<usize>, usize) {
     let rest = &bytes[at..];
-    let starts_name = at == 0 || !in_name(bytes[at - 1]);
+    let starts_ident = at == 0 || !is_ident_byte(bytes[at - 1]);
     if rest.starts_with(b"//") {
         let end = at + rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len());
         return (at..end, end);
     }
     if rest.starts_with(b"/*") {
-        let end = at + comment(rest);
+        let end = at + comment_len(rest);
         return (at..end, end);
     }
-    if let (true, Some((content, len))) = (starts_name, raw_string(rest)) {
+    if let (true, Some((content, len))) = (starts_ident, raw_string(rest)) {
         return (at + content.start..at + content.end, at + len);
     }
     if rest[0] == b'"' {
-        let end = at + quoted(rest, b'"');
+        let end = at + quoted_len(rest, b'"');
         return (at + 1..end - 1, end);
     }
     if rest[0] == b'\'' {
-        let len = char_literal(rest);
+        let len = char_literal_len(rest);
         return if len == 0 { (at..at, at + 1) } else { (at + 1..at + len - 1, at + len) };
     }
     (at..at, at + 1)
 }
 
-/// The length of a block comment, which may hold others.
-fn comment(rest: &[u8]) -> usize {
+/// Returns the length of a block comment, including nested ones.
+fn comment_len(rest: &[u8]) -> usize {
     let (mut depth, mut at) = (0, 0);
     while at < rest.len() {
         if rest[at..].starts_with(b"/*") {
@@ -205,7 +226,7 @@ fn comment(rest: &[u8]) -> usize {
     at
 }
 
-/// Where the content of a raw string lies, and the length of the whole.
+/// Returns the range of a raw string's contents and the length of the whole literal.
 fn raw_string(rest: &[u8]) -> Option<(Range<usize>, usize)> {
     let prefix = [&b"br"[..], b"cr", b"r"].into_iter().find(|prefix| rest.starts_with(prefix))?.len();
     let hashes = rest[prefix..].iter().take_while(|byte| **byte == b'#').count();
@@ -218,8 +239,8 @@ fn raw_string(rest: &[u8]) -> Option<(Range<usize>, usize)> {
     Some((start..start + content, start + content + end.len()))
 }
 
-/// The length of a literal between such quotes.
-fn quoted(rest: &[u8], quote: u8) -> usize {
+/// Returns the length of a literal that is delimited by `quote`.
+fn quoted_len(rest: &[u8], quote: u8) -> usize {
     let mut at = 1;
     while at < rest.len() && rest[at] != quote {
         at += if rest[at] == b'\\' { 2 } else { 1 };
@@ -227,10 +248,10 @@ fn quoted(rest: &[u8], quote: u8) -> usize {
     (at + 1).min(rest.len())
 }
 
-/// The length of a character literal; 0 for a lifetime.
-fn char_literal(rest: &[u8]) -> usize {
+/// Returns the length of a character literal, or 0 for a lifetime.
+fn char_literal_len(rest: &[u8]) -> usize {
     if rest.get(1) == Some(&b'\\') {
-        return quoted(rest, b'\'');
+        return quoted_len(rest, b'\'');
     }
     let first = rest.get(1).map_or(1, |first| match first {
         0xf0.. => 4,
@@ -239,4 +260,14 @@ fn char_literal(rest: &[u8]) -> usize {
         _ => 1,
     });
     if rest.get(1 + first) == Some(&b'\'') { first + 2 } else { 0 }
+}
+
+#[test]
+fn literals_and_comments_are_blanked() {
+    let text =
+        "let a = \"x \\\" //\"; /* { /* } */ */ let b = r#\"\"{\"#; let c = '\"'; let d: &'static str; let e = '{';";
+    let source = Source::new("src/x.rs", text);
+    assert_eq!(source.code.len(), text.len());
+    assert_eq!(source.code.matches('{').count(), 0, "{}", source.code);
+    assert!(source.code.contains("let d: &'static str;"), "{}", source.code);
 }
