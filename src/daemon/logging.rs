@@ -52,11 +52,42 @@ pub(crate) fn start_patiently(log: &LogConfig) -> anyhow::Result<()> {
     subscriber.try_init().map_err(|error| anyhow!("logging cannot be started: {error}"))
 }
 
+/// Log targets are module paths. These are the paths in earlier releases and the modules that they name now.
+const MOVED_TARGETS: &[(&str, &str)] = &[
+    ("admin", "node::admin"),
+    ("certs", "net::certs"),
+    ("cli", "daemon"),
+    ("cli::backup", "backup"),
+    ("cli::node", "daemon"),
+    ("coordinate", "replication::coordinate"),
+    ("env", "common::env"),
+    ("members", "membership::members"),
+    ("repair", "replication::repair"),
+    ("replica", "replication::replica"),
+    ("store", "storage"),
+    ("transfer", "replication::transfer"),
+];
+
+/// Adds a filter for the current module after each filter that names a moved module.
+fn with_moved_targets(filters: &str) -> String {
+    let mut expanded = Vec::new();
+    for filter in filters.split(',') {
+        expanded.push(filter.to_owned());
+        let Some(target) = filter.trim().strip_prefix("dynamomini::") else { continue };
+        let moved = MOVED_TARGETS.iter().rev().find_map(|(old, new)| {
+            let rest = target.strip_prefix(old).filter(|rest| rest.is_empty() || rest.starts_with([':', '=', '[']))?;
+            Some(format!("dynamomini::{new}{rest}"))
+        });
+        expanded.extend(moved);
+    }
+    expanded.join(",")
+}
+
 fn subscriber<W>(log: &LogConfig, writer: W) -> anyhow::Result<(impl Subscriber, ThisProcess)>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let filter = EnvFilter::builder().parse(&log.level).context("log.level")?;
+    let filter = EnvFilter::builder().parse(with_moved_targets(&log.level)).context("log.level")?;
     let (filter, handle) = reload::Layer::new(filter);
     // A log in a file is for grep: colours are for terminals.
     let lines = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(writer);
@@ -84,7 +115,7 @@ impl Host for ThisProcess {
 
     fn set_log_filters(&self, filters: &str) -> Result<(), String> {
         settings::log_level(filters)?;
-        let parsed = EnvFilter::builder().parse(filters).map_err(|error| error.to_string())?;
+        let parsed = EnvFilter::builder().parse(with_moved_targets(filters)).map_err(|error| error.to_string())?;
         self.filter.reload(parsed).map_err(|error| error.to_string())
     }
 }
@@ -94,6 +125,20 @@ mod tests {
     use tracing::level_filters::LevelFilter;
 
     use super::*;
+
+    #[test]
+    fn filters_for_moved_modules_still_match() {
+        for (filters, added) in [
+            ("info,dynamomini::net=debug", ""),
+            ("dynamomini::replication=debug", ""),
+            ("warn,dynamomini::store::redis=debug", ",dynamomini::storage::redis=debug"),
+            ("dynamomini::replica", ",dynamomini::replication::replica"),
+            ("dynamomini::cli::node=off", ",dynamomini::daemon=off"),
+            ("dynamomini::cli::renewal=trace", ",dynamomini::daemon::renewal=trace"),
+        ] {
+            assert_eq!(with_moved_targets(filters), format!("{filters}{added}"));
+        }
+    }
 
     #[test]
     fn what_is_not_logged_costs_nothing_before_and_after_a_change() {
