@@ -1,5 +1,4 @@
-//! The client library: every public function, type, field, variant and implementation that a program can use, as
-//! rustdoc sees them.
+//! Checks that the client library still has every function, type, field, variant and implementation of each release.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,8 +8,8 @@ use serde_json::Value;
 use crate::cargo::{cargo, target};
 use crate::lists;
 
-/// What a program meets that begins with a `Client`: its functions, and what they take and give. Everything else under
-/// `src` is the store's own, and may change.
+/// The stable API: `Client` and the types that its methods take and return, under their released paths. Everything else
+/// is internal and may change.
 const PROMISED: &[&str] = &[
     "client",
     "layout::Change",
@@ -64,29 +63,36 @@ const PROMISED: &[&str] = &[
     "wire::tasks::Task",
 ];
 
-/// Has rustdoc describe the library as programs get it, with feature `client` alone.
-fn described() -> PathBuf {
+/// Generates the rustdoc JSON of the library with only the `client` feature, and returns its path.
+fn rustdoc_json() -> PathBuf {
     let rustdoc = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/rustdoc");
     let package = ["rustdoc", "--locked", "--quiet", "--no-default-features", "--features", "client", "--lib", "--"];
-    let form = ["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow"];
-    cargo(&[&package[..], &form].concat(), &[("RUSTDOC", &rustdoc)]);
+    let format = ["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow"];
+    cargo(&[&package[..], &format].concat(), &[("RUSTDOC", &rustdoc)]);
     target().join("doc/dynamomini.json")
 }
 
+/// Returns the released path of an item. The releases had no `common`, `model` and `placement` modules, and lib.rs
+/// re-exports the children of those modules at the top level.
+fn released_path(path: &str) -> &str {
+    ["common::", "model::", "placement::"].iter().find_map(|layer| path.strip_prefix(layer)).unwrap_or(path)
+}
+
 fn is_promised(path: &str) -> bool {
+    let path = released_path(path);
     let inside =
         |promised: &&&str| path.strip_prefix(**promised).is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
     PROMISED.iter().any(|promised| inside(&promised))
 }
 
-/// The first path into this crate in a line, without the crate.
+/// Returns the first path into this crate in a line, without the crate name.
 fn item(line: &str) -> &str {
     let Some((_, path)) = line.split_once("dynamomini::") else { return "" };
     path.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').next().unwrap_or_default()
 }
 
-/// A line without the modules of the types in it, except of what it declares: a type may move as long as its old path
-/// stays.
+/// Removes the module paths from a line, except from the item that the line declares. A type may move as long as its
+/// old path still works.
 fn without_modules(line: &str) -> String {
     const DECLARES: [&str; 6] = ["pub struct ", "pub enum ", "pub trait ", "pub mod ", "pub type ", "pub use "];
     let declared = if DECLARES.iter().any(|word| line.contains(word)) {
@@ -107,40 +113,41 @@ fn without_modules(line: &str) -> String {
     short.trim_end().to_owned()
 }
 
-/// The functions, types, fields, variants and implementations.
+/// Returns one line for each stable function, type, field, variant and implementation.
 fn items(json: &Path) -> BTreeSet<String> {
     let api = public_api::Builder::from_rustdoc_json(json).omit_blanket_impls(true).build().unwrap();
     let internal = |line: &str| {
-        // What derives and the compiler add for themselves.
+        // These are implementation details of derives and the compiler.
         ["StructuralPartialEq", "TrivialClone", "assert_fields_are_eq", "UnwindSafe", "Freeze", "UnsafeUnpin"]
             .iter()
             .any(|word| line.contains(word))
     };
     let lines = api.items().map(ToString::to_string);
-    let of = |line: &String| {
+    let is_stable = |line: &String| {
         let implementer =
-            line.split_once(" for ").filter(|_| line.starts_with("impl")).map_or(line.as_str(), |(_, of)| of);
+            line.split_once(" for ").filter(|_| line.starts_with("impl")).map_or(line.as_str(), |(_, name)| name);
         is_promised(item(implementer)) && !internal(line)
     };
-    lines.filter(of).map(|line| without_modules(&line)).collect()
+    lines.filter(is_stable).map(|line| without_modules(&line)).collect()
 }
 
-/// What a program may name as a whole: all fields in a literal, all variants in a `match`. One more breaks it.
+/// Returns the full field and variant lists of exhaustive types. Adding to one breaks struct literals or `match`es.
 fn shapes(json: &Path) -> BTreeSet<String> {
-    let described: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
-    let name = |id: &Value| described["index"][id.to_string()]["name"].as_str().unwrap_or_default().to_owned();
+    let rustdoc_json: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    let name = |id: &Value| rustdoc_json["index"][id.to_string()]["name"].as_str().unwrap_or_default().to_owned();
     let names = |ids: &Value| ids.as_array().unwrap().iter().map(name).collect::<BTreeSet<String>>();
     let mut shapes = BTreeSet::new();
-    for (id, item) in described["index"].as_object().unwrap() {
-        let path = described["paths"][id]["path"].as_array();
-        let path: Vec<&str> = path.into_iter().flatten().skip(1).filter_map(Value::as_str).collect();
-        // This path is where it is declared, which may be a private module.
+    for (id, item) in rustdoc_json["index"].as_object().unwrap() {
+        let path = rustdoc_json["paths"][id]["path"].as_array();
+        let path = path.into_iter().flatten().skip(1).filter_map(Value::as_str).collect::<Vec<&str>>().join("::");
+        // This is the path of the declaration, which may be in a private module.
+        let path: Vec<&str> = released_path(&path).split("::").collect();
         let short = path.last().copied().unwrap_or_default();
-        let shown = |promised: &&str| {
-            let (room, name) = promised.split_once("::").unwrap_or((promised, short));
-            path.first() == Some(&room) && name.rsplit("::").next() == Some(short)
+        let is_reexported = |promised: &&str| {
+            let (module, name) = promised.split_once("::").unwrap_or((promised, short));
+            path.first() == Some(&module) && name.rsplit("::").next() == Some(short)
         };
-        if !(is_promised(&path.join("::")) || PROMISED.iter().any(shown)) {
+        if !(is_promised(&path.join("::")) || PROMISED.iter().any(is_reexported)) {
             continue;
         }
         if item["attrs"].to_string().contains("non_exhaustive") {
@@ -164,7 +171,7 @@ fn join(names: &BTreeSet<String>) -> String {
 
 #[test]
 fn programs_written_for_the_client_library_still_compile() {
-    let json = described();
+    let json = rustdoc_json();
     let mut offered = items(&json);
     offered.append(&mut shapes(&json));
     lists::hold("client.txt", &offered);
