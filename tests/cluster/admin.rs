@@ -145,15 +145,9 @@ async fn a_node_tells_prometheus_and_health_checks_what_it_does_and_what_it_lack
 }
 
 #[tokio::test]
-async fn the_manual_lists_every_metric_there_is() {
+async fn alerts_and_dashboard_use_existing_metrics() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
     let families = metrics(cluster.text(0, "admin")).await;
-    let rows = PAGE.lines().filter(|line| line.starts_with("| `dynamomini_") || line.starts_with("| `process_"));
-    let written: Vec<String> = rows.map(str::to_owned).collect();
-    let row = |(name, family): (&String, &Family)| format!("| `{name}` | {} | {} |", family.kind, family.help);
-    let expected: Vec<String> = families.iter().map(row).collect();
-    assert_eq!(written, expected, "the table in docs/monitoring.md should be:\n{}", expected.join("\n"));
-
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_metric = |word: &&str| word.starts_with("dynamomini_") || word.starts_with("process_");
     for (file, text) in [("alerts.yml", ALERTS), ("grafana.json", BOARD)] {

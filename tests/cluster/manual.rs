@@ -1,47 +1,37 @@
-//! The first commands of the README, typed as they stand there.
+//! Checks the manual against the program: runs its examples, and compares its generated reference sections.
+//!
+//! With `DYNAMOMINI_RECORD=1`, these tests update the pages instead. `docs/development.md` describes the conventions.
 
-use std::os::unix::fs::symlink;
-use std::path::Path;
-use std::process::Command;
+mod examples;
+mod reference;
 
-use crate::processes::{Cluster, PROGRAM, complaint, output};
+use std::path::{Path, PathBuf};
 
-const README: &str = include_str!("../../README.md");
+/// Returns whether the tests should update the pages instead of checking them.
+fn is_recording() -> bool {
+    std::env::var("DYNAMOMINI_RECORD").as_deref() == Ok("1")
+}
 
-/// The line that starts a node again runs until the node ends, so the cluster does that in its own way.
-const RESTART: &str = "dynamomini node --config .dynamomini/n2/node.toml";
+/// A Markdown file of the repository.
+struct Page {
+    /// The path relative to the repository root.
+    name: String,
+    text: String,
+}
 
-#[tokio::test]
-async fn a_value_is_read_back_after_a_node_was_killed_by_the_commands_of_the_readme() {
-    let section = README.split("\n## Set and get\n").nth(1).expect("the README has this section");
-    let block = section.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next()).expect("it has commands");
+impl Page {
+    fn read(name: &str) -> Self {
+        let text = std::fs::read_to_string(path_of(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
+        Self { name: name.to_owned(), text }
+    }
 
-    let mut cluster = Cluster::start(&[]).await;
-    let folder = tempfile::tempdir().unwrap();
-    symlink(cluster.dir(), folder.path().join(".dynamomini")).unwrap();
-    let programs = Path::new(PROGRAM).parent().unwrap().display();
-    let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-
-    let (mut reads, mut restarts) = (0, 0);
-    for line in block.lines().filter(|line| !line.is_empty()) {
-        let (typed, comment) = line.split_once('#').unwrap_or((line, ""));
-        if typed.trim() == RESTART {
-            cluster.launch(1);
-            cluster.whole().await;
-            restarts += 1;
-            continue;
-        }
-
-        let mut shell = Command::new("sh");
-        shell.args(["-c", typed]).current_dir(folder.path()).env_clear().env("PATH", &path);
-        let done = output(shell).await;
-        assert!(done.status.success(), "{line}: {}", complaint(&done));
-
-        // What a read prints stands behind it.
-        if typed.starts_with("dynamomini get") {
-            assert_eq!(String::from_utf8_lossy(&done.stdout), comment.trim(), "{line}");
-            reads += 1;
+    fn write(&self, text: &str) {
+        if text != self.text {
+            std::fs::write(path_of(&self.name), text).unwrap();
         }
     }
-    assert!(reads >= 2 && restarts == 1, "{reads} reads and {restarts} restarts were found");
+}
+
+fn path_of(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }

@@ -12,8 +12,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError, ScanOptions, SetOptions};
-use futures_util::stream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 /// Keys of one call.

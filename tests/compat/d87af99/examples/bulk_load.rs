@@ -14,8 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, ClientError, PutOptions, ScanOptions};
 use dynamomini::net::{TlsFiles, TlsMaterial};
-use futures_util::stream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 /// Keys of one call.

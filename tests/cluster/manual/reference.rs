@@ -1,0 +1,178 @@
+//! Generates the reference sections of the manual from the program, and compares them with the pages.
+
+use dynamomini::limits;
+
+use super::{Page, is_recording};
+use crate::admin::metrics;
+use crate::processes::{Cluster, run};
+use crate::resp_client::{Connection, Reply};
+
+/// Checks that the generated section `section` of a page is `expected`, or updates the section when recording.
+fn check_section(page: &str, section: &str, expected: &str) {
+    let page = Page::read(page);
+    let (begin, end) = (format!("<!-- begin generated: {section} -->\n"), "<!-- end generated -->");
+    let (before, rest) = page.text.split_once(&begin).unwrap_or_else(|| panic!("{} lacks {begin}", page.name));
+    let (shown, after) = rest.split_once(end).unwrap_or_else(|| panic!("{} lacks {end}", page.name));
+    if is_recording() {
+        page.write(&format!("{before}{begin}{expected}{end}{after}"));
+        return;
+    }
+    let missing: Vec<&str> = expected.lines().filter(|line| !shown.lines().any(|shown| shown == *line)).collect();
+    assert!(
+        shown == expected,
+        "section {section} of {} is out of date; run this test with DYNAMOMINI_RECORD=1. Missing lines:\n{}",
+        page.name,
+        missing.join("\n")
+    );
+}
+
+fn table<const COLUMNS: usize>(header: [&str; COLUMNS], rows: impl IntoIterator<Item = [String; COLUMNS]>) -> String {
+    let rows = rows.into_iter().map(|row| format!("| {} |\n", row.map(|cell| cell.replace('|', "\\|")).join(" | ")));
+    format!("| {} |\n|{}\n{}", header.join(" | "), "---|".repeat(COLUMNS), rows.collect::<String>())
+}
+
+async fn stdout(arguments: &[&str]) -> String {
+    let result = run(arguments).await;
+    assert!(result.status.success(), "{arguments:?}: {result:?}");
+    String::from_utf8(result.stdout).unwrap()
+}
+
+/// Returns the names in the `Commands:` section of a help text.
+fn subcommands(help: &str) -> Vec<String> {
+    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // A wrapped description continues with a deeper indentation.
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    names.filter(|name| !["", "help"].contains(name)).map(str::to_owned).collect()
+}
+
+/// Returns the table row of a subcommand: its usage without the options, and its summary.
+fn command_row(help: &str) -> [String; 2] {
+    let usage = help.lines().find_map(|line| line.strip_prefix("Usage: dynamomini ")).unwrap();
+    let summary: Vec<&str> = help.lines().take_while(|line| !line.is_empty()).collect();
+    [format!("`{}`", usage.replace(" [OPTIONS]", "")), summary.join(" ")]
+}
+
+#[tokio::test]
+async fn commands() {
+    let mut rows = Vec::new();
+    for name in subcommands(&stdout(&["-h"]).await) {
+        let help = stdout(&[&name, "-h"]).await;
+        rows.push(command_row(&help));
+        for child in subcommands(&help) {
+            rows.push(command_row(&stdout(&[&name, &child, "-h"]).await));
+        }
+    }
+    assert!(rows.iter().any(|[usage, _]| usage.starts_with("`backup create")), "{rows:?}");
+    check_section("docs/command-line.md", "commands", &table(["Command", "Description"], rows));
+}
+
+#[tokio::test]
+async fn settings() {
+    let markdown = stdout(&["config", "keys", "--markdown"]).await;
+    let tables: Vec<&str> = markdown.split("\n\n").filter(|paragraph| paragraph.starts_with('|')).collect();
+    let [node, client] = tables[..] else { panic!("expected two tables:\n{markdown}") };
+    check_section("docs/configuration.md", "node-settings", &format!("{}\n", node.trim_end()));
+    check_section("docs/configuration.md", "client-settings", &format!("{}\n", client.trim_end()));
+}
+
+#[tokio::test]
+async fn metrics_and_findings() {
+    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    let families = metrics(cluster.text(0, "admin")).await;
+    let rows = families.iter().map(|(name, family)| [format!("`{name}`"), family.kind.clone(), family.help.clone()]);
+    check_section("docs/metrics.md", "metrics", &table(["Metric", "Type", "Description"], rows));
+
+    for (metric, page) in
+        [("dynamomini_findings", "docs/troubleshooting.md"), ("dynamomini_job_working", "docs/metrics.md")]
+    {
+        let page = Page::read(page);
+        let series = &families[metric].samples;
+        assert!(!series.is_empty(), "{metric} has no series");
+        for label in series.keys().map(|series| series.split('"').nth(1).unwrap()) {
+            assert!(page.text.contains(&format!("`{label}`")), "{} does not describe {label}", page.name);
+        }
+    }
+}
+
+#[tokio::test]
+async fn redis_commands() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
+    let mut connection = Connection::new(tokio::net::TcpStream::connect(cluster.text(0, "redis")).await.unwrap());
+    let items = |reply: &Reply| match reply {
+        Reply::Array(items) => items.clone(),
+        other => panic!("expected an array: {other:?}"),
+    };
+    let text = |reply: &Reply| match reply {
+        Reply::Bulk(bytes) => String::from_utf8(bytes.clone()).unwrap(),
+        Reply::Status(text) => text.clone(),
+        other => panic!("expected a string: {other:?}"),
+    };
+
+    let mut groups = [("Read", Vec::new()), ("Write", Vec::new()), ("Connection and server", Vec::new())];
+    for command in items(&connection.call("COMMAND").await) {
+        let fields = items(&command);
+        let flags: Vec<String> = items(&fields[2]).iter().map(text).collect();
+        let group = ["readonly", "write"].iter().position(|wanted| flags.iter().any(|flag| flag == wanted));
+        groups[group.unwrap_or(2)].1.push(format!("`{}`", text(&fields[0]).to_uppercase()));
+    }
+    let rows = groups.map(|(group, names)| [group.to_owned(), names.join(" ")]);
+    check_section("docs/redis-commands.md", "redis-commands", &table(["Kind", "Commands"], rows));
+}
+
+/// Formats a number with thousands separators.
+fn count(number: usize) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", count(number / 1000), number % 1000),
+    }
+}
+
+fn size(bytes: usize) -> String {
+    let units = [(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "bytes")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| bytes.is_multiple_of(*unit)).unwrap();
+    format!("{} {name}", bytes / unit)
+}
+
+#[test]
+fn limit_tables() {
+    let check = |section: &str, rows: &[(&str, String)]| {
+        let rows = rows.iter().map(|(name, value)| [(*name).to_owned(), value.clone()]);
+        check_section("docs/limits.md", section, &table(["Limit", "Maximum"], rows));
+    };
+    check(
+        "data-limits",
+        &[
+            ("Key", size(limits::KEY_MAX)),
+            ("Value, including a whole Redis collection", size(limits::VALUE_MAX)),
+            ("Members of a Redis collection", count(limits::COLLECTION_MEMBERS_MAX)),
+            ("Siblings of a key", count(limits::SIBLINGS_MAX)),
+            ("Total size of a key's siblings", size(limits::SIBLINGS_BYTES_MAX)),
+            ("Redis command", size(limits::REDIS_COMMAND_MAX)),
+            ("Backups in one series", count(limits::BACKUP_CHAIN_MAX)),
+        ],
+    );
+    check(
+        "cluster-limits",
+        &[
+            ("Nodes", count(limits::MEMBERS_MAX)),
+            ("Namespaces", count(limits::NAMESPACES_MAX)),
+            ("Replicas of a key", count(limits::REPLICAS_MAX)),
+            ("Partitions", count(limits::PARTITIONS_MAX.try_into().unwrap())),
+            ("Node name", size(limits::NODE_NAME_MAX)),
+            ("Namespace name", size(limits::NAMESPACE_NAME_MAX)),
+            ("Grants of a client", count(limits::GRANTS_MAX)),
+        ],
+    );
+    check(
+        "load-limits",
+        &[
+            ("Keys that a node coordinates at once", count(limits::CLIENT_WORK_MAX)),
+            ("Keys that wait for their turn on a node", count(limits::CLIENT_WORK_WAITING_MAX)),
+            ("Total size of the client requests on a node", size(limits::WORK_BYTES_MAX)),
+            ("QUIC connections per node", count(limits::CONNECTIONS_MAX)),
+            ("Redis connections per node", count(limits::REDIS_CONNECTIONS_MAX)),
+            ("Commands in flight per Redis connection; further ones wait", count(limits::REDIS_IN_FLIGHT_MAX)),
+            ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
+        ],
+    );
+}
