@@ -33,7 +33,7 @@ mod waiting;
 
 mod program;
 
-mod advice;
+mod suggest;
 
 mod write;
 
@@ -49,7 +49,7 @@ mod delete;
 
 mod scan;
 
-mod changes;
+mod watch;
 
 mod status;
 
@@ -142,7 +142,7 @@ enum Command {
     #[command(visible_alias = "ls")]
     Scan(scan::Args),
     /// Print what changes under a prefix, as it changes.
-    Watch(changes::Args),
+    Watch(watch::Args),
     /// Write a key in place of what was read only, or beside what is there.
     Put(put::Args),
     /// Show how each node is.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::anyhow;
 use serde_json::json;
 
-use crate::cli::cluster::facts::Situation;
+use crate::cli::cluster::snapshot::Situation;
 use crate::cli::cluster::wait::Waited;
-use crate::cli::cluster::wish::{Asked, Doing, Looking, Order, Wish};
-use crate::cli::cluster::{text, wait};
+use crate::cli::cluster::command::{Asked, Doing, Looking, Order, Wish};
+use crate::cli::cluster::{plan_output, wait};
 use crate::cli::waiting::Waiting;
 use crate::cli::{Context, Said, confirm};
 use crate::client::{Client, ClientError};
@@ -29,7 +29,7 @@ pub(super) fn plan(context: &Context, wish: Wish<Looking>) -> anyhow::Result<()>
     let (asked, Looking { connect }) = wish.split();
     connect.run(context, async |client, config| {
         let (situation, _, plan) = work_out(client, config.timeout, &asked).await?;
-        context.output.print(&text::object(&plan, &situation), |_| text::text(&plan, &situation))?;
+        context.output.print(&plan_output::object(&plan, &situation), |_| plan_output::text(&plan, &situation))?;
         refuse(&plan, context)
     })
 }
@@ -52,11 +52,11 @@ async fn carry_out(context: &Context, client: &Client, asked: &Asked, order: &Or
     let (situation, change, plan) = work_out(client, LOOK, asked).await?;
     let json = context.output.is_json();
     if !json {
-        context.output.line(&text::text(&plan, &situation))?;
+        context.output.line(&plan_output::text(&plan, &situation))?;
     }
     if order.despite() == Despite::Nothing && !plan.dangers.is_empty() {
         if json {
-            let object = json!({"plan": text::object(&plan, &situation), "refused": plan.dangers});
+            let object = json!({"plan": plan_output::object(&plan, &situation), "refused": plan.dangers});
             context.output.print(&object, |_| String::new())?;
         }
         return refuse(&plan, context);
@@ -76,7 +76,7 @@ async fn carry_out(context: &Context, client: &Client, asked: &Asked, order: &Or
         Waiting { wait: false, .. } => None,
     };
     let object = json!({
-        "plan": text::object(&plan, &situation),
+        "plan": plan_output::object(&plan, &situation),
         "task": id,
         "version": layout.version,
         "waited": waited.as_ref().map(Waited::object),

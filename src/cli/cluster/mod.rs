@@ -3,12 +3,12 @@
 //! What a change would do is worked out in [`crate::placement::plan`]; that it is carried out is the nodes' matter.
 
 mod change;
-mod facts;
+mod snapshot;
 mod keys;
 mod show;
-mod text;
+mod plan_output;
 mod wait;
-mod wish;
+mod command;
 
 use clap::Subcommand;
 pub(crate) use wait::wait;
@@ -49,10 +49,10 @@ enum What {
     #[command(after_help = "Exit status 1 when the change would be refused without --force.")]
     Plan {
         #[command(subcommand)]
-        wish: wish::Wish<wish::Looking>,
+        wish: command::Wish<command::Looking>,
     },
     #[command(flatten)]
-    Change(wish::Wish<wish::Doing>),
+    Change(command::Wish<command::Doing>),
     /// List and change the keys that seal gossip datagrams.
     Keys(keys::Keys),
 }

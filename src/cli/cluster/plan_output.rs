@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::cluster::facts::Situation;
+use crate::cli::cluster::snapshot::Situation;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::{bytes, span};
 use crate::placement::layout::Change;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use crate::cli::cluster::wish::Asked;
+use crate::cli::cluster::command::Asked;
 use crate::cli::redraw;
 use crate::client::Client;
 use crate::model::types::NodeName;
