@@ -1,4 +1,4 @@
-//! `dynamomini completions`: a script that teaches a shell the verbs and flags.
+//! `dynamomini completions`: prints a shell completion script.
 
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -11,12 +11,11 @@ use crate::cli::{Cli, Context};
     after_help = "Example:\n  dynamomini completions bash > ~/.local/share/bash-completion/completions/dynamomini"
 )]
 pub(crate) struct Args {
-    /// The shell.
+    /// The shell to generate the script for.
     shell: Shell,
 }
 
 impl Args {
-    /// Prints the script.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "dynamomini", &mut script);

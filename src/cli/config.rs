@@ -1,4 +1,4 @@
-//! `dynamomini config`: check and show a configuration, and list the keys.
+//! `dynamomini config`: validates and shows configuration, and lists the settings.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -12,70 +12,69 @@ use crate::config::{ClientFlags, ConfigError, HostChecks, NodeFlags, judge_clien
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Check a node's configuration as a whole, with its files, certificates and ports; nothing is started.
+enum Command {
+    /// Validate a node's configuration, including its files, certificates and ports, without starting the node.
     #[command(after_help = "Example:\n  dynamomini config check --config node.toml")]
     Check {
-        /// Leave out whether the ports are free: for a node that runs.
+        /// Do not check that the ports are free. Use this when the node is running.
         #[arg(long)]
         skip_ports: bool,
         #[command(flatten)]
         flags: NodeFlags,
     },
-    /// Check a client's configuration and certificate.
+    /// Validate a client's configuration and certificate.
     #[command(after_help = "Example:\n  dynamomini config check-client --config client.toml")]
     CheckClient {
         #[command(flatten)]
         flags: ClientFlags,
     },
-    /// Show every value of a node's configuration and where it came from; secrets are masked.
+    /// Show each setting of a node with its value and source. Secrets are masked.
     #[command(after_help = "Example:\n  DYNAMOMINI_LOG_LEVEL=debug dynamomini config show --config node.toml")]
     Show {
         #[command(flatten)]
         flags: NodeFlags,
     },
-    /// Show every value of a client's configuration and where it came from.
+    /// Show each setting of a client with its value and source.
     #[command(after_help = "Example:\n  dynamomini config show-client")]
     ShowClient {
         #[command(flatten)]
         flags: ClientFlags,
     },
-    /// List every key with its default, meaning, flag and environment variable.
+    /// List all settings with their defaults, descriptions, flags and environment variables.
     #[command(after_help = "Example:\n  dynamomini config keys --markdown")]
     Keys {
-        /// As tables for the manual.
+        /// Print Markdown tables.
         #[arg(long, conflicts_with = "json")]
         markdown: bool,
     },
 }
 
 impl Args {
-    /// Does what was asked for.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let now_ms = context.env.wall_ms();
-        match self.what {
-            What::Check { skip_ports, flags } => {
+        match self.command {
+            Command::Check { skip_ports, flags } => {
                 let checks = if skip_ports { HostChecks::WithoutPorts } else { HostChecks::All };
-                let judged = judge_node(&flags.inputs(), checks, now_ms);
-                let warnings = warnings(&judged.settled);
-                let config = judged.into_result()?;
-                passed(context, &format!("node {} of cluster {}", config.name, config.cluster), &warnings)
+                let checked = judge_node(&flags.inputs(), checks, now_ms);
+                let warnings = warnings(&checked.settled);
+                let config = checked.into_result()?;
+                print_ok(context, &format!("node {} of cluster {}", config.name, config.cluster), &warnings)
             }
-            What::CheckClient { flags } => {
-                let judged = judge_client(&flags.inputs()?, HostChecks::All, now_ms);
-                let warnings = warnings(&judged.settled);
-                let config = judged.into_result()?;
-                passed(context, &format!("client of cluster {}", config.cluster), &warnings)
+            Command::CheckClient { flags } => {
+                let checked = judge_client(&flags.inputs()?, HostChecks::All, now_ms);
+                let warnings = warnings(&checked.settled);
+                let config = checked.into_result()?;
+                print_ok(context, &format!("client of cluster {}", config.cluster), &warnings)
             }
-            What::Show { flags } => shown(context, judge_node(&flags.inputs(), HostChecks::None, now_ms).settled),
-            What::ShowClient { flags } => {
-                shown(context, judge_client(&flags.inputs()?, HostChecks::None, now_ms).settled)
+            Command::Show { flags } => print_settings(context, judge_node(&flags.inputs(), HostChecks::None, now_ms).settled),
+            Command::ShowClient { flags } => {
+                print_settings(context, judge_client(&flags.inputs()?, HostChecks::None, now_ms).settled)
             }
-            What::Keys { markdown } => keys(context, markdown),
+            Command::Keys { markdown } => print_keys(context, markdown),
         }
     }
 }
@@ -84,16 +83,16 @@ fn warnings(settled: &Settled) -> Vec<String> {
     settled.warnings.iter().map(ToString::to_string).collect()
 }
 
-fn passed(context: &Context, what: &str, warnings: &[String]) -> anyhow::Result<()> {
-    context.output.print(&json!({"ok": true, "what": what, "warnings": warnings}), |_| {
+fn print_ok(context: &Context, subject: &str, warnings: &[String]) -> anyhow::Result<()> {
+    context.output.print(&json!({"ok": true, "what": subject, "warnings": warnings}), |_| {
         let mut text = warnings.iter().fold(String::new(), |text, warning| format!("{text}warning: {warning}\n"));
-        text.push_str(&format!("ok: {what}\n"));
+        text.push_str(&format!("ok: {subject}\n"));
         text
     })
 }
 
-/// Shows what there is even if something is wrong with it, and then fails.
-fn shown(context: &Context, settled: Settled) -> anyhow::Result<()> {
+/// Prints the configuration even if it is invalid, and then fails if it is.
+fn print_settings(context: &Context, settled: Settled) -> anyhow::Result<()> {
     context.output.print(&show::json(&settled), |_| show::text(&settled))?;
     if settled.problems.is_empty() {
         return Ok(());
@@ -101,7 +100,7 @@ fn shown(context: &Context, settled: Settled) -> anyhow::Result<()> {
     Err(ConfigError::Invalid { title: settled.catalogue.title, problems: settled.problems }.into())
 }
 
-fn keys(context: &Context, markdown: bool) -> anyhow::Result<()> {
+fn print_keys(context: &Context, markdown: bool) -> anyhow::Result<()> {
     if markdown {
         let node = show::keys_markdown(&NODE);
         let client = show::keys_markdown(&CLIENT);

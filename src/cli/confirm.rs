@@ -1,4 +1,4 @@
-//! Asking whether to go on with what cannot be taken back, or has others work for it.
+//! Confirmation prompts for irreversible or expensive operations.
 
 use std::io::{IsTerminal, Write};
 
@@ -6,34 +6,33 @@ use anyhow::bail;
 
 use crate::cli::{Context, Usage};
 
-/// Refuses an order that must be confirmed where nobody can be asked, before anything is done for it. `does` says what
-/// it does.
+/// Fails early if an operation needs confirmation but no prompt is possible. `effect` describes the operation.
 ///
 /// # Errors
-/// [`Usage`] without `yes` where there is no terminal, or output is for programs.
-pub(crate) fn check(context: &Context, yes: bool, does: &str) -> anyhow::Result<()> {
-    let asks = std::io::stdin().is_terminal() && std::io::stderr().is_terminal() && !context.output.is_json();
-    if yes || asks {
+/// Returns [`Usage`] if `yes` is false and there is no terminal or the output is JSON.
+pub(crate) fn check(context: &Context, yes: bool, effect: &str) -> anyhow::Result<()> {
+    let can_prompt = std::io::stdin().is_terminal() && std::io::stderr().is_terminal() && !context.output.is_json();
+    if yes || can_prompt {
         return Ok(());
     }
-    Err(Usage(format!("{does}, and nobody can be asked here whether to go on: give --yes")).into())
+    Err(Usage(format!("{effect}, and cannot ask for confirmation here; pass --yes")).into())
 }
 
-/// Asks, unless `yes` says it already.
+/// Prompts for confirmation unless `yes` is true.
 ///
 /// # Errors
-/// When the answer is no, or there is none.
-pub(crate) fn ask(yes: bool) -> anyhow::Result<()> {
+/// Fails unless the user confirms.
+pub(crate) fn prompt(yes: bool) -> anyhow::Result<()> {
     if yes {
         return Ok(());
     }
-    let mut error = std::io::stderr();
-    write!(error, "Go on? [y/N] ")?;
-    error.flush()?;
+    let mut stderr = std::io::stderr();
+    write!(stderr, "Continue? [y/N] ")?;
+    stderr.flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     if matches!(answer.trim(), "y" | "Y" | "yes") {
         return Ok(());
     }
-    bail!("nothing was changed");
+    bail!("aborted; nothing was changed");
 }

@@ -1,4 +1,4 @@
-//! What all verbs of a client share: its configuration, its connection, and keys as people write them.
+//! Code shared by the client subcommands: loading the configuration, connecting, and key encodings.
 
 use std::path::PathBuf;
 
@@ -14,10 +14,10 @@ use crate::config::{ClientConfig, ClientFlags, HostChecks, judge_client};
 use crate::model::types::{Namespace, NodeName};
 use crate::net::TlsMaterial;
 
-/// Which cluster, as whom, and through which node.
+/// Flags that select the cluster, the credentials and the coordinator.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Connect {
-    /// Send everything to this node, whether it owns the key or not.
+    /// Send all requests to this node, even for keys that it does not own.
     #[arg(long, value_name = "ID")]
     node: Option<NodeName>,
     #[command(flatten)]
@@ -25,71 +25,71 @@ pub(crate) struct Connect {
 }
 
 impl Connect {
-    /// The one node that is meant, if any is.
+    /// Returns the node given with `--node`.
     pub(crate) fn node(&self) -> Option<&NodeName> {
         self.node.as_ref()
     }
 
-    /// The namespace that was named on the command line, for verbs that mean all of them otherwise.
+    /// Returns the namespace given on the command line, for subcommands that default to all namespaces.
     pub(crate) fn namespace(&self) -> Result<Option<Namespace>, Usage> {
         let named = self.flags.flags.iter().find(|(key, _)| key == "namespace");
         named.map(|(_, text)| Namespace::new(text)).transpose().map_err(|invalid| Usage(invalid.to_string()))
     }
 
-    /// The flags that name the cluster, to be typed again; each after a space.
-    pub(crate) fn typed(&self) -> String {
+    /// Formats the connection flags for a suggested command. Each flag is preceded by a space.
+    pub(crate) fn to_flags(&self) -> String {
         let file = self.flags.config.iter().map(|file| ("config".to_owned(), file.to_string_lossy().into_owned()));
         let flag = |(key, text): &(String, String)| Some((CLIENT.find(key)?.flag(), text.clone()));
         let settings = self.flags.flags.iter().filter_map(flag);
-        file.chain(settings).fold(String::new(), |typed, (name, text)| {
+        file.chain(settings).fold(String::new(), |line, (name, text)| {
             let dashes = if name.len() == 1 { "-" } else { "--" };
-            format!("{typed} {dashes}{name} {}", program::word(text))
+            format!("{line} {dashes}{name} {}", program::shell_quote(text))
         })
     }
 
-    /// Connects, does the work, and disconnects.
+    /// Connects, runs `work`, and disconnects.
     pub(crate) fn run<T>(
         self,
         context: &Context,
         work: impl AsyncFnOnce(&Client, &ClientConfig) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let access = self.prepare(context)?;
+        let connector = self.prepare(context)?;
         context.block_on(None, async {
-            let client = access.connect().await?;
-            let done = work(&client, &access.config).await;
+            let client = connector.connect().await?;
+            let result = work(&client, &connector.config).await;
             client.close().await;
-            done
+            result
         })
     }
 
-    /// Reads and checks the configuration, for verbs that connect more than once.
-    pub(crate) fn prepare(self, context: &Context) -> anyhow::Result<Access> {
-        context.log_for_people()?;
+    /// Loads and validates the configuration without connecting.
+    pub(crate) fn prepare(self, context: &Context) -> anyhow::Result<Connector> {
+        context.init_logging()?;
         let inputs = self.flags.inputs()?;
-        let judged = judge_client(&inputs, HostChecks::All, context.env.wall_ms());
-        judged.settled.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let config = judged.into_result()?;
-        Ok(Access { tls: TlsMaterial::load(&config.tls)?, config, file: inputs.file, node: self.node })
+        let checked = judge_client(&inputs, HostChecks::All, context.env.wall_ms());
+        checked.settled.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let config = checked.into_result()?;
+        Ok(Connector { tls: TlsMaterial::load(&config.tls)?, config, file: inputs.file, node: self.node })
     }
 }
 
-/// All that it takes to connect.
+/// Everything needed to connect to a cluster.
 #[derive(Debug)]
-pub(crate) struct Access {
+pub(crate) struct Connector {
     pub(crate) config: ClientConfig,
-    /// Its file, if there is one.
+    /// The configuration file, if any.
     pub(crate) file: Option<PathBuf>,
-    /// The one node that everything is sent to, if there is one.
+    /// The node that receives all requests, if one was given.
     pub(crate) node: Option<NodeName>,
     tls: TlsMaterial,
 }
 
-impl Access {
+impl Connector {
     pub(crate) async fn connect(&self) -> anyhow::Result<Client> {
         self.connect_with(Some(Hedging::default())).await
     }
 
-    /// Connects, and hedges so.
+    /// Connects with the given hedging policy.
     pub(crate) async fn connect_with(&self, hedging: Option<Hedging>) -> anyhow::Result<Client> {
         let mut builder = Client::builder(self.tls.clone())
             .hedging(hedging)
@@ -101,33 +101,33 @@ impl Access {
         builder = self.node.iter().fold(builder, |builder, node| builder.pin(node.clone()));
         builder.connect().await.map_err(|error| match error {
             ClientError::Unreachable(_) => {
-                anyhow!("{error}: check that nodes run at these addresses, and that UDP gets through to them")
+                anyhow!("{error}; check that nodes are running at these addresses and that UDP traffic reaches them")
             }
             other => other.into(),
         })
     }
 }
 
-/// How keys are written on the command line.
+/// The encoding of keys on the command line.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
-pub(crate) struct KeyForm {
-    /// Keys are written in base64 (standard alphabet, padding optional).
+pub(crate) struct KeyEncoding {
+    /// Keys are given in base64 (standard alphabet, padding optional).
     #[arg(long, conflicts_with = "key_hex")]
     key_base64: bool,
-    /// Keys are written in hexadecimal.
+    /// Keys are given in hexadecimal.
     #[arg(long)]
     key_hex: bool,
 }
 
-/// Standard alphabet, with padding or without.
+/// Base64 with the standard alphabet and optional padding.
 const BASE64_LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-impl KeyForm {
-    /// The flag, to be typed again; after a space.
-    pub(crate) fn typed(self) -> &'static str {
+impl KeyEncoding {
+    /// Formats the flag for a suggested command, preceded by a space.
+    pub(crate) fn to_flag(self) -> &'static str {
         match self {
             Self { key_base64: true, .. } => " --key-base64",
             Self { key_hex: true, .. } => " --key-hex",
@@ -135,19 +135,19 @@ impl KeyForm {
         }
     }
 
-    /// The key that is meant.
-    pub(crate) fn read(self, text: &str) -> Result<Bytes, Usage> {
+    /// Decodes a key.
+    pub(crate) fn decode(self, text: &str) -> Result<Bytes, Usage> {
         let bytes = match self {
             Self { key_base64: true, .. } => from_base64(text),
             Self { key_hex: true, .. } => from_hex(text),
             Self { .. } => Some(text.as_bytes().to_vec()),
         };
-        let form = if self.key_hex { "hexadecimal, two digits a byte" } else { "base64" };
-        bytes.map(Bytes::from).ok_or_else(|| Usage(format!("the key {text:?} is not {form}")))
+        let encoding = if self.key_hex { "hexadecimal with two digits per byte" } else { "base64" };
+        bytes.map(Bytes::from).ok_or_else(|| Usage(format!("the key {text:?} is not {encoding}")))
     }
 }
 
-/// Reads base64, with padding or without.
+/// Decodes base64 with optional padding.
 pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
     BASE64_LENIENT.decode(text).ok()
 }
@@ -158,13 +158,13 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
 }
 
-/// Bytes in the standard form of base64.
+/// Encodes bytes as padded base64.
 pub(crate) fn to_base64(bytes: &[u8]) -> String {
     BASE64_LENIENT.encode(bytes)
 }
 
-/// Bytes for people, on one line: what is printable as it is, tabs, line ends and the rest escaped as `\t`, `\n`,
-/// `\u{7f}`, `\xff`, and the backslash as `\\`.
+/// Formats bytes as a single line of text. Backslashes, control characters and invalid UTF-8 are escaped as `\\`, `\t`,
+/// `\n`, `\u{7f}` or `\xff`.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -186,29 +186,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_in_the_form_that_was_named() {
-        let plain = KeyForm::default();
-        let base64 = KeyForm { key_base64: true, key_hex: false };
-        let hex = KeyForm { key_base64: false, key_hex: true };
-        assert_eq!(plain.read("ff").unwrap(), "ff");
-        assert_eq!(hex.read("00fF").unwrap(), vec![0, 255]);
-        assert_eq!(base64.read("AP8=").unwrap(), vec![0, 255]);
-        assert_eq!(base64.read("AP8").unwrap(), vec![0, 255]);
+    fn decodes_keys_in_the_selected_encoding() {
+        let plain = KeyEncoding::default();
+        let base64 = KeyEncoding { key_base64: true, key_hex: false };
+        let hex = KeyEncoding { key_base64: false, key_hex: true };
+        assert_eq!(plain.decode("ff").unwrap(), "ff");
+        assert_eq!(hex.decode("00fF").unwrap(), vec![0, 255]);
+        assert_eq!(base64.decode("AP8=").unwrap(), vec![0, 255]);
+        assert_eq!(base64.decode("AP8").unwrap(), vec![0, 255]);
         for bad in ["f", "0g", "é"] {
-            assert!(hex.read(bad).is_err(), "{bad:?} was taken");
+            assert!(hex.decode(bad).is_err(), "{bad:?} was accepted");
         }
-        assert_eq!(base64.read("?").unwrap_err().to_string(), "the key \"?\" is not base64");
+        assert_eq!(base64.decode("?").unwrap_err().to_string(), "the key \"?\" is not base64");
     }
 
     #[test]
-    fn what_names_the_cluster_can_be_typed_again() {
+    fn formats_connection_flags_for_a_shell() {
         let flags = vec![("namespace".to_owned(), "orders".to_owned()), ("r".to_owned(), "one".to_owned())];
         let connect = Connect { node: None, flags: ClientFlags { config: Some("my data/c.toml".into()), flags } };
-        assert_eq!(connect.typed(), " --config 'my data/c.toml' --namespace orders -r one");
+        assert_eq!(connect.to_flags(), " --config 'my data/c.toml' --namespace orders -r one");
     }
 
     #[test]
-    fn what_is_escaped_stays_on_one_line_and_tells_bytes_apart() {
+    fn escaping_is_single_line_and_unambiguous() {
         assert_eq!(escape("größe \"a\"/'b'".as_bytes()), "größe \"a\"/'b'");
         assert_eq!(escape(b"a\tb\nc\\\xff\x00"), "a\\tb\\nc\\\\\\xff\\0");
         assert_eq!(escape(b"\x1b[31m"), "\\u{1b}[31m");

@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 
-use crate::cli::connect::{Connect, KeyForm};
+use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::write::Detail;
-use crate::cli::{Context, Said, Usage, batch, write};
+use crate::cli::{Context, AlreadyReported, Usage, batch, write};
 use crate::client::{BatchSet, CausalContext, PutOptions, SetOptions};
 use crate::model::types::Condition;
 
 /// Arguments of `delete`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A delete is a write: it succeeds whether or not there was a value. Without --context it deletes whatever the \
-key holds; with --context only what was read, so that a value written since then remains. Several keys give a result of their \
-own each, as with `set --batch`.
+    after_help = "A delete succeeds whether or not the key had a value. Without --context, it removes whatever the key holds. With \
+--context, it removes only the values that the read returned, so a later write survives. With several keys, each gets its own \
+result line, as with `set --batch`.
 
 Examples:
   dynamomini delete cart:7
@@ -21,38 +21,37 @@ Examples:
   dynamomini delete cart:7 --context \"$(dynamomini get cart:7 --context)\" -w all"
 )]
 pub(crate) struct Args {
-    /// The key, or several.
+    /// The keys to delete.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// What was read: a context that get or put printed.
+    /// A causal context printed by `get` or `put`. Only the values that it covers are deleted.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<CausalContext>,
-    /// Delete only if nothing was written since --context was read.
+    /// Delete only if the key has not been written since --context was read.
     #[arg(long, requires = "context")]
     if_current: bool,
     #[command(flatten)]
-    quorum: write::Quorum,
+    quorum: write::QuorumFlags,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
-    /// Deletes.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { keys: names, context: seen, if_current, quorum, form, connect } = self;
-        if names.len() > 1 && seen.is_some() {
-            return Err(Usage("--context goes with one key".to_owned()).into());
+        let Self { keys: names, context: causal_context, if_current, quorum, encoding, connect } = self;
+        if names.len() > 1 && causal_context.is_some() {
+            return Err(Usage("--context requires a single key".to_owned()).into());
         }
-        let keys = names.iter().map(|name| form.read(name)).collect::<Result<Vec<Bytes>, _>>()?;
-        let detail = Detail::for_programs_too(context);
+        let keys = names.iter().map(|name| encoding.decode(name)).collect::<Result<Vec<Bytes>, _>>()?;
+        let detail = Detail::full_when_piped(context);
         let sloppy = quorum.sloppy();
         connect.run(context, async |client, config| {
             if let ([name], [key]) = (&names[..], &keys[..]) {
-                let seen = seen.unwrap_or_default();
+                let causal_context = causal_context.unwrap_or_default();
                 let condition = if_current.then_some(Condition::IfCurrent);
-                let options = PutOptions { context: seen, condition, w: config.w, sloppy, ..PutOptions::default() };
+                let options = PutOptions { context: causal_context, condition, w: config.w, sloppy, ..PutOptions::default() };
                 let written = client.delete(key.clone(), options).await?;
                 return write::print(context, detail, "deleted", name, &written, write::replicas(client, config));
             }
@@ -60,14 +59,14 @@ impl Args {
             let options = SetOptions::default().w(config.w).sloppy(sloppy);
             let deleted = client.multi_set_with(keys.into_iter().map(BatchSet::remove), options).await;
             let mut text = String::new();
-            let mut all = true;
+            let mut all_ok = true;
             for ((name, outcome), number) in names.iter().zip(deleted).zip(1..) {
                 let outcome = outcome.map(Some).map_err(|error| error.to_string());
-                all &= outcome.is_ok();
+                all_ok &= outcome.is_ok();
                 text.push_str(&batch::result(context.output.is_json(), detail, number, name, &outcome));
             }
             context.output.stream(&text)?;
-            if all { Ok(()) } else { Err(Said.into()) }
+            if all_ok { Ok(()) } else { Err(AlreadyReported.into()) }
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `dynamomini doctor`: what is wrong with the cluster, and what to do about it.
+//! `dynamomini doctor`: diagnoses problems in the cluster and suggests remedies.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::cli::connect::Connect;
-use crate::cli::{Context, Said};
+use crate::cli::{Context, AlreadyReported};
 use crate::client::{Client, ClientError};
 use crate::doctor;
 use crate::doctor::{Answer, Finding};
@@ -19,9 +19,10 @@ use crate::wire::rpc::ServeError;
 /// Arguments of `doctor`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All nodes are asked at once, each for as long as --timeout says. What is wrong comes worst first, with how it \
-shows and what to do about it. Exit status 0 when nothing is, 1 when something is or no node answers. It needs an \
-administrator's certificate. Nodes find the same by themselves: at /health, in the metric dynamomini_findings and on their pages.
+    after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Findings are listed by severity, each with its \
+evidence and a remedy. The exit status is 0 if there are no findings, and 1 if there are any or no node responds. Requires an \
+administrator certificate. Nodes also run these checks themselves, and report them at /health, in the metric \
+dynamomini_findings and on the status page.
 
 Examples:
   dynamomini doctor
@@ -33,60 +34,59 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks, judges and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let answers =
-            self.connect.run(context, async |client, config| Ok(ask_all(context, client, config.timeout).await?))?;
-        let findings = doctor::examine(&answers);
-        context.output.print(&object(&answers, &findings), |_| text(&answers, &findings))?;
-        if findings.is_empty() { Ok(()) } else { Err(Said.into()) }
+        let reports =
+            self.connect.run(context, async |client, config| Ok(examine_all(context, client, config.timeout).await?))?;
+        let findings = doctor::examine(&reports);
+        context.output.print(&object(&reports, &findings), |_| text(&reports, &findings))?;
+        if findings.is_empty() { Ok(()) } else { Err(AlreadyReported.into()) }
     }
 }
 
-async fn ask_all(context: &Context, client: &Client, patience: Duration) -> Result<Vec<Answer>, ClientError> {
-    // New members are learnt; while nobody answers, the old ones are asked.
-    if let Ok(Err(error)) = timeout(patience, client.refresh()).await {
-        tracing::debug!(%error, "the cluster cannot be learnt anew");
+async fn examine_all(context: &Context, client: &Client, node_timeout: Duration) -> Result<Vec<Answer>, ClientError> {
+    // Discover new members. If that fails, query the last known ones.
+    if let Ok(Err(error)) = timeout(node_timeout, client.refresh()).await {
+        tracing::debug!(%error, "failed to refresh the cluster view");
     }
     let view = client.view();
-    let asked = view.info().members.iter().map(async |member| {
-        let began = Instant::now();
+    let requests = view.info().members.iter().map(async |member| {
+        let started = Instant::now();
         let sent_ms = context.env.wall_ms();
-        let said = match timeout(patience, ask(client, &member.name)).await {
-            // Nothing is wrong with that node, and the others say the same.
+        let result = match timeout(node_timeout, examine_node(client, &member.name)).await {
+            // Missing permission is not a problem of the node, and every node would report the same.
             Ok(Err(error @ ClientError::Rejected(ServeError::Forbidden(_)))) => return Err(error),
-            Ok(said) => said.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no answer within {} ms", patience.as_millis())),
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
-        let within_ms = u64::try_from(began.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        Ok(Answer { node: member.name.clone(), said, at_ms: sent_ms.saturating_add(within_ms), within_ms })
+        let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
+        Ok(Answer { node: member.name.clone(), said: result, at_ms: sent_ms.saturating_add(within_ms), within_ms })
     });
-    join_all(asked).await.into_iter().collect()
+    join_all(requests).await.into_iter().collect()
 }
 
-async fn ask(client: &Client, node: &NodeName) -> Result<Checkup, ClientError> {
+async fn examine_node(client: &Client, node: &NodeName) -> Result<Checkup, ClientError> {
     match client.examine(node, ExamineRequest::Node).await? {
         Examined::Node(checkup) => Ok(*checkup),
-        _ => Err(ClientError::Protocol("it sent a reply of the wrong kind".to_owned())),
+        _ => Err(ClientError::Protocol("unexpected response type".to_owned())),
     }
 }
 
-fn object(answers: &[Answer], findings: &[Finding]) -> Value {
-    let node = |answer: &Answer| json!({"id": answer.node.as_str(), "error": answer.said.as_ref().err()});
+fn object(reports: &[Answer], findings: &[Finding]) -> Value {
+    let node = |report: &Answer| json!({"id": report.node.as_str(), "error": report.said.as_ref().err()});
     json!({
         "healthy": findings.is_empty(),
         "findings": admin::findings(findings),
-        "nodes": answers.iter().map(node).collect::<Vec<_>>(),
+        "nodes": reports.iter().map(node).collect::<Vec<_>>(),
     })
 }
 
-fn text(answers: &[Answer], findings: &[Finding]) -> String {
-    let asked = match answers.len() {
-        1 => "1 node was asked".to_owned(),
-        count => format!("{count} nodes were asked"),
+fn text(reports: &[Answer], findings: &[Finding]) -> String {
+    let checked = match reports.len() {
+        1 => "1 node checked".to_owned(),
+        count => format!("{count} nodes checked"),
     };
     if findings.is_empty() {
-        return format!("nothing is wrong: {asked}\n");
+        return format!("no problems found ({checked})\n");
     }
     findings.iter().fold(String::new(), |text, finding| {
         let Finding { severity, what, evidence, remedy, .. } = finding;

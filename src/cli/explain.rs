@@ -1,4 +1,4 @@
-//! How a read or write went, for `--explain`: who was asked, and who answered when.
+//! Output of `--explain`: the nodes that the coordinator contacted for a request, and their response times.
 
 use serde_json::{Value, json};
 
@@ -8,9 +8,9 @@ use crate::client::{ClientError, Told};
 use crate::common::meter::quantity::latency;
 use crate::wire::examine::{AskedPeer, Explained};
 
-/// Says on standard error how it went, whatever came of it, and returns that.
-pub(crate) fn tell<T>(context: &Context, told: Told<T>) -> Result<T, ClientError> {
-    let Told { outcome, explained } = told;
+/// Prints the trace to standard error, even if the request failed, and returns the request's result.
+pub(crate) fn print<T>(context: &Context, traced: Told<T>) -> Result<T, ClientError> {
+    let Told { outcome, explained } = traced;
     match context.output.is_json() {
         true => output::note(&object(&explained).to_string()),
         false => output::note(text(&explained).trim_end()),
@@ -18,24 +18,22 @@ pub(crate) fn tell<T>(context: &Context, told: Told<T>) -> Result<T, ClientError
     outcome
 }
 
-/// For people.
 fn text(explained: &Explained) -> String {
     let Explained { coordinator, took_us, stages, asked, .. } = explained;
     let stages = if stages.is_empty() { String::new() } else { format!(" ({stages})") };
-    let head = format!("{coordinator} coordinated it in {}{stages}\n", latency(*took_us));
+    let head = format!("coordinated by {coordinator} in {}{stages}\n", latency(*took_us));
     if asked.is_empty() {
-        return format!("{head}It asked nobody else.\n");
+        return format!("{head}no other nodes were contacted\n");
     }
-    let mut rows = vec![row(["ASKED", "FOR", "AT", "ANSWERED", ""])];
+    let mut rows = vec![row(["NODE", "REQUEST", "SENT", "RESPONDED", ""])];
     rows.extend(asked.iter().map(|peer| {
-        let answered = peer.answered_us.map_or_else(|| "not by then".to_owned(), latency);
+        let responded = peer.answered_us.map_or_else(|| "pending".to_owned(), latency);
         let error = peer.error.as_deref().unwrap_or_default();
-        row([peer.node.as_str(), &peer.verb, &latency(peer.asked_us), &answered, error])
+        row([peer.node.as_str(), &peer.verb, &latency(peer.asked_us), &responded, error])
     }));
     format!("{head}{}", table(&rows))
 }
 
-/// For programs.
 fn object(explained: &Explained) -> Value {
     let peer = |peer: &AskedPeer| {
         json!({
@@ -57,7 +55,7 @@ mod tests {
     use crate::wire::examine::Outcome;
 
     #[test]
-    fn who_had_not_answered_by_the_end_is_said() {
+    fn shows_pending_responses() {
         let peer = |name: &str, answered_us| AskedPeer {
             node: name.parse().unwrap(),
             verb: "fetch".to_owned(),
@@ -73,8 +71,8 @@ mod tests {
             asked: vec![peer("n2", Some(1_250)), peer("n3", None)],
         };
         let text = text(&explained);
-        assert!(text.starts_with("n1 coordinated it in 1.34 ms (get_quorum 1.2 ms)\n"), "{text}");
-        assert!(text.contains("n2     fetch  0.12 ms  1.25 ms\n") && text.contains("not by then"), "{text}");
+        assert!(text.starts_with("coordinated by n1 in 1.34 ms (get_quorum 1.2 ms)\n"), "{text}");
+        assert!(text.contains("n2    fetch    0.12 ms  1.25 ms\n") && text.contains("pending"), "{text}");
         assert_eq!(object(&explained)["asked"][1]["answered_us"], Value::Null);
     }
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::backup::rdb::Writer;
 use crate::cli::backup::Source;
-use crate::cli::connect::{Connect, KeyForm, escape};
+use crate::cli::connect::{Connect, KeyEncoding, escape};
 use crate::cli::out_file::OutFile;
 use crate::cli::{Context, output, scan};
 use crate::client::{CausalContext, Found, ScanOptions, Sibling};
@@ -53,7 +53,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "backup")]
     force: bool,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
@@ -61,12 +61,12 @@ pub(crate) struct Args {
 impl Args {
     /// Writes the file.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { file, prefix, rdb, backup, run, force, form, connect } = self;
-        let prefix = form.read(&prefix)?;
+        let Self { file, prefix, rdb, backup, run, force, encoding, connect } = self;
+        let prefix = encoding.decode(&prefix)?;
         let mut out = Out::create(&file, rdb || file.extension().is_some_and(|ending| ending == "rdb"))?;
         match backup {
             Some(place) => {
-                context.log_for_people()?;
+                context.init_logging()?;
                 let namespace = connect.namespace()?.unwrap_or_default();
                 let mut source = Source::open(&place, run, force)?;
                 let is_wanted =

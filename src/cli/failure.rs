@@ -1,4 +1,4 @@
-//! How a verb ends when it does not succeed: what is printed, and the exit status.
+//! Maps a subcommand's error to a message and an exit status.
 
 use std::fmt;
 use std::io::Write;
@@ -12,16 +12,16 @@ use crate::daemon::parent::NotAPipe;
 use crate::daemon::stderr::{Lines, Reader};
 use crate::net::certs::CertsError;
 
-/// A mistake in how the program was called, found after the arguments were parsed.
+/// A usage error that was detected after argument parsing.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// A failure that the result on standard output tells already, such as a key that was not found: nothing more is
-/// printed, and the exit status is 1.
+/// A failure that the output already shows, such as a key that was not found. It sets exit status 1 and prints nothing
+/// more.
 #[derive(Debug, thiserror::Error)]
-#[error("the result says it")]
-pub struct Said;
+#[error("the failure was already reported")]
+pub struct AlreadyReported;
 
 /// An error with its exit status.
 pub struct Failure {
@@ -30,18 +30,18 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Takes the error of a verb. Wrong usage and configuration have exit status 2, all else 1.
+    /// Wraps a subcommand's error. Usage and configuration errors have exit status 2, and all others 1.
     pub fn new(error: anyhow::Error, json: bool) -> Self {
         Self { error, json }
     }
 
-    /// Whether there is something to print.
+    /// Returns whether there is a message to print.
     pub fn has_text(&self) -> bool {
-        !self.error.is::<Said>()
+        !self.error.is::<AlreadyReported>()
     }
 
-    /// Prints it on standard error, if there is something to print and somebody reads; the exit status says it all the
-    /// same.
+    /// Prints the message to standard error. Write errors are ignored, because the exit status still reports the
+    /// failure.
     pub fn print(&self) {
         if self.has_text() {
             let text = format!("{self}\n");
@@ -50,7 +50,7 @@ impl Failure {
         }
     }
 
-    /// The exit status.
+    /// Returns the exit status.
     pub fn status(&self) -> u8 {
         let invalid = matches!(self.error.downcast_ref(), Some(CertsError::Invalid(_) | CertsError::NoGrant(_)));
         let usage =
@@ -58,7 +58,7 @@ impl Failure {
         if usage { 2 } else { 1 }
     }
 
-    /// The exit status for the system.
+    /// Returns the exit status as an [`ExitCode`].
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.status())
     }
@@ -70,7 +70,7 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// One line of JSON, or `error: ` and the text with its causes.
+/// Formats one line of JSON, or `error: ` followed by the message and its causes.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.json {

@@ -7,51 +7,53 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::connect::{Connect, KeyForm, escape, to_base64};
-use crate::cli::{Context, Said, explain, out_file, program};
+use crate::cli::connect::{Connect, KeyEncoding, escape, to_base64};
+use crate::cli::{Context, AlreadyReported, explain, out_file, program};
 use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
 use crate::common::meter::quantity;
 use crate::model::collection::Value;
 
-/// Characters of a value that are shown among siblings.
-const PREVIEW: usize = 60;
+/// The number of characters of each value that the sibling list shows.
+const PREVIEW_CHARS: usize = 60;
 
 /// Arguments of `get`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// The key. With several, each gives lines of its own.
+    /// The keys to read.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
     /// Write the value to this file instead of standard output.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Choose one of several concurrent values, by its number in the list.
+    /// Select one sibling by its number in the list.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
-    /// Make the read linearizable: no later read returns an older value.
+    /// Make the read linearizable, so that no later read returns an older value.
     #[arg(long)]
     strict: bool,
-    /// Tell on standard error which nodes were asked, and who answered when; for administrators.
+    /// Print the contacted nodes and their response times to standard error. Requires an administrator certificate.
     #[arg(long, conflicts_with = "context")]
     explain: bool,
-    /// Print only the context, to be carried into a put or delete.
+    /// Print only the causal context, for use with `put` or `delete`.
     #[arg(long, conflicts_with_all = ["out", "sibling"])]
     context: bool,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
 
-const HELP: &str = "One key: its value goes out byte for byte (a terminal gets a line end after it). A key that is not \
-there: \"not found\", exit 1. A key that was written at the same time by writers that did not know of each other has several \
-values, siblings: a terminal gets a list of them; elsewhere nothing goes to standard output, the list to standard error, and the \
-exit status is 1.
-Several keys: a line KEY<TAB>VALUE for each value, with what is not printable escaped (\\t \\n \\\\ \\u{7f} \\xff); what \
-was not found goes to standard error, and the exit status is 1.
-With --json: one object per key and line, {\"key\", \"found\", \"context\", \"siblings\": [{\"value\", \"value_base64\", \
-\"expires_at\", \"dot\", \"hlc\"}]}, where value is there if it is UTF-8, and expires_at is in milliseconds since 1970, or null.
+const HELP: &str = "With one key, the value is printed byte for byte, followed by a newline on a terminal. If the key is not found, \
+the exit status is 1. Concurrent puts can leave a key with several values, called siblings. On a terminal they are listed. \
+Otherwise the list goes to standard error, nothing goes to standard output, and the exit status is 1.
+
+With several keys, each value is printed as KEY<TAB>VALUE, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). Missing \
+keys are reported on standard error, and the exit status is 1.
+
+With --json, each key is printed on one line as {\"key\", \"found\", \"context\", \"siblings\": [{\"value\", \"value_base64\", \
+\"expires_at\", \"dot\", \"hlc\"}]}. \"value\" is present only for valid UTF-8, and \"expires_at\" is a Unix time in \
+milliseconds, or null.
 
 Examples:
   dynamomini get cart:7
@@ -61,79 +63,78 @@ Examples:
   dynamomini put cart:7 '3 apples' --context \"$(dynamomini get cart:7 --context)\"";
 
 impl Args {
-    /// Reads and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { keys, out, sibling, strict, explain, context: only_context, form, connect } = self;
+        let Self { keys, out, sibling, strict, explain, context: only_context, encoding, connect } = self;
         if keys.len() > 1 && (out.is_some() || sibling.is_some() || explain || only_context) {
-            let text = "--out, --sibling, --explain and --context go with one key";
+            let text = "--out, --sibling, --explain and --context require a single key";
             return Err(crate::cli::Usage(text.to_owned()).into());
         }
-        let bytes = keys.iter().map(|key| form.read(key)).collect::<Result<Vec<Bytes>, _>>()?;
-        let flags = format!("{}{}", connect.typed(), form.typed());
+        let bytes = keys.iter().map(|key| encoding.decode(key)).collect::<Result<Vec<Bytes>, _>>()?;
+        let flags = format!("{}{}", connect.to_flags(), encoding.to_flag());
         connect.run(context, async |client, config| {
             let options = GetOptions { r: config.r, strict, ..GetOptions::default() };
             match &keys[..] {
                 [key] => {
                     let found = match explain {
-                        true => explain::tell(context, client.explain_get(bytes[0].clone(), options).await?)?,
+                        true => explain::print(context, client.explain_get(bytes[0].clone(), options).await?)?,
                         false => client.get_with(bytes[0].clone(), options).await?,
                     };
-                    one(context, key, &found, &Choice { out, sibling, only_context, flags })
+                    print_single(context, key, &found, &SingleKeyOptions { out, sibling, only_context, flags })
                 }
-                _ => several(context, client, &keys, &bytes, options).await,
+                _ => get_many(context, client, &keys, &bytes, options).await,
             }
         })
     }
 }
 
-/// What is wanted of a single key.
-struct Choice {
+/// Output options for a single key.
+struct SingleKeyOptions {
     out: Option<PathBuf>,
     sibling: Option<u32>,
     only_context: bool,
-    /// What a command about the same key needs.
+    /// The flags to include in suggested commands.
     flags: String,
 }
 
-fn one(context: &Context, key: &str, found: &Found, choice: &Choice) -> anyhow::Result<()> {
+fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKeyOptions) -> anyhow::Result<()> {
     let output = context.output;
     if output.is_json() {
         output.print(&object(key, found), |_| String::new())?;
-    } else if choice.only_context {
+    } else if options.only_context {
         output.line(&found.context.to_string())?;
     }
     if !found.exists() {
-        return if output.is_json() { Err(Said.into()) } else { Err(anyhow::anyhow!("not found")) };
+        return if output.is_json() { Err(AlreadyReported.into()) } else { Err(anyhow::anyhow!("not found")) };
     }
-    let wanted = match (choice.sibling, &found.siblings[..]) {
+    let selected = match (options.sibling, &found.siblings[..]) {
         (Some(number), siblings) => {
-            let place = usize::try_from(number - 1).unwrap_or(usize::MAX);
-            let none = || format!("there is no sibling {number}: the key has {}", siblings.len());
-            Some(siblings.get(place).with_context(none)?)
+            let index = usize::try_from(number - 1).unwrap_or(usize::MAX);
+            let out_of_range = || format!("there is no sibling {number}: the key has {}", siblings.len());
+            Some(siblings.get(index).with_context(out_of_range)?)
         }
         (None, [single]) => Some(single),
         (None, _) => None,
     };
-    match (wanted, &choice.out) {
+    match (selected, &options.out) {
         (Some(sibling), Some(file)) => out_file::replace(file, &sibling.value),
         (None, Some(_)) => bail!("the key has {} siblings: choose one with --sibling", found.siblings.len()),
-        _ if output.is_json() || choice.only_context => Ok(()),
+        _ if output.is_json() || options.only_context => Ok(()),
         (Some(sibling), None) => {
             let value = readable(&sibling.value);
             output.bytes(&value)?;
-            let ends = value.ends_with(b"\n");
-            if std::io::stdout().is_terminal() && !ends { output.line("\n") } else { Ok(()) }
+            let has_newline = value.ends_with(b"\n");
+            if std::io::stdout().is_terminal() && !has_newline { output.line("\n") } else { Ok(()) }
         }
         (None, None) => {
-            let list = listing(key, found, &choice.flags, context.verbose > 0);
-            // A script takes what comes out for the value.
+            let list = sibling_list(key, found, &options.flags, context.verbose > 0);
+            // Scripts treat standard output as the value, so for them the list is an error.
             if std::io::stdout().is_terminal() { output.line(&list) } else { Err(anyhow!(list.trim_end().to_owned())) }
         }
     }
 }
 
-/// A value as it is shown: byte for byte, since whoever wrote it wants just that back. Only a terminal gets the members
-/// of what reads as a collection of Redis clients.
+/// Returns the bytes to print for a value. An encoded Redis collection is shown as its members on a terminal;
+/// everything else is returned unchanged.
 fn readable(value: &Bytes) -> Bytes {
     if !std::io::stdout().is_terminal() {
         return value.clone();
@@ -144,29 +145,29 @@ fn readable(value: &Bytes) -> Bytes {
     }
 }
 
-/// The siblings of a key and what to do about them.
-fn listing(key: &str, found: &Found, flags: &str, names: bool) -> String {
-    let mut text = format!("{key} has {} values: their writers did not know of each other\n", found.siblings.len());
-    for (place, sibling) in found.siblings.iter().enumerate() {
+/// Lists the siblings of a key, with the commands that resolve them.
+fn sibling_list(key: &str, found: &Found, flags: &str, verbose: bool) -> String {
+    let mut text = format!("{key} has {} siblings from concurrent writes:\n", found.siblings.len());
+    for (index, sibling) in found.siblings.iter().enumerate() {
         let Sibling { value, dot, stamp, .. } = sibling;
-        let shown = escape(&readable(value));
-        let cut: String = shown.chars().take(PREVIEW).collect();
-        let more = if cut.len() < shown.len() { "…" } else { "" };
+        let escaped = escape(&readable(value));
+        let preview: String = escaped.chars().take(PREVIEW_CHARS).collect();
+        let ellipsis = if preview.len() < escaped.len() { "…" } else { "" };
         let length = u64::try_from(value.len()).unwrap_or(u64::MAX);
-        let names = if names { format!(", dot {dot}, hlc {stamp}") } else { String::new() };
-        text.push_str(&format!("  {}  {cut}{more}  ({}{names})\n", place + 1, quantity::bytes(length)));
+        let version = if verbose { format!(", dot {dot}, hlc {stamp}") } else { String::new() };
+        text.push_str(&format!("  {}  {preview}{ellipsis}  ({}{version})\n", index + 1, quantity::bytes(length)));
     }
-    let (program, key) = (program::called(), program::word(key));
-    text.push_str("Take one with --sibling NUMBER. To replace all:\n");
+    let (program, key) = (program::name(), program::shell_quote(key));
+    text.push_str("Select one with --sibling NUMBER. To replace them all:\n");
     text.push_str(&format!("  {program} set{flags} {key} VALUE\n"));
-    if names {
-        text.push_str("To replace these, and keep what is written meanwhile:\n");
+    if verbose {
+        text.push_str("To replace only these, keeping any later write:\n");
         text.push_str(&format!("  {program} put{flags} {key} VALUE --context {}\n", found.context));
     }
     text
 }
 
-/// A key and what was found under it, as JSON.
+/// Returns a key and its siblings as JSON.
 pub(crate) fn object(key: &str, found: &Found) -> serde_json::Value {
     let siblings: Vec<serde_json::Value> = found.siblings.iter().map(sibling_object).collect();
     json!({"key": key, "found": found.exists(), "context": found.context.to_string(), "siblings": siblings})
@@ -185,7 +186,7 @@ fn sibling_object(sibling: &Sibling) -> serde_json::Value {
     object
 }
 
-async fn several(
+async fn get_many(
     context: &Context,
     client: &Client,
     names: &[String],
@@ -204,17 +205,17 @@ async fn several(
             return Ok(());
         }
         if !context.output.is_json() {
-            tell(name, &outcome);
+            report_failure(name, &outcome);
         }
     }
     match (missing, failed) {
         (0, 0) => Ok(()),
-        _ if context.output.is_json() => Err(Said.into()),
+        _ if context.output.is_json() => Err(AlreadyReported.into()),
         _ => bail!("{missing} of {} keys not found, {failed} failed", names.len()),
     }
 }
 
-/// What goes to standard output for one of several keys.
+/// Formats the result for one of several keys.
 fn lines(is_json: bool, name: &str, outcome: &Result<Found, ClientError>) -> String {
     match outcome {
         Ok(found) if is_json => format!("{}\n", object(name, found)),
@@ -228,8 +229,8 @@ fn lines(is_json: bool, name: &str, outcome: &Result<Found, ClientError>) -> Str
     }
 }
 
-/// What goes to standard error for one of several keys.
-fn tell(name: &str, outcome: &Result<Found, ClientError>) {
+/// Reports a missing key or an error on standard error.
+fn report_failure(name: &str, outcome: &Result<Found, ClientError>) {
     match outcome {
         Ok(found) if found.exists() => {}
         Ok(_) => crate::cli::output::note(&format!("{}: not found", escape(name.as_bytes()))),

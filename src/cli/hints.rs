@@ -1,6 +1,6 @@
-//! `dynamomini hints`: what nodes keep for others that missed it, and waiting until that has arrived.
+//! `dynamomini hints`: shows pending hints, and optionally waits until they are delivered.
 //!
-//! Nodes deliver hints by themselves; this only looks. When a hint was made is told by the clock of the node that has
+//! Nodes deliver hints on their own, so this subcommand only observes. A hint's age is measured by the node that stores
 //! it.
 
 use std::io::IsTerminal;
@@ -13,23 +13,25 @@ use tokio::time::{Instant, sleep};
 use crate::cli::connect::Connect;
 use crate::cli::redraw::Report;
 use crate::cli::table::{row, table};
-use crate::cli::waiting::Waiting;
-use crate::cli::{Context, Said, output, redraw};
+use crate::cli::waiting::WaitFlags;
+use crate::cli::{Context, AlreadyReported, output, redraw};
 use crate::common::meter::quantity::{bytes, span};
 use crate::node::admin;
 use crate::wire::status::NodeStatus;
 
-/// How often it is looked.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `hints`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A hint is kept for an owner that missed a write, by the node that took the write in its place, and delivered \
-once the owner is back. HINTS counts those of NODE for TARGET, BYTES is what they take, without the records. Beyond storage.hints_max \
-hints, partitions are marked: all that is kept of them is delivered, and MARKED says how many they are. OLDEST is the age of \
-the oldest of both. With --wait it ends when all that was there at its beginning has been delivered, whatever has come since. \
-Exit status 1 when a node does not answer, or --within passes first.
+    after_help = "When an owner misses a write, another node stores a hint and delivers the write once the owner is back.
+
+HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records. Beyond \
+storage.hints_max hints, a node marks whole partitions for delivery instead; MARKED counts those. OLDEST is the age of the \
+oldest hint or mark.
+
+--wait returns once everything that was pending at the start has been delivered, and ignores newer hints. The exit status is 1 \
+if a node does not respond or --within expires.
 
 Examples:
   dynamomini hints
@@ -37,67 +39,66 @@ Examples:
 )]
 pub(crate) struct Args {
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
-    /// Asks, waits if told to, and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { waiting: Waiting { wait, within }, connect } = self;
-        let (reports, left) = connect.run(context, async |client, config| {
-            let began = Instant::now();
-            let shows = std::io::stderr().is_terminal();
+        let Self { waiting: WaitFlags { wait, within }, connect } = self;
+        let (reports, pending) = connect.run(context, async |client, config| {
+            let started = Instant::now();
+            let show_progress = std::io::stderr().is_terminal();
             loop {
-                let reports = redraw::ask_all(client, config.timeout).await;
-                let left = left(&reports, began.elapsed());
-                let late = within.is_some_and(|within| began.elapsed() >= within);
-                if !wait || left == Some(0) || late {
-                    if wait && shows {
+                let reports = redraw::fetch_statuses(client, config.timeout).await;
+                let pending = count_pending(&reports, started.elapsed());
+                let timed_out = within.is_some_and(|within| started.elapsed() >= within);
+                if !wait || pending == Some(0) || timed_out {
+                    if wait && show_progress {
                         output::progress("");
                     }
-                    return Ok((reports, left));
+                    return Ok((reports, pending));
                 }
-                if shows {
-                    let left = left.map_or_else(|| "not counted yet".to_owned(), |left| format!("{left} left"));
-                    output::progress(&format!("hints: {left}"));
+                if show_progress {
+                    let pending = pending.map_or_else(|| "not counted yet".to_owned(), |pending| format!("{pending} pending"));
+                    output::progress(&format!("hints: {pending}"));
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         })?;
         let nodes: Vec<Value> = reports.iter().map(object).collect();
-        context.output.print(&json!({"done": left == Some(0), "nodes": nodes}), |_| text(&reports))?;
-        let silent = reports.iter().filter(|(_, answer)| answer.is_err()).count();
-        match (silent, wait && left != Some(0)) {
+        context.output.print(&json!({"done": pending == Some(0), "nodes": nodes}), |_| text(&reports))?;
+        let unreachable = reports.iter().filter(|(_, response)| response.is_err()).count();
+        match (unreachable, wait && pending != Some(0)) {
             (0, false) => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
-            (0, true) => bail!("not all hints were delivered in time: a node may be down"),
-            _ => bail!("{silent} of {} nodes cannot be reached", reports.len()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
+            (0, true) => bail!("timed out before all hints were delivered; a node may be down"),
+            _ => bail!("{unreachable} of {} nodes did not respond", reports.len()),
         }
     }
 }
 
-/// Hints and marks among which there are some as old as this; `None` while a node does not answer or has not counted
-/// all of its own.
-fn left(reports: &[Report], age: Duration) -> Option<u64> {
-    let mut left = 0;
-    for (_, answer) in reports {
-        let status = answer.as_ref().ok().filter(|status| status.hints_counted)?;
+/// Returns an upper bound on the hints and marks that are at least `age` old, or `None` if a node did not respond or is
+/// still counting its hints.
+fn count_pending(reports: &[Report], age: Duration) -> Option<u64> {
+    let mut count_pending = 0;
+    for (_, response) in reports {
+        let status = response.as_ref().ok().filter(|status| status.hints_counted)?;
         let old = status.hints_for.iter().filter(|hints| u128::from(hints.oldest_ms) >= age.as_millis());
-        left += old.map(|hints| hints.count + hints.marked).sum::<u64>();
+        count_pending += old.map(|hints| hints.count + hints.marked).sum::<u64>();
     }
-    Some(left)
+    Some(count_pending)
 }
 
 fn text(reports: &[Report]) -> String {
     let mut rows = vec![row(["NODE", "TARGET", "HINTS", "BYTES", "MARKED", "OLDEST"])];
-    let mut troubles = String::new();
-    for (member, answer) in reports {
-        let status: &NodeStatus = match answer {
+    let mut problems = String::new();
+    for (member, response) in reports {
+        let status: &NodeStatus = match response {
             Ok(status) => status,
             Err(error) => {
-                troubles.push_str(&format!("{}: {error}\n", member.name));
+                problems.push_str(&format!("{}: {error}\n", member.name));
                 continue;
             }
         };
@@ -112,18 +113,18 @@ fn text(reports: &[Report]) -> String {
             ])
         }));
         if !status.hints_counted {
-            troubles.push_str(&format!("{}: has not counted all of its hints yet\n", member.name));
+            problems.push_str(&format!("{}: still counting its hints\n", member.name));
         }
     }
-    if rows.len() == 1 && troubles.is_empty() {
+    if rows.len() == 1 && problems.is_empty() {
         return "no hints\n".to_owned();
     }
-    let gap = if troubles.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{troubles}", table(&rows))
+    let gap = if problems.is_empty() { "" } else { "\n" };
+    format!("{}{gap}{problems}", table(&rows))
 }
 
-fn object((member, answer): &Report) -> Value {
-    match answer {
+fn object((member, response): &Report) -> Value {
+    match response {
         Ok(status) => json!({
             "id": member.name.as_str(),
             "counted": status.hints_counted,

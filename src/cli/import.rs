@@ -14,7 +14,7 @@ use crate::backup::rdb::{Crc, Dump, Fault, Found, Item};
 use crate::cli::batch::{Entries, Entry, Lines, Way};
 use crate::cli::connect::{Connect, escape};
 use crate::cli::patience::Patience;
-use crate::cli::{Context, Said, batch, output};
+use crate::cli::{Context, AlreadyReported, batch, output};
 use crate::client::{Client, SetOptions};
 use crate::common::limits;
 use crate::config::ClientConfig;
@@ -76,7 +76,7 @@ impl Args {
         context.output.print(&value, |_| tally.text())?;
         match *failed {
             0 => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
             _ => bail!("{failed} of {} keys failed", written + expired + failed),
         }
     }

@@ -1,4 +1,4 @@
-//! `dynamomini log-level`: what running nodes log, and changing it without a restart.
+//! `dynamomini log-level`: shows or changes the log filters of running nodes.
 
 use anyhow::bail;
 use futures_util::future::join_all;
@@ -6,19 +6,19 @@ use serde_json::{Value, json};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::{Context, Said, Usage};
+use crate::cli::{Context, AlreadyReported, Usage};
 use crate::config::settings;
 
 /// Arguments of `log-level`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without FILTERS it shows what is in force. All nodes are asked unless --node names one. It needs an \
-administrator's certificate. What is set lasts until the node's process ends; log.level is what holds after that.
+    after_help = "Without FILTERS, shows the current filters. Applies to all nodes unless --node is given. A change lasts until the \
+node restarts, after which log.level applies again. Requires an administrator certificate.
 
 Examples:
   dynamomini log-level
   dynamomini log-level debug --node n1
-  dynamomini log-level info,dynamomini::node=debug    # one line for each request, with its number
+  dynamomini log-level info,dynamomini::node=debug    # log every request with its ID
   dynamomini log-level info"
 )]
 pub(crate) struct Args {
@@ -29,37 +29,36 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { filters, connect } = self;
         if let Some(filters) = &filters {
             settings::log_level(filters).map_err(Usage)?;
         }
         let only = connect.node().cloned();
-        let answers = connect.run(context, async |client, _| {
+        let responses = connect.run(context, async |client, _| {
             let view = client.view();
             let members = view.info().members.iter().map(|member| member.name.clone());
             let names = members.filter(|name| only.as_ref().is_none_or(|only| only == name));
             Ok(join_all(names.map(async |name| (name.clone(), client.log_filters(&name, filters.clone()).await))).await)
         })?;
-        let nodes: Vec<Value> = answers
+        let nodes: Vec<Value> = responses
             .iter()
-            .map(|(name, answer)| match answer {
+            .map(|(name, response)| match response {
                 Ok(filters) => json!({"id": name.as_str(), "filters": filters}),
                 Err(error) => json!({"id": name.as_str(), "error": error.to_string()}),
             })
             .collect();
         context.output.print(&json!({"nodes": nodes}), |_| {
-            let rows = answers.iter().map(|(name, answer)| match answer {
+            let rows = responses.iter().map(|(name, response)| match response {
                 Ok(filters) => row([name.as_str(), filters]),
                 Err(error) => row([name.as_str(), &format!("error: {error}")]),
             });
             table(&std::iter::once(row(["NODE", "FILTERS"])).chain(rows).collect::<Vec<_>>())
         })?;
-        match answers.iter().filter(|(_, answer)| answer.is_err()).count() {
+        match responses.iter().filter(|(_, response)| response.is_err()).count() {
             0 => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
-            failed => bail!("{failed} of {} nodes did not do it", answers.len()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
+            failed => bail!("the request failed on {failed} of {} nodes", responses.len()),
         }
     }
 }

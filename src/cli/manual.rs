@@ -1,4 +1,4 @@
-//! `dynamomini manual`: manual pages, made of the same texts as `--help`.
+//! `dynamomini manual`: generates man pages from the help texts.
 
 use std::path::PathBuf;
 
@@ -10,15 +10,14 @@ use crate::cli::{Cli, Context};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  dynamomini manual ~/.local/share/man/man1 && man dynamomini-put")]
 pub(crate) struct Args {
-    /// Where to put them; it is made if it is not there.
-    folder: PathBuf,
+    /// The output directory, which is created if necessary.
+    dir: PathBuf,
 }
 
 impl Args {
-    /// Writes a page for each verb.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        std::fs::create_dir_all(&self.folder)?;
-        clap_mangen::generate_to(Cli::command(), &self.folder)?;
-        context.output.line(&format!("wrote the manual's pages to {}", self.folder.display()))
+        std::fs::create_dir_all(&self.dir)?;
+        clap_mangen::generate_to(Cli::command(), &self.dir)?;
+        context.output.line(&format!("wrote man pages to {}", self.dir.display()))
     }
 }

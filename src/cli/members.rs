@@ -1,4 +1,4 @@
-//! `dynamomini members`: who is a member and how it is, as one node sees it.
+//! `dynamomini members`: cluster membership as one node sees it.
 
 use std::time::Duration;
 
@@ -9,18 +9,22 @@ use crate::cli::Context;
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::{latency, span};
-use crate::wire::gossip::{MemberStatus, MembersReport};
+use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
 
-/// Pause between looks with `--watch`.
-const PAUSE: Duration = Duration::from_millis(500);
+/// The polling interval of `--watch`.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `members`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The view is that of one node: --node chooses it. STATE is alive, suspect (did not answer some, and has \
-time to prove that it is there), failed, or left (ended in order). DATA is its part in owning data: joining members own \
-none yet, leaving ones hand it over or drop it, removed ones hold nothing any more or were given up. HEALTH is its storage's. CLOCK is how far its clock is ahead of the others'. The node that answers takes no \
-round-trip time of itself.
+    after_help = "Shows the view of one node, which --node selects.
+
+STATE   alive, suspect (missed probes, and has a short time to refute the suspicion), dead (\"failed\" in JSON),
+        or left (shut down gracefully)
+DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
+HEALTH  the health of the member's storage engine
+RTT     the round-trip time from the queried node
+CLOCK   how far the member's clock is ahead of the others
 
 Examples:
   dynamomini members
@@ -28,7 +32,7 @@ Examples:
   dynamomini members --json | jq -r '.members[] | select(.state != \"alive\") | .id'"
 )]
 pub(crate) struct Args {
-    /// Go on, and print again whenever a member's state, health or address changes.
+    /// Keep running, and print the table again whenever a member's state, health or address changes.
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
@@ -36,41 +40,45 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let watch = self.watch;
         self.connect.run(context, async |client, _| {
-            let mut shown: Option<Vec<MemberStatus>> = None;
+            let mut printed: Option<Vec<MemberStatus>> = None;
             loop {
                 let report = client.members().await?;
-                let changed = shown.as_ref().is_none_or(|before| differs(before, &report.members));
+                let changed = printed.as_ref().is_none_or(|before| differs(before, &report.members));
                 if changed {
-                    let gap = if shown.is_some() && !context.output.is_json() { "\n" } else { "" };
+                    let gap = if printed.is_some() && !context.output.is_json() { "\n" } else { "" };
                     context.output.print(&object(&report), |_| format!("{gap}{}", text(&report)))?;
-                    shown = Some(report.members);
+                    printed = Some(report.members);
                 }
                 if !watch {
                     return Ok(());
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         })
     }
 }
 
-/// Whether anything changed that is worth another print: not round trips and ages.
+/// Returns whether the membership changed, ignoring fields that change constantly, such as round-trip times.
 fn differs(before: &[MemberStatus], now: &[MemberStatus]) -> bool {
-    let told = |members: &[MemberStatus]| -> Vec<MemberStatus> {
-        let quiet = |member: &MemberStatus| MemberStatus {
+    let stable_fields = |members: &[MemberStatus]| -> Vec<MemberStatus> {
+        let clear_volatile = |member: &MemberStatus| MemberStatus {
             since_ms: 0,
             rtt_us: None,
             clock_offset_ms: None,
             incarnation: 0,
             ..member.clone()
         };
-        members.iter().map(quiet).collect()
+        members.iter().map(clear_volatile).collect()
     };
-    told(before) != told(now)
+    stable_fields(before) != stable_fields(now)
+}
+
+/// Returns the state's name for people. JSON output keeps the released name `failed` for a dead member.
+fn state_label(state: MemberState) -> &'static str {
+if state == MemberState::Failed { "dead" } else { state.as_str() }
 }
 
 fn text(report: &MembersReport) -> String {
@@ -82,7 +90,7 @@ fn text(report: &MembersReport) -> String {
         let clock = member.clock_offset_ms.map_or_else(|| "-".to_owned(), |offset| format!("{offset:+} ms"));
         rows.push(row([
             member.name.as_str(),
-            member.state.as_str(),
+            state_label(member.state),
             &span(Duration::from_millis(member.since_ms)),
             &member.ownership,
             &member.storage,
@@ -99,7 +107,7 @@ fn text(report: &MembersReport) -> String {
         let node = &report.node;
         let factor = report.health_factor;
         text.push_str(&format!(
-            "\n{node} doubts itself: its own probes go badly, and it waits {factor} times as long.\n"
+            "\n{node} is missing probe responses and may itself be unhealthy, so its timeouts are {factor} times longer.\n"
         ));
     }
     text
@@ -144,7 +152,6 @@ fn object(report: &MembersReport) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::gossip::MemberState;
 
     fn report() -> MembersReport {
         let member = |name: &str, state| MemberStatus {
@@ -176,17 +183,17 @@ mod tests {
     }
 
     #[test]
-    fn a_view_is_shown_to_people_and_programs() {
+    fn formats_members_as_text_and_json() {
         let report = report();
         let text = text(&report);
-        assert!(text.contains("n2      failed  1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
+        assert!(text.contains("n2      dead   1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
         let object = object(&report);
         assert_eq!(object["members"][1]["state"], "failed");
         assert_eq!(object["counters"]["probes"], 3);
     }
 
     #[test]
-    fn only_what_people_wait_for_is_printed_again() {
+    fn watch_ignores_volatile_fields() {
         let (before, mut now) = (report().members, report().members);
         (now[0].rtt_us, now[0].since_ms, now[0].incarnation) = (None, 9, 9);
         assert!(!differs(&before, &now));

@@ -1,91 +1,51 @@
-//! The command line: one file per verb, each with an `Args` struct and its `run(self, &Context)`.
+//! The command line: argument parsing and output. Start reading at [`Cli::run`].
 //!
-//! To add a verb: write `src/cli/VERB.rs` with `pub(crate) struct Args` (derive `clap::Args`) and
-//! `impl Args { pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> }`, add it to `Command` and to its
-//! `match`. Results go out through [`Output`], errors are returned; nothing here exits the process or prints by itself.
-
-mod out_file;
-mod output;
-
-mod confirm;
-
-mod failure;
-
-mod completions;
-
-mod manual;
-
-mod config;
-
-mod certs;
-
-mod node;
-
-mod dev;
-
-mod patience;
-
-mod table;
-
-mod connect;
-
-mod waiting;
-
-mod program;
-
-mod suggest;
-
-mod write;
-
-mod batch;
-
-mod set;
-
-mod put;
-
-mod get;
-
-mod delete;
-
-mod scan;
-
-mod watch;
-
-mod status;
-
-mod doctor;
-
-mod key;
-
-mod explain;
-
-mod members;
-
-mod cluster;
-
-mod redraw;
-
-mod rates;
-
-mod top;
-
-mod log_level;
-
-mod repair;
-
-mod hints;
-
-mod tasks;
-
-mod ring;
-
-mod bench;
+//! Each subcommand has one module with an `Args` struct (deriving `clap::Args`) and a method `run(self, &Context) ->
+//! anyhow::Result<()>`. To add a subcommand, write such a module and add it to `Command` and to the `match` in
+//! [`Cli::run`]. Subcommands print results through [`Output`] and return errors instead of exiting the process.
 
 mod backup;
-
+mod batch;
+mod bench;
+mod certs;
+mod cluster;
+mod completions;
+mod config;
+mod confirm;
+mod connect;
+mod delete;
+mod dev;
+mod doctor;
+mod explain;
 mod export;
-
+mod failure;
+mod get;
+mod hints;
 mod import;
+mod key;
+mod log_level;
+mod manual;
+mod members;
+mod node;
+mod out_file;
+mod output;
+mod patience;
+mod program;
+mod put;
+mod rates;
+mod redraw;
+mod repair;
+mod ring;
+mod scan;
+mod set;
+mod status;
+mod suggest;
+mod table;
+mod tasks;
+mod top;
+mod waiting;
+mod watch;
+mod write;
 
 #[cfg(test)]
 mod tests;
@@ -94,19 +54,19 @@ use std::future::Future;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-pub use failure::{Failure, Said, Usage};
+pub use failure::{Failure, AlreadyReported, Usage};
 pub use output::Output;
 
 use crate::common::env::Env;
 use crate::config::node::LogConfig;
 use crate::daemon::{logging, raise_open_files};
 
-/// A leaderless, replicated key-value store: it always takes writes, and never loses one that it acknowledged.
+/// A leaderless, replicated key-value store with tunable quorums, modelled on Amazon's Dynamo.
 #[derive(Debug, Parser)]
 #[command(name = "dynamomini", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = HELP)]
 pub struct Cli {
-    /// Print results, and errors, as JSON.
+    /// Print results and errors as JSON.
     #[arg(long, global = true)]
     json: bool,
     /// Log more to standard error: -v info, -vv debug, -vvv trace.
@@ -121,17 +81,17 @@ const HELP: &str = "Examples:
   dynamomini set greeting hello
   dynamomini get greeting
 
-Exit status: 0 done, 1 failed or refused, 2 wrong usage or configuration.";
+Exit status: 0 on success, 1 if the operation failed or was rejected, 2 for a usage or configuration error.";
 
-/// The verbs.
+/// The subcommands.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node of a cluster.
+    /// Run one node of a cluster.
     Node(node::Args),
-    /// Run a whole cluster on this machine, certificates included, until ^C.
+    /// Run a local development cluster until Ctrl-C.
     Dev(dev::Args),
 
-    /// Write a key, or many: the value takes the place of what is there.
+    /// Write a key, replacing its current value.
     Set(set::Args),
     /// Read keys.
     Get(get::Args),
@@ -141,77 +101,76 @@ enum Command {
     /// List keys.
     #[command(visible_alias = "ls")]
     Scan(scan::Args),
-    /// Print what changes under a prefix, as it changes.
+    /// Print changes to the keys with a prefix as they happen.
     Watch(watch::Args),
-    /// Write a key in place of what was read only, or beside what is there.
+    /// Write a key with a causal context or a condition. Without either, the value becomes a sibling.
     Put(put::Args),
-    /// Show how each node is.
+    /// Show the status of each node.
     Status(status::Args),
-    /// Find what is wrong with the cluster, and say what to do about it.
+    /// Diagnose problems in the cluster and suggest remedies.
     Doctor(doctor::Args),
-    /// Show the members as gossip sees them.
+    /// Show cluster membership as one node sees it.
     Members(members::Args),
-    /// Administer the cluster: who owns data, and the keys of gossip.
+    /// Change data ownership (join, leave, replace) and rotate gossip keys.
     Cluster(cluster::Args),
-    /// Show what each node does, second by second.
+    /// Show live request rates, latencies and resource usage per node.
     Top(top::Args),
-    /// Show or change what running nodes log.
+    /// Show or change the log level of running nodes.
     LogLevel(log_level::Args),
-    /// Show, hold and wait for what nodes work on: changes of owners, repairs.
+    /// List, pause and wait for background tasks such as ownership changes and repairs.
     Tasks(tasks::Args),
-    /// Compare replicas now, and repair what differs.
+    /// Run anti-entropy now: compare replicas and repair differences.
     Repair(repair::Args),
-    /// Show the hints that nodes keep for others, or wait until they are delivered.
+    /// Show pending hints, or wait until they are delivered.
     Hints(hints::Args),
-    /// Show who owns a key, or how evenly keys are spread.
+    /// Show the owners of a key, or how evenly partitions are distributed.
     Ring(ring::Args),
-    /// Show what each replica holds of a key.
+    /// Inspect a key on each of its replicas.
     Key(key::Args),
-    /// Save a cluster's records in files, and bring them back.
+    /// Create, verify and restore backups.
     Backup(backup::Args),
-    /// Write keys with their values to a file: lines of JSON, or a dump of Redis.
+    /// Export keys and values as JSON lines or as a Redis dump.
     Export(export::Args),
-    /// Write what such a file holds into the cluster.
+    /// Import keys and values from JSON lines or from a Redis dump.
     Import(import::Args),
-    /// Put load on a cluster and measure it; fill and check a data set.
+    /// Benchmark a cluster, or load and verify a test data set.
     Bench(Box<bench::Args>),
-    /// Check and show configuration, and list its keys.
+    /// Validate and show configuration, and list the available settings.
     Config(config::Args),
-    /// Make, request, renew and show certificates.
+    /// Create, request, renew and inspect certificates.
     Certs(certs::Args),
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     Completions(completions::Args),
-    /// Write the manual's pages to a folder.
+    /// Write man pages to a directory.
     Manual(manual::Args),
 }
 
-/// What every verb is given.
+/// State shared by all subcommands.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// The world: clock, random numbers, tasks.
+    /// The clock, random number generator and task spawner.
     pub env: Env,
-    /// Where results go.
+    /// The destination and format of results.
     pub output: Output,
-    /// How often `-v` was given.
+    /// The number of `-v` flags.
     pub verbose: u8,
 }
 
-/// How long a thread for blocking work waits for more: longer than the pause between looks at certificates, for which
-/// an idle node would make one each time.
-const BLOCKING_THREADS_KEPT: Duration = Duration::from_secs(60);
+/// How long an idle blocking thread is kept. This exceeds the interval between certificate checks, so that an idle node
+/// does not spawn a new thread for each check.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 impl Context {
-    /// Runs a verb's future to its end on a runtime of its own; `threads` as in `runtime.threads`, `None` for one per
-    /// core.
+    /// Runs a future to completion on a new runtime with `threads` worker threads, or one per core for `None`.
     ///
     /// # Errors
-    /// Those of the future, and when the runtime cannot be started.
+    /// Returns the future's error, or an error if the runtime cannot be started.
     pub fn block_on<T>(
         &self,
         threads: Option<usize>,
         future: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
-        // One thread needs none of what several have to agree upon: that is a tenth of a put.
+        // The current-thread runtime avoids cross-thread synchronization, which is about a tenth of the cost of a put.
         let mut builder = match threads {
             Some(1) => tokio::runtime::Builder::new_current_thread(),
             _ => tokio::runtime::Builder::new_multi_thread(),
@@ -219,17 +178,17 @@ impl Context {
         if let Some(threads) = threads {
             builder.worker_threads(threads);
         }
-        // What waits for slots of the runtime's timers counts them from here.
+        // Timer slots are aligned to the runtime's start, so record that instant.
         self.env.born();
-        let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREADS_KEPT).build()?;
+        let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()?;
         runtime.block_on(future)
     }
 
-    /// Starts logging for a verb without log settings of its own: warnings, and more with `-v`.
+    /// Starts logging for a subcommand that has no log settings: warnings by default, more with `-v`.
     ///
     /// # Errors
-    /// When logging was started before.
-    pub fn log_for_people(&self) -> anyhow::Result<()> {
+    /// Fails if logging is already initialized.
+    pub fn init_logging(&self) -> anyhow::Result<()> {
         let level = match self.verbose {
             0 => "warn",
             1 => "info",
@@ -241,15 +200,15 @@ impl Context {
 }
 
 impl Cli {
-    /// Does what was asked for.
+    /// Runs the subcommand.
     ///
     /// # Errors
-    /// What to print, and the exit status.
+    /// Returns a [`Failure`] with the message to print and the exit status.
     pub fn run(self) -> Result<(), Failure> {
         let json = self.json;
         raise_open_files();
         let context = Context { env: Env::real(), output: Output::new(json), verbose: self.verbose };
-        let done = match self.command {
+        let result = match self.command {
             Command::Node(args) => args.run(&context),
             Command::Dev(args) => args.run(&context),
 
@@ -279,6 +238,6 @@ impl Cli {
             Command::Completions(args) => args.run(&context),
             Command::Manual(args) => args.run(&context),
         };
-        done.map_err(|error| Failure::new(error, json))
+        result.map_err(|error| Failure::new(error, json))
     }
 }

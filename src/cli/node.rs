@@ -11,29 +11,30 @@ use crate::daemon::{logging, raise_open_files, serve};
 pub(crate) struct Args {
     #[command(flatten)]
     flags: NodeFlags,
-    /// Stop in order when standard input, a pipe, ends: so no node outlives the `dev` that started it.
+    /// Shut down gracefully when standard input, which must be a pipe, is closed. `dev` uses this so that no node
+    /// outlives it.
     #[arg(long, hide = true)]
     stop_on_stdin_eof: bool,
 }
 
 impl Args {
-    /// Checks the configuration as a whole, then runs until SIGTERM or SIGINT.
+    /// Validates the configuration, then runs the node until SIGTERM or SIGINT.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let inputs = self.flags.inputs();
-        let judged = judge_node(&inputs, HostChecks::All, context.env.wall_ms());
-        let warnings: Vec<String> = judged.settled.warnings.iter().map(ToString::to_string).collect();
-        let (config, not_yet) = judged.into_patient()?;
+        let checked = judge_node(&inputs, HostChecks::All, context.env.wall_ms());
+        let warnings: Vec<String> = checked.settled.warnings.iter().map(ToString::to_string).collect();
+        let (config, deferred) = checked.into_patient()?;
         let host = logging::start(&config.log)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let files = raise_open_files();
         if files < limits::OPEN_FILES_MIN {
             tracing::warn!(
-                "this process may open {files} files at once, which a node that holds much can exceed: allow it {} \
-                 (ulimit -Hn, LimitNOFILE of systemd)",
+                "the open file limit of {files} is too low for a node with much data; raise it to {} (ulimit -Hn, \
+                 or LimitNOFILE in systemd)",
                 limits::OPEN_FILES
             );
         }
-        let inputs = (!not_yet.is_empty()).then_some(&inputs);
+        let inputs = (!deferred.is_empty()).then_some(&inputs);
         context.block_on(config.threads, serve(&context.env, &config, inputs, host, self.stop_on_stdin_eof))
     }
 }

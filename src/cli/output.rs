@@ -1,4 +1,4 @@
-//! Results on standard output: text for people, or JSON for programs.
+//! Writes results to standard output as text or JSON.
 
 use std::io::{ErrorKind, Write};
 
@@ -7,82 +7,82 @@ use serde::Serialize;
 
 use crate::daemon::stderr::{Lines, Reader};
 
-/// Where results go, and in which form.
+/// Standard output, with the selected format.
 #[derive(Debug, Clone, Copy)]
 pub struct Output {
     json: bool,
 }
 
 impl Output {
-    /// JSON, or text.
+    /// Creates an output that prints JSON if `json` is true, and text otherwise.
     pub fn new(json: bool) -> Self {
         Self { json }
     }
 
-    /// Whether results go out as JSON.
+    /// Returns whether results are printed as JSON.
     pub fn is_json(&self) -> bool {
         self.json
     }
 
-    /// Prints a result: the value as one JSON document, or the text that `text` makes of it.
+    /// Prints `value` as one JSON document, or as the text that `text` returns.
     ///
     /// # Errors
-    /// When standard output cannot be written. A reader that has gone away is not an error.
+    /// Fails if standard output cannot be written. A closed pipe is not an error.
     pub fn print<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) -> anyhow::Result<()> {
         if self.json { self.line(&serde_json::to_string(value)?) } else { self.line(&text(value)) }
     }
 
-    /// Prints as [`Output::print`], for a process that must go on when nobody reads: then it is dropped.
+    /// Like [`Output::print`], but drops the output if the reader is not consuming it, so that the caller never blocks.
     pub(crate) fn print_or_drop<T: Serialize + ToString>(&self, value: &T) -> anyhow::Result<()> {
         static READER: Reader = Reader::new();
         let text = if self.json { serde_json::to_string(value)? } else { value.to_string() };
         match Lines(&READER, std::io::stdout().lock()).write_all(format!("{text}\n").as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-            other => other.context("standard output cannot be written"),
+            other => other.context("failed to write to standard output"),
         }
     }
 
-    /// Prints raw bytes as they are, such as the value of a key.
+    /// Prints raw bytes, such as the value of a key.
     ///
     /// # Errors
-    /// When standard output cannot be written. A reader that has gone away is not an error.
+    /// Fails if standard output cannot be written. A closed pipe is not an error.
     pub fn bytes(&self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut out = std::io::stdout().lock();
         match out.write_all(bytes).and_then(|()| out.flush()) {
-            // As with `dynamomini scan | head`: the reader has what it wants.
+            // The reader has all it needs, as in `dynamomini scan | head`.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-            other => other.context("standard output cannot be written"),
+            other => other.context("failed to write to standard output"),
         }
     }
 
-    /// Prints text as part of a stream of results. False when the reader has gone away, so that more is of no use.
+    /// Prints part of a stream of results. Returns false if the reader has closed the pipe.
     ///
     /// # Errors
-    /// When standard output cannot be written.
+    /// Fails if standard output cannot be written.
     pub fn stream(&self, text: &str) -> anyhow::Result<bool> {
         let mut out = std::io::stdout().lock();
         match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-            other => other.map(|()| true).context("standard output cannot be written"),
+            other => other.map(|()| true).context("failed to write to standard output"),
         }
     }
 
-    /// Prints text, and ends it with a line break if it has none.
+    /// Prints text, adding a trailing newline if it is missing.
     ///
     /// # Errors
-    /// When standard output cannot be written. A reader that has gone away is not an error.
+    /// Fails if standard output cannot be written. A closed pipe is not an error.
     pub fn line(&self, text: &str) -> anyhow::Result<()> {
         let end = if text.ends_with('\n') || text.is_empty() { "" } else { "\n" };
         self.bytes(format!("{text}{end}").as_bytes())
     }
 }
 
-/// Says something about one of several results on standard error, where nothing can be done if that is gone.
+/// Prints a line to standard error. Write errors are ignored, because there is nowhere left to report them.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Replaces the line of progress on a terminal's standard error; an empty text takes it away.
+/// Replaces the progress line on standard error, which must be a terminal. Empty text clears the line.
 pub(crate) fn progress(text: &str) {
     let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}");
 }

@@ -1,7 +1,7 @@
-//! `dynamomini put`: writes one key, or many from a file, beside what nobody has read.
+//! `dynamomini put`: writes with a causal context or a condition, and otherwise adds a sibling.
 
 use crate::cli::connect::Connect;
-use crate::cli::write::{Detail, What};
+use crate::cli::write::{Detail, WriteArgs};
 use crate::cli::{Context, batch, write};
 use crate::client::{CausalContext, PutOptions};
 use crate::model::types::Condition;
@@ -11,25 +11,27 @@ use crate::model::types::Condition;
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     #[command(flatten)]
-    what: What,
-    /// What was read: a context that get or put printed. The write replaces exactly that.
+    input: WriteArgs,
+    /// A causal context printed by `get` or `put`. The write replaces exactly the values that it covers.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with = "batch")]
     context: Option<CausalContext>,
     #[command(flatten)]
-    only: Only,
+    conditions: ConditionFlags,
     #[command(flatten)]
     connect: Connect,
 }
 
-const HELP: &str = "To write a value in place of whatever there is, use `set`. A put without --context replaces nothing: its \
-value stands beside what is there, as a sibling, up to 32 of them (in namespaces that keep the last write, it replaces all). \
-Prints how many replicas had it when it was acknowledged; with -v, or where the output is no terminal, also the write's name \
-(dot) and the context that the next write of the key should carry. With --json: {\"key\", \"dot\", \"acks\", \"context\"}.
-With --if-absent or --if-current the write is refused (exit status 1) when that does not hold. Of such \
-writes at the same time at most one succeeds; they need a majority of the key's owners.
---batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"?, \"context\"?}, or what \
-`scan --values --json` prints. Each line stands and fails alone and gives a result of its own; the exit status is 1 if any \
-failed.
+const HELP: &str = "To overwrite a key, use `set`. A put without --context replaces nothing and adds a sibling, up to a limit of 32. \
+In a last-write-wins namespace, every put overwrites.
+
+With --if-absent or --if-current, nothing is written and the exit status is 1 if the condition does not hold. Of several \
+concurrent conditional writes, at most one succeeds. They need a majority of the key's owners.
+
+Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, it also prints the write's \
+dot and the context for the next write. With --json, it prints {\"key\", \"dot\", \"acks\", \"context\"}.
+
+--batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"?, \"context\"?}, or the \
+output of `scan --values --json`. Each line succeeds or fails on its own. The exit status is 1 if any line failed.
 
 Examples:
   dynamomini set cart:7 '2 apples'
@@ -39,19 +41,19 @@ Examples:
   dynamomini put --key-hex 00ff value
   echo '{\"key\":\"a\",\"value\":\"1\",\"ttl\":\"1h\"}' | dynamomini put --batch -";
 
-/// What must hold for the write to happen.
+/// The flags that make a write conditional.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Only {
+pub(crate) struct ConditionFlags {
     /// Write only if the key has no value.
     #[arg(long, conflicts_with_all = ["if_current", "context"])]
     if_absent: bool,
-    /// Write only if nothing was written since --context was read.
+    /// Write only if the key has not been written since --context was read.
     #[arg(long, requires = "context")]
     if_current: bool,
 }
 
-impl Only {
-    /// The condition, if there is one.
+impl ConditionFlags {
+    /// Returns the selected condition.
     pub(crate) fn condition(self) -> Option<Condition> {
         match self {
             Self { if_absent: true, .. } => Some(Condition::IfAbsent),
@@ -62,25 +64,24 @@ impl Only {
 }
 
 impl Args {
-    /// Writes.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { what, context: seen, only, connect } = self;
-        let detail = Detail::for_programs_too(context);
-        let ttl = what.ttl;
-        let sloppy = what.quorum.sloppy();
-        if let Some(file) = &what.batch {
+        let Self { input, context: causal_context, conditions, connect } = self;
+        let detail = Detail::full_when_piped(context);
+        let ttl = input.ttl;
+        let sloppy = input.quorum.sloppy();
+        if let Some(file) = &input.batch {
             let lines = batch::Lines::open(file, ttl, context.env.wall_ms())?;
             return connect.run(context, async |client, config| {
-                let way = batch::Way::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
-                batch::run(context, client, lines, &way, detail).await
+                let mode = batch::Way::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
+                batch::run(context, client, lines, &mode, detail).await
             });
         }
 
-        let write::One { name, key, value } = what.one()?;
+        let write::SingleWrite { name, key, value } = input.into_single()?;
         connect.run(context, async |client, config| {
-            let seen = seen.unwrap_or_default();
-            let condition = only.condition();
-            let options = PutOptions { context: seen, ttl, condition, w: config.w, sloppy, timeout: None };
+            let causal_context = causal_context.unwrap_or_default();
+            let condition = conditions.condition();
+            let options = PutOptions { context: causal_context, ttl, condition, w: config.w, sloppy, timeout: None };
             let written = client.put(key, value, options).await?;
             write::print(context, detail, "written", &name, &written, write::replicas(client, config))
         })

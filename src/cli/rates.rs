@@ -1,4 +1,4 @@
-//! What a node did between two reports of its status. Pure: it asks nobody and knows no time but what it is given.
+//! Computes a node's rates and latencies from two status reports. This module does no I/O and reads no clock.
 
 use std::time::Duration;
 
@@ -7,33 +7,33 @@ use serde_json::{Value, json};
 use crate::common::meter::Distribution;
 use crate::wire::status::NodeStatus;
 
-/// A node's work in an interval.
+/// A node's activity during one interval.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Rates {
-    /// Keys written in a second.
+    /// Keys written per second.
     pub(crate) puts: f64,
-    /// Keys read in a second.
+    /// Keys read per second.
     pub(crate) gets: f64,
-    /// Pages scanned in a second.
+    /// Pages scanned per second.
     pub(crate) scans: f64,
-    /// Requests of other coordinators in a second.
+    /// Requests from other coordinators per second.
     pub(crate) replica: f64,
-    /// Quorums not met in a second.
+    /// Quorum failures per second.
     pub(crate) failures: f64,
-    /// Cores kept busy.
+    /// CPU usage in cores.
     pub(crate) cores: Option<f64>,
-    /// How long puts took.
+    /// Put latency.
     pub(crate) put: Distribution,
-    /// How long gets took.
+    /// Get latency.
     pub(crate) get: Distribution,
-    /// How long reads of the storage took.
+    /// Storage read latency.
     pub(crate) read: Distribution,
-    /// How long writes of the storage took.
+    /// Storage write latency.
     pub(crate) write: Distribution,
 }
 
 impl Rates {
-    /// What was done between two reports. `None` when they are not of one life of the node.
+    /// Returns the activity between two reports, or `None` if the node restarted between them.
     pub(crate) fn between(before: &NodeStatus, after: &NodeStatus, elapsed: Duration) -> Option<Self> {
         let pid = |status: &NodeStatus| status.process.map(|usage| usage.pid);
         if after.uptime_s < before.uptime_s || pid(after) != pid(before) || elapsed.is_zero() {
@@ -62,17 +62,17 @@ impl Rates {
         })
     }
 
-    /// Operations of clients in a second.
+    /// Returns client operations per second.
     pub(crate) fn operations(&self) -> f64 {
         self.puts + self.gets + self.scans
     }
 
-    /// The slower of puts and gets: the latency that 1 in 100 exceeds.
+    /// Returns the larger of the put and get p99 latencies.
     pub(crate) fn slowest(&self) -> Duration {
         self.put.per_mille(990).max(self.get.per_mille(990)).unwrap_or_default()
     }
 
-    /// For programs.
+    /// Returns the rates as JSON.
     pub(crate) fn object(&self) -> Value {
         json!({
             "puts_per_s": self.puts,
@@ -89,15 +89,15 @@ impl Rates {
     }
 }
 
-/// What was added to a named distribution.
+/// Returns the samples that were added to the named distribution.
 fn since(before: &[(String, Distribution)], after: &[(String, Distribution)], name: &str) -> Distribution {
-    let find = |all: &[(String, Distribution)]| all.iter().find(|(kind, _)| kind == name).map(|(_, held)| held.clone());
+    let find = |all: &[(String, Distribution)]| all.iter().find(|(kind, _)| kind == name).map(|(_, samples)| samples.clone());
     find(after).unwrap_or_default().since(&find(before).unwrap_or_default())
 }
 
-fn latency(held: &Distribution) -> Value {
-    let micros = |per_mille| held.per_mille(per_mille).and_then(|took| u64::try_from(took.as_micros()).ok());
-    json!({"count": held.count(), "p50_us": micros(500), "p99_us": micros(990)})
+fn latency(samples: &Distribution) -> Value {
+    let micros = |per_mille| samples.per_mille(per_mille).and_then(|latency| u64::try_from(latency.as_micros()).ok());
+    json!({"count": samples.count(), "p50_us": micros(500), "p99_us": micros(990)})
 }
 
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_interval_and_not_of_the_nodes_life() {
+    fn rates_cover_only_the_interval() {
         let histogram = Histogram::default();
         histogram.record(Duration::from_secs(5));
         let before = status(10, 100, &histogram, Duration::from_secs(3));
@@ -148,6 +148,6 @@ mod tests {
         assert_eq!((rates.puts, rates.gets, rates.operations(), rates.cores), (25.0, 0.0, 25.0, Some(0.5)));
         assert_eq!(rates.put.count(), 50);
         assert!(rates.slowest() < Duration::from_millis(2), "{:?}", rates.slowest());
-        assert_eq!(Rates::between(&after, &before, Duration::from_secs(2)), None, "it was started anew");
+        assert_eq!(Rates::between(&after, &before, Duration::from_secs(2)), None, "the node restarted");
     }
 }

@@ -1,7 +1,7 @@
-//! `dynamomini repair`: compares replicas now, and shows how far that is.
+//! `dynamomini repair`: triggers anti-entropy and shows its progress.
 //!
-//! Nodes compare and repair by themselves all the time; this only puts it first, and can wait for it. What is compared
-//! and how is the nodes' matter.
+//! Nodes run anti-entropy continuously. This subcommand only makes all comparisons due immediately, and can wait for
+//! them.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::waiting::Waiting;
-use crate::cli::{Context, Said, output};
+use crate::cli::waiting::WaitFlags;
+use crate::cli::{Context, AlreadyReported, output};
 use crate::client::{Client, ClientError};
 use crate::common::env::millis;
 use crate::common::meter::quantity::{bytes, span};
@@ -22,17 +22,20 @@ use crate::model::types::{NodeName, PartitionId};
 use crate::node::admin;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, TreeAge};
 
-/// How often progress is asked for.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `repair`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Nodes compare what they hold with each other all the time, least recently compared first, and repair what \
-differs. This makes every comparison due at once; with --wait it ends when all have been made and nothing differs any \
-more, or cannot be made equal because a node does not take over a record (its log says why). With --node, only that node's comparisons. VERIFIED counts comparisons of one partition with one other owner; \
-OLDEST is the age of the least recent one. RECORDS and BYTES count exchanges that the node has begun since it started, in and \
-out. Needs an administrator's certificate. Exit status 1 when a node does not answer, something cannot be made equal, or --within passes first.
+    after_help = "Nodes continuously compare their data with the other owners and repair differences. This command makes all \
+comparisons due immediately, or with --node only those of one node. --wait returns once every comparison has either found the \
+replicas equal or failed because a node rejects a record (its log says why).
+
+VERIFIED counts completed comparisons, one per partition and peer, and OLDEST is the age of the least recent one. RECORDS and \
+BYTES count the data received and sent in the exchanges that the node has initiated since it started.
+
+The exit status is 1 if a node does not respond, a difference cannot be repaired, or --within expires. Requires an \
+administrator certificate.
 
 Examples:
   dynamomini repair
@@ -40,148 +43,147 @@ Examples:
   dynamomini repair --partition 17 --node n2 --wait --within 30s --json"
 )]
 pub(crate) struct Args {
-    /// Only this partition (`dynamomini ring KEY` shows a key's).
+    /// Repair only this partition. `dynamomini ring KEY` shows the partition of a key.
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u32>,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitFlags,
     #[command(flatten)]
     connect: Connect,
 }
 
-/// A repair at one node.
+/// The repair on one node.
 struct Job {
     name: NodeName,
     last: Result<RepairProgress, ClientError>,
 }
 
 impl Job {
-    async fn begin(client: &Client, name: NodeName, partition: Option<PartitionId>) -> Self {
+    async fn start(client: &Client, name: NodeName, partition: Option<PartitionId>) -> Self {
         let last = client.repair(&name, RepairRequest { partition, since_ms: None }).await;
         Self { name, last }
     }
 
-    /// Asks how far it is; begins it where that has not succeeded yet.
-    async fn look(&mut self, client: &Client, partition: Option<PartitionId>) {
+    /// Polls the progress, or starts the repair if no earlier request succeeded.
+    async fn poll(&mut self, client: &Client, partition: Option<PartitionId>) {
         let since_ms = self.last.as_ref().ok().map(|progress| progress.since_ms);
         let next = client.repair(&self.name, RepairRequest { partition, since_ms }).await;
-        // A node that does not answer for a moment has not forgotten when it began.
+        // Keep the last progress after an error, so that a brief outage does not restart the repair.
         if next.is_ok() || self.last.is_err() {
             self.last = next;
         }
     }
 
-    /// Comparisons made, and those there are.
+    /// Returns the number of completed comparisons and the total.
     fn counts(&self) -> (u64, u64) {
         let trees = self.last.iter().flat_map(|progress| &progress.trees);
-        trees.fold((0, 0), |(done, all), tree| (done + u64::from(tree.done), all + u64::from(tree.peers)))
+        trees.fold((0, 0), |(done, total), tree| (done + u64::from(tree.done), total + u64::from(tree.peers)))
     }
 
-    /// Comparisons of trees that cannot be made equal.
-    fn refused(&self) -> u64 {
+    /// Returns the number of comparisons whose differences cannot be repaired.
+    fn rejected(&self) -> u64 {
         self.last.iter().flat_map(|progress| &progress.trees).map(|tree| u64::from(tree.refused)).sum()
     }
 
-    /// Whether there is nothing left to wait for.
+    /// Returns whether there is nothing left to wait for.
     fn has_ended(&self) -> bool {
         let trees = self.last.iter().flat_map(|progress| &progress.trees);
-        let left = trees.map(|tree| tree.peers.saturating_sub(tree.done).saturating_sub(tree.refused)).sum::<u32>();
-        left == 0 && self.knows_all()
+        let remaining = trees.map(|tree| tree.peers.saturating_sub(tree.done).saturating_sub(tree.refused)).sum::<u32>();
+        remaining == 0 && self.has_loaded_all_partitions()
     }
 
-    fn knows_all(&self) -> bool {
+    fn has_loaded_all_partitions(&self) -> bool {
         self.last.as_ref().is_ok_and(|progress| progress.sync.known == progress.sync.partitions)
     }
 
     fn is_done(&self) -> bool {
-        let (done, all) = self.counts();
-        done == all && self.knows_all()
+        let (done, total) = self.counts();
+        done == total && self.has_loaded_all_partitions()
     }
 }
 
 impl Args {
-    /// Asks, waits if told to, and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { partition, waiting: Waiting { wait, within }, connect } = self;
+        let Self { partition, waiting: WaitFlags { wait, within }, connect } = self;
         let only = connect.node().cloned();
-        let (jobs, took) = connect.run(context, async |client, _| {
-            let began = Instant::now();
+        let (jobs, elapsed) = connect.run(context, async |client, _| {
+            let started = Instant::now();
             let view = client.view();
             let count = view.partitions().count();
             if let Some(number) = partition.filter(|number| *number >= count) {
-                bail!("there is no partition {number}: there are {count}, from 0");
+                bail!("there is no partition {number}: the cluster has {count}, numbered from 0");
             }
             let partition = partition.map(|number| view.partitions().nth(number));
             let names = view.info().members.iter().map(|member| member.name.clone());
             let names = names.filter(|name| only.as_ref().is_none_or(|only| only == name));
-            let mut jobs = join_all(names.map(|name| Job::begin(client, name, partition))).await;
+            let mut jobs = join_all(names.map(|name| Job::start(client, name, partition))).await;
             if wait {
-                wait_for(client, partition, &mut jobs, within.map(|within| began + within)).await;
+                wait_for(client, partition, &mut jobs, within.map(|within| started + within)).await;
             }
-            Ok((jobs, began.elapsed()))
+            Ok((jobs, started.elapsed()))
         })?;
         let done = jobs.iter().all(Job::is_done);
         let nodes: Vec<Value> = jobs.iter().map(object).collect();
-        let value = json!({"done": done, "took_ms": millis(took), "nodes": nodes});
+        let value = json!({"done": done, "took_ms": millis(elapsed), "nodes": nodes});
         context.output.print(&value, |_| text(&jobs))?;
-        let silent = jobs.iter().filter(|job| job.last.is_err()).count();
-        match (silent, wait && !done) {
+        let unreachable = jobs.iter().filter(|job| job.last.is_err()).count();
+        match (unreachable, wait && !done) {
             (0, false) => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
             (0, true) if jobs.iter().all(Job::has_ended) => bail!(
-                "{} comparisons cannot be made equal: one of the two nodes does not take over records of the other; \
-                 their logs say which partitions, and why",
-                jobs.iter().map(Job::refused).sum::<u64>()
+                "{} comparisons found differences that cannot be repaired, because a node rejects its peer's \
+                 records; see the node logs for the partitions and causes",
+                jobs.iter().map(Job::rejected).sum::<u64>()
             ),
-            (0, true) => bail!("not all comparisons were made in time: a node may be down, or much has to be repaired"),
-            _ => bail!("{silent} of {} nodes did not answer", jobs.len()),
+            (0, true) => bail!("timed out before all comparisons completed; a node may be down, or there may be much to repair"),
+            _ => bail!("{unreachable} of {} nodes did not respond", jobs.len()),
         }
     }
 }
 
-async fn wait_for(client: &Client, partition: Option<PartitionId>, jobs: &mut [Job], until: Option<Instant>) {
-    let shows = std::io::stderr().is_terminal();
-    while !jobs.iter().all(Job::has_ended) && until.is_none_or(|until| Instant::now() < until) {
-        sleep(PAUSE).await;
-        join_all(jobs.iter_mut().filter(|job| !job.has_ended()).map(|job| job.look(client, partition))).await;
-        if shows {
-            let (done, all) = jobs.iter().map(Job::counts).fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1));
-            output::progress(&format!("{done} of {all} comparisons made"));
+async fn wait_for(client: &Client, partition: Option<PartitionId>, jobs: &mut [Job], deadline: Option<Instant>) {
+    let show_progress = std::io::stderr().is_terminal();
+    while !jobs.iter().all(Job::has_ended) && deadline.is_none_or(|deadline| Instant::now() < deadline) {
+        sleep(POLL_INTERVAL).await;
+        join_all(jobs.iter_mut().filter(|job| !job.has_ended()).map(|job| job.poll(client, partition))).await;
+        if show_progress {
+            let (done, total) = jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
+            output::progress(&format!("{done} of {total} comparisons completed"));
         }
     }
-    if shows {
+    if show_progress {
         output::progress("");
     }
 }
 
 fn text(jobs: &[Job]) -> String {
     let mut rows = vec![row(["NODE", "PEER", "VERIFIED", "OLDEST", "RECORDS IN", "OUT", "BYTES IN", "OUT"])];
-    let mut troubles = String::new();
+    let mut problems = String::new();
     for job in jobs {
         let progress = match &job.last {
             Ok(progress) => progress,
             Err(error) => {
-                troubles.push_str(&format!("{}: {error}\n", job.name));
+                problems.push_str(&format!("{}: {error}\n", job.name));
                 continue;
             }
         };
         rows.extend(progress.sync.peers.iter().map(|peer| line(&job.name, peer)));
-        let (done, all) = job.counts();
-        if job.refused() > 0 {
-            let refused = job.refused();
-            troubles.push_str(&format!("{}: {refused} comparisons cannot be made equal\n", job.name));
+        let (done, total) = job.counts();
+        if job.rejected() > 0 {
+            let rejected = job.rejected();
+            problems.push_str(&format!("{}: {rejected} comparisons found differences that cannot be repaired\n", job.name));
         }
-        if done < all {
-            troubles.push_str(&format!("{}: {done} of {all} comparisons made since it was asked\n", job.name));
+        if done < total {
+            problems.push_str(&format!("{}: {done} of {total} comparisons completed since the request\n", job.name));
         }
         let known = progress.sync.known;
-        let all = progress.sync.partitions;
-        if known < all {
-            troubles.push_str(&format!("{}: has read {known} of its {all} partitions so far\n", job.name));
+        let total = progress.sync.partitions;
+        if known < total {
+            problems.push_str(&format!("{}: has loaded {known} of its {total} partitions so far\n", job.name));
         }
     }
-    let gap = if troubles.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{troubles}", table(&rows))
+    let gap = if problems.is_empty() { "" } else { "\n" };
+    format!("{}{gap}{problems}", table(&rows))
 }
 
 fn line(node: &NodeName, peer: &PeerSync) -> Vec<String> {

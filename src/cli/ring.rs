@@ -1,4 +1,4 @@
-//! `dynamomini ring`: who owns a key, and how evenly keys are spread.
+//! `dynamomini ring`: the owners of a key, or how evenly partitions are distributed.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::cli::Context;
-use crate::cli::connect::{Connect, KeyForm};
+use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::table::{row, table};
 use crate::client::Client;
 use crate::common::meter::quantity::span;
@@ -19,10 +19,10 @@ use crate::placement::view::ClusterView;
 /// Arguments of `ring`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With a key: its partition, its owners in the order of preference, and who stands in for those that do \
-not answer; each is asked whether it is up. While owners change, writes also go to the next owners, or, once reads ask these, to \
-the former ones. Without: what each node and zone owns against what it ought to, for each \
-replica count in use.
+    after_help = "With a key, shows its partition, its owners in preference order and its fallback nodes, and checks whether each is \
+up. During an ownership change, it also shows the next or former owners, which receive writes too.
+
+Without a key, compares the partitions that each node and zone owns with its ideal share, for each replica count in use.
 
 Examples:
   dynamomini ring cart:7
@@ -33,13 +33,12 @@ pub(crate) struct Args {
     /// The key.
     key: Option<String>,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
-    /// Works out and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Some(name) = self.key else {
             return self.connect.run(context, async |client, _| {
@@ -47,7 +46,7 @@ impl Args {
                 context.output.print(&balance_object(&view), |_| balance_text(&view))
             });
         };
-        let key = self.form.read(&name)?;
+        let key = self.encoding.decode(&name)?;
         self.connect.run(context, async |client, config| {
             let owners = Owners::find(client, &config.namespace, &key).await?;
             context.output.print(&owners.object(&name), |_| owners.text(&name))
@@ -55,47 +54,47 @@ impl Args {
     }
 }
 
-/// Who is responsible for one key.
+/// The nodes responsible for one key.
 struct Owners {
     namespace: Namespace,
     policy: NamespacePolicy,
     position: u64,
     partition: u32,
-    owners: Vec<Place>,
-    /// While owners change: those that will be, or, once reads ask these, those that were.
-    others: Vec<Place>,
-    /// Whether reads ask the next owners already.
+    owners: Vec<ProbedNode>,
+    /// During an ownership change: the next owners, or the former owners once reads have switched.
+    others: Vec<ProbedNode>,
+    /// Whether reads already go to the next owners.
     reads_next: bool,
-    stand_ins: Vec<Place>,
+    fallbacks: Vec<ProbedNode>,
 }
 
-/// A node of a list.
-struct Place {
+/// A node in a preference list.
+struct ProbedNode {
     name: String,
     zone: String,
     quic: String,
-    /// Whether it answered; otherwise why not.
+    /// The result of a status request to the node.
     state: Result<(), String>,
 }
 
 impl Owners {
     async fn find(client: &Client, namespace: &Namespace, key: &[u8]) -> anyhow::Result<Self> {
         let view = client.view();
-        let known = || {
+        let unknown_namespace = || {
             let names: Vec<String> = view.namespaces().map(|(name, _)| name.to_string()).collect();
-            format!("there is no namespace {namespace}: this cluster has {}", names.join(", "))
+            format!("unknown namespace {namespace}: this cluster has {}", names.join(", "))
         };
-        let policy = view.policy(namespace).with_context(known)?.clone();
-        let copies = view.copies(namespace).with_context(known)?;
-        let ring = view.ring(copies).context("the cluster's view lacks a ring, please report")?;
+        let policy = view.policy(namespace).with_context(unknown_namespace)?.clone();
+        let copies = view.copies(namespace).with_context(unknown_namespace)?;
+        let ring = view.ring(copies).context("internal error: the cluster view has no ring for this namespace")?;
         let (position, partition) = view.place(namespace, key);
         let owners = ring.preference_list(partition).to_vec();
-        // As many as there are owners suffice even when all of them are down.
-        let stand_ins = ring.stand_ins(partition).into_iter().take(owners.len()).collect();
+        // One fallback node per owner is enough, even if all owners are down.
+        let fallbacks = ring.stand_ins(partition).into_iter().take(owners.len()).collect();
         let others = view.other_owners(copies, partition).to_vec();
-        let owners = places(client, &view, owners).await;
-        let stand_ins = places(client, &view, stand_ins).await;
-        let others = places(client, &view, others).await;
+        let owners = probe(client, &view, owners).await;
+        let fallbacks = probe(client, &view, fallbacks).await;
+        let others = probe(client, &view, others).await;
         let reads_next = view.layout().stage() == Some(Stage::Reading);
         Ok(Self {
             namespace: namespace.clone(),
@@ -105,12 +104,12 @@ impl Owners {
             owners,
             others,
             reads_next,
-            stand_ins,
+            fallbacks,
         })
     }
 
     fn object(&self, key: &str) -> Value {
-        let list = |places: &[Place]| places.iter().map(Place::object).collect::<Vec<_>>();
+        let list = |nodes: &[ProbedNode]| nodes.iter().map(ProbedNode::object).collect::<Vec<_>>();
         json!({
             "key": key,
             "namespace": self.namespace.as_str(),
@@ -122,26 +121,26 @@ impl Owners {
             "owners": list(&self.owners),
             "next_owners": list(if self.reads_next { &[] } else { &self.others }),
             "former_owners": list(if self.reads_next { &self.others } else { &[] }),
-            "stand_ins": list(&self.stand_ins),
+            "stand_ins": list(&self.fallbacks),
         })
     }
 
     fn text(&self, key: &str) -> String {
         let NamespacePolicy { n, r, w, .. } = &self.policy;
         let mut rows = vec![row(["ROLE", "NODE", "ZONE", "ADDRESS", "STATE"])];
-        rows.extend(self.owners.iter().enumerate().map(|(at, place)| place.row(&format!("owner {}", at + 1))));
+        rows.extend(self.owners.iter().enumerate().map(|(index, node)| node.row(&format!("owner {}", index + 1))));
         let other = if self.reads_next { "former owner" } else { "next owner" };
-        rows.extend(self.others.iter().enumerate().map(|(at, place)| place.row(&format!("{other} {}", at + 1))));
-        rows.extend(self.stand_ins.iter().enumerate().map(|(at, place)| place.row(&format!("stand-in {}", at + 1))));
+        rows.extend(self.others.iter().enumerate().map(|(index, node)| node.row(&format!("{other} {}", index + 1))));
+        rows.extend(self.fallbacks.iter().enumerate().map(|(index, node)| node.row(&format!("fallback {}", index + 1))));
         let down = self
             .owners
             .iter()
             .chain(&self.others)
-            .chain(&self.stand_ins)
-            .filter_map(|place| Some((place, place.state.as_ref().err()?)));
-        let reasons = down.fold(String::new(), |text, (place, why)| format!("{text}{}: {why}\n", place.name));
+            .chain(&self.fallbacks)
+            .filter_map(|node| Some((node, node.state.as_ref().err()?)));
+        let reasons = down.fold(String::new(), |text, (node, error)| format!("{text}{}: {error}\n", node.name));
         format!(
-            "key {key} of namespace {}: partition {}, position {:016x}, N={n} R={r} W={w}\n\n{}{}{reasons}",
+            "key {key} in namespace {}: partition {}, position {:016x}, N={n} R={r} W={w}\n\n{}{}{reasons}",
             self.namespace,
             self.partition,
             self.position,
@@ -151,16 +150,16 @@ impl Owners {
     }
 }
 
-async fn places(client: &Client, view: &ClusterView, nodes: Vec<NodeId>) -> Vec<Place> {
+async fn probe(client: &Client, view: &ClusterView, nodes: Vec<NodeId>) -> Vec<ProbedNode> {
     let members = nodes.iter().filter_map(|node| view.members().get(node));
     join_all(members.map(async |member| {
         let state = client.status(&member.name).await.map(drop).map_err(|error| error.to_string());
-        Place { name: member.name.to_string(), zone: member.zone.to_string(), quic: member.quic.clone(), state }
+        ProbedNode { name: member.name.to_string(), zone: member.zone.to_string(), quic: member.quic.clone(), state }
     }))
     .await
 }
 
-impl Place {
+impl ProbedNode {
     fn object(&self) -> Value {
         json!({
             "id": self.name, "zone": self.zone, "quic": self.quic, "up": self.state.is_ok(),
@@ -173,7 +172,7 @@ impl Place {
     }
 }
 
-/// The members with what they hold, by name.
+/// Returns each member's zone and load, sorted by name.
 fn loads(view: &ClusterView, ring: &Ring, balance: &Balance) -> Vec<(NodeName, Zone, NodeLoad)> {
     let members = ring.members().iter().zip(&balance.nodes);
     let mut loads: Vec<_> =
@@ -182,19 +181,29 @@ fn loads(view: &ClusterView, ring: &Ring, balance: &Balance) -> Vec<(NodeName, Z
     loads
 }
 
-/// The rings in use, by replica count.
+/// Returns the rings in use, ordered by replica count.
 fn rings(view: &ClusterView) -> Vec<&Ring> {
     view.rings().collect()
 }
 
-/// What a zone holds: partitions owned, first positions, ideal.
-fn zones(loads: &[(NodeName, Zone, NodeLoad)]) -> BTreeMap<Zone, (u32, u32, f64)> {
-    let mut zones = BTreeMap::new();
-    for (_, zone, load) in loads {
-        let sum: &mut (u32, u32, f64) = zones.entry(zone.clone()).or_default();
-        *sum = (sum.0 + load.owned, sum.1 + load.first, sum.2 + load.ideal);
-    }
-    zones
+/// The summed load of a zone's nodes.
+#[derive(Default)]
+struct ZoneLoad {
+owned: u32,
+/// Partitions for which the zone has the first owner.
+first: u32,
+ideal: f64,
+}
+
+fn zones(loads: &[(NodeName, Zone, NodeLoad)]) -> BTreeMap<Zone, ZoneLoad> {
+let mut zones: BTreeMap<Zone, ZoneLoad> = BTreeMap::new();
+for (_, zone, load) in loads {
+let sum = zones.entry(zone.clone()).or_default();
+sum.owned += load.owned;
+sum.first += load.first;
+sum.ideal += load.ideal;
+}
+zones
 }
 
 fn ratio(owned: u32, ideal: f64) -> f64 {
@@ -211,7 +220,7 @@ fn balance_object(view: &ClusterView) -> Value {
                 "owned": load.owned, "first": load.first, "ideal": load.ideal, "ratio": load.ratio,
             })
         });
-        let zones = zones(&loads).into_iter().map(|(zone, (owned, first, ideal))| {
+        let zones = zones(&loads).into_iter().map(|(zone, ZoneLoad { owned, first, ideal })| {
             json!({
                 "zone": zone.as_str(), "owned": owned, "first": first, "ideal": ideal, "ratio": ratio(owned, ideal),
             })
@@ -267,12 +276,12 @@ fn ring_text(view: &ClusterView, ring: &Ring) -> String {
     }));
     let zones = zones(&loads);
     if zones.len() > 1 {
-        rows.extend(zones.into_iter().map(|(zone, (owned, first, ideal))| {
+        rows.extend(zones.into_iter().map(|(zone, ZoneLoad { owned, first, ideal })| {
             let owned_text = owned.to_string();
             let first = first.to_string();
             let ideal_text = format!("{ideal:.1}");
             let ratio = format!("{:.3}", ratio(owned, ideal));
-            row(["all of zone", zone.as_str(), "", &owned_text, &first, &ideal_text, &ratio])
+            row(["zone total", zone.as_str(), "", &owned_text, &first, &ideal_text, &ratio])
         }));
     }
     format!("{} replicas: max/mean {:.3}\n{}", ring.replicas(), balance.max_over_mean, table(&rows))

@@ -2,20 +2,21 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::connect::{Connect, KeyForm, escape, to_base64};
+use crate::cli::connect::{Connect, KeyEncoding, escape, to_base64};
 use crate::cli::{Context, get};
 use crate::client::{Found, ScanOptions};
 
-/// Text after which what was gathered goes out.
-pub(crate) const FLUSH: usize = 64 * 1024;
+/// The number of buffered output bytes that triggers a flush.
+pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
 
 /// Arguments of `scan`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys come in the order of partitions, the same in every scan, and sorted within each. Text: one key a \
-line, with what is not printable escaped (\\t \\n \\\\ \\u{7f} \\xff); with --values KEY<TAB>VALUE, a line for each \
-sibling. With --json one object a line: {\"key\"}, or {\"key_base64\"} where a key is not UTF-8; with --values as get \
---json prints it, and as `set --batch` takes it back.
+    after_help = "Keys are listed partition by partition, and are sorted only within each partition. A scan is not a snapshot.
+
+Each key is printed on one line, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). With --values, each sibling is \
+printed as KEY<TAB>VALUE. With --json, each line is {\"key\"}, or {\"key_base64\"} if the key is not UTF-8. With both flags, \
+each line has the format of `get --json`, which `set --batch` accepts.
 
 Examples:
   dynamomini scan
@@ -24,28 +25,27 @@ Examples:
   dynamomini scan --json user/ | jq -r .key"
 )]
 pub(crate) struct Args {
-    /// Only keys that begin with this.
+    /// List only the keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Keys alone, as is the default.
+    /// Print only keys (the default).
     #[arg(long, conflicts_with = "values")]
     keys_only: bool,
-    /// Values as well.
+    /// Also print values.
     #[arg(long)]
     values: bool,
-    /// Stop after so many keys.
+    /// Stop after this many keys.
     #[arg(long, value_name = "NUMBER")]
     limit: Option<u64>,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
-    /// Lists.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let prefix = self.form.read(&self.prefix)?;
+        let prefix = self.encoding.decode(&self.prefix)?;
         let values = self.values;
         let limit = self.limit.unwrap_or(u64::MAX);
         self.connect.run(context, async |client, config| {
@@ -59,8 +59,8 @@ impl Args {
             {
                 count += 1;
                 text.push_str(&lines(context.output.is_json(), values, &key, &found));
-                // What is there goes out before more is waited for.
-                if text.len() >= FLUSH || scan.buffered() == 0 {
+                // Flush before waiting for the next page.
+                if text.len() >= FLUSH_BYTES || scan.buffered() == 0 {
                     if !context.output.stream(&text)? {
                         return Ok(());
                     }
@@ -72,19 +72,19 @@ impl Args {
     }
 }
 
-/// What is printed of one key.
+/// Formats one key as text or JSON.
 pub(crate) fn lines(is_json: bool, values: bool, key: &[u8], found: &Found) -> String {
     if !is_json {
         let key = escape(key);
         return match values {
-            true => found.siblings.iter().map(|one| format!("{key}\t{}\n", escape(&one.value))).collect(),
+            true => found.siblings.iter().map(|sibling| format!("{key}\t{}\n", escape(&sibling.value))).collect(),
             false => format!("{key}\n"),
         };
     }
     format!("{}\n", object(values, key, found))
 }
 
-/// The same as an object.
+/// Returns one key as JSON.
 pub(crate) fn object(values: bool, key: &[u8], found: &Found) -> Value {
     let mut object = if values { get::object("", found) } else { json!({}) };
     match std::str::from_utf8(key) {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_are_no_text_have_a_field_of_their_own() {
+    fn binary_keys_use_key_base64() {
         let found = Found::default();
         assert_eq!(lines(true, false, b"a\"b", &found), "{\"key\":\"a\\\"b\"}\n");
         assert_eq!(lines(true, false, &[0, 255], &found), "{\"key_base64\":\"AP8=\"}\n");

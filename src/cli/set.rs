@@ -1,7 +1,7 @@
-//! `dynamomini set`: writes one key, or many from a file, in place of what they hold.
+//! `dynamomini set`: overwrites one key, or many from a file.
 
 use crate::cli::connect::Connect;
-use crate::cli::write::{Detail, What};
+use crate::cli::write::{Detail, WriteArgs};
 use crate::cli::{Context, batch, explain, write};
 use crate::client::{PutOptions, SetOptions};
 use crate::model::types::Condition;
@@ -11,24 +11,24 @@ use crate::model::types::Condition;
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     #[command(flatten)]
-    what: What,
+    input: WriteArgs,
     /// Write only if the key has no value.
     #[arg(long)]
     if_absent: bool,
-    /// Tell on standard error which nodes were asked, and who answered when; for administrators.
+    /// Print the contacted nodes and their response times to standard error. Requires an administrator certificate.
     #[arg(long, conflicts_with_all = ["batch", "if_absent"])]
     explain: bool,
     #[command(flatten)]
     connect: Connect,
 }
 
-const HELP: &str = "The value takes the place of whatever the key holds. Prints how many replicas had it when it was \
-acknowledged; the others get it in a moment. With -v also the write's name (dot) and the context that a `put` can carry. \
-With --json: {\"key\", \"dot\", \"acks\", \"context\"}.
-Two writes at the same time, of which neither knows of the other, leave two values: see `get`.
---batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"?}, or what `scan \
---values --json` prints, from this cluster or another. Each line stands and fails alone and gives a result of its own; the \
-exit status is 1 if any failed.
+const HELP: &str = "Replaces whatever the key holds, including all siblings. Concurrent sets are put in order and leave one value.
+
+Prints how many replicas acknowledged the write; the others receive it in the background. With -v, it also prints the write's \
+dot and a context for a later `put`. With --json, it prints {\"key\", \"dot\", \"acks\", \"context\"}.
+
+--batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"?}, or the output of \
+`scan --values --json` from any cluster. Each line succeeds or fails on its own. The exit status is 1 if any line failed.
 
 Examples:
   dynamomini set greeting hello
@@ -39,21 +39,20 @@ Examples:
   dynamomini scan --values --json > all.jsonl; dynamomini set --batch all.jsonl";
 
 impl Args {
-    /// Writes.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { what, if_absent, explain, connect } = self;
-        let detail = Detail::asked(context);
-        let ttl = what.ttl;
-        let sloppy = what.quorum.sloppy();
-        if let Some(file) = &what.batch {
+        let Self { input, if_absent, explain, connect } = self;
+        let detail = Detail::from_verbosity(context);
+        let ttl = input.ttl;
+        let sloppy = input.quorum.sloppy();
+        if let Some(file) = &input.batch {
             let lines = batch::Lines::open(file, ttl, context.env.wall_ms())?;
             return connect.run(context, async |client, config| {
-                let way = batch::Way::Set(SetOptions::default().w(config.w).sloppy(sloppy));
-                batch::run(context, client, lines, &way, detail).await
+                let mode = batch::Way::Set(SetOptions::default().w(config.w).sloppy(sloppy));
+                batch::run(context, client, lines, &mode, detail).await
             });
         }
 
-        let write::One { name, key, value } = what.one()?;
+        let write::SingleWrite { name, key, value } = input.into_single()?;
         connect.run(context, async |client, config| {
             let written = if if_absent {
                 let condition = Some(Condition::IfAbsent);
@@ -62,7 +61,7 @@ impl Args {
             } else {
                 let options = SetOptions::default().ttl(ttl).w(config.w).sloppy(sloppy);
                 match explain {
-                    true => explain::tell(context, client.explain_set(key, value, options).await?)?,
+                    true => explain::print(context, client.explain_set(key, value, options).await?)?,
                     false => client.set_with(key, value, options).await?,
                 }
             };

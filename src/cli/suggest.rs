@@ -1,4 +1,4 @@
-//! Reads the arguments of the process, and helps those who come from other stores: for their words it names ours.
+//! Parses the process's arguments, and suggests an equivalent when the subcommand is one from another store.
 
 use std::io;
 use std::io::Write;
@@ -8,67 +8,67 @@ use clap::{CommandFactory, Parser};
 
 use crate::cli::{Cli, Failure, program};
 
-/// Words of other stores, with what does the same here.
-const WORDS: &[(&[&str], &str)] = &[
+/// Command names from other stores, each group with a tip that names the equivalent subcommand.
+const SUGGESTIONS: &[(&[&str], &str)] = &[
     (&["write", "store", "add", "insert", "save", "update", "setex", "setnx"], "`set KEY VALUE` writes a key"),
     (&["read", "fetch", "cat", "show", "mget", "exists", "lookup"], "`get KEY...` reads keys"),
     (&["remove", "unset", "erase", "unlink"], "`delete KEY` deletes a key"),
     (&["keys", "list", "find", "dir"], "`scan [PREFIX]` lists keys"),
     (&["mset", "load"], "`set --batch FILE` writes many keys"),
-    (&["dump"], "`export FILE` writes keys with their values to a file, and `import FILE` takes them back"),
+    (&["dump"], "`export FILE` writes keys and values to a file, and `import FILE` reads them back"),
     (
         &["snapshot", "restore"],
-        "`backup create DIR` saves a cluster's records, and `backup restore DIR` brings them back",
+        "`backup create DIR` backs up a cluster, and `backup restore DIR` restores the backup",
     ),
-    (&["expire", "ttl", "persist"], "`set KEY VALUE --ttl 30s` writes a value that ends"),
-    (&["incr", "decr", "cas", "txn"], "`put KEY VALUE --if-current --context ...` writes if nothing was written since"),
-    (&["lock"], "`put KEY VALUE --if-absent --ttl 30s` writes if there is no value"),
-    (&["info", "stats", "health", "ping", "nodetool"], "`status` shows how each node is"),
-    (&["check", "diagnose"], "`doctor` finds what is wrong"),
-    (&["monitor"], "`top` shows what each node does"),
-    (&["subscribe", "psubscribe", "tail"], "`watch [PREFIX]` prints what changes"),
-    (&["join", "leave", "decommission", "rebalance"], "`cluster` changes who owns data"),
-    (&["start", "run", "serve", "server"], "`dev` runs a cluster on this machine, `node` one node"),
+    (&["expire", "ttl", "persist"], "`set KEY VALUE --ttl 30s` writes a value that expires"),
+    (&["incr", "decr", "cas", "txn"], "`put KEY VALUE --if-current --context ...` writes only if the key is unchanged"),
+    (&["lock"], "`put KEY VALUE --if-absent --ttl 30s` writes only if the key has no value"),
+    (&["info", "stats", "health", "ping", "nodetool"], "`status` shows the status of each node"),
+    (&["check", "diagnose"], "`doctor` diagnoses problems"),
+    (&["monitor"], "`top` shows the live load on each node"),
+    (&["subscribe", "psubscribe", "tail"], "`watch [PREFIX]` prints changes as they happen"),
+    (&["join", "leave", "decommission", "rebalance"], "`cluster` changes data ownership"),
+    (&["start", "run", "serve", "server"], "`dev` runs a local cluster, and `node` runs a single node"),
 ];
 
 impl Cli {
-    /// The arguments of this process. Ends it when they are wrong, or ask for help.
+    /// Parses the process's arguments. Exits the process if they are invalid or request help.
     pub fn read() -> Self {
         let error = match Self::try_parse() {
             Ok(cli) => return cli,
             Err(error) => error,
         };
         let error = match error.kind() {
-            ErrorKind::InvalidSubcommand => advised(error),
+            ErrorKind::InvalidSubcommand => with_suggestion(error),
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-                let command = program::with_examples(Self::command(), &program::called());
+                let command = program::with_examples(Self::command(), &program::name());
                 command.try_get_matches_from(std::env::args_os()).err().unwrap_or(error)
             }
             _ => error,
         };
-        end(&error)
+        print_and_exit(&error)
     }
 }
 
-/// Prints help, or what is wrong with the arguments, and ends the process. Who asked for help and gets none is told
-/// why; a reader that has gone away has what it wants.
-fn end(error: &Error) -> ! {
+/// Prints the help text or usage error and exits. A failure to print the help is itself reported, unless the reader
+/// closed the pipe.
+fn print_and_exit(error: &Error) -> ! {
     let printed = error.print().and_then(|()| std::io::stdout().flush());
-    let unwritten = printed.err().filter(|why| !error.use_stderr() && why.kind() != io::ErrorKind::BrokenPipe);
-    let status = unwritten.map_or(error.exit_code(), |why| {
-        let failure = Failure::new(anyhow::Error::new(why).context("standard output cannot be written"), false);
+    let write_error = printed.err().filter(|cause| !error.use_stderr() && cause.kind() != io::ErrorKind::BrokenPipe);
+    let status = write_error.map_or(error.exit_code(), |cause| {
+        let failure = Failure::new(anyhow::Error::new(cause).context("failed to write to standard output"), false);
         failure.print();
         failure.status().into()
     });
     std::process::exit(status)
 }
 
-/// The error of an unknown verb, with ours in its place.
-fn advised(mut error: Error) -> Error {
+/// Adds a tip to an unknown-subcommand error if [`SUGGESTIONS`] has one.
+fn with_suggestion(mut error: Error) -> Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return error };
-    if let Some((_, advice)) = WORDS.iter().find(|(words, _)| words.contains(&word.to_lowercase().as_str())) {
+    if let Some((_, tip)) = SUGGESTIONS.iter().find(|(names, _)| names.contains(&word.to_lowercase().as_str())) {
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*advice).into()]));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*tip).into()]));
     }
     error
 }
@@ -77,18 +77,18 @@ fn advised(mut error: Error) -> Error {
 mod tests {
     use super::*;
 
-    fn complaint(word: &str) -> String {
-        advised(Cli::try_parse_from(["dynamomini", word]).unwrap_err()).to_string()
+    fn error_text(word: &str) -> String {
+        with_suggestion(Cli::try_parse_from(["dynamomini", word]).unwrap_err()).to_string()
     }
 
     #[test]
-    fn for_words_of_other_stores_ours_are_named() {
-        assert!(complaint("keys").contains("tip: `scan [PREFIX]` lists keys"), "{}", complaint("keys"));
-        assert!(complaint("MGET").contains("tip: `get KEY...`"), "{}", complaint("MGET"));
-        assert!(complaint("gett").contains("'get'"), "{}", complaint("gett"));
-        for (words, _) in WORDS {
-            for word in *words {
-                assert!(complaint(word).contains("unrecognized subcommand"), "{word} is a verb");
+    fn suggests_equivalents_for_commands_of_other_stores() {
+        assert!(error_text("keys").contains("tip: `scan [PREFIX]` lists keys"), "{}", error_text("keys"));
+        assert!(error_text("MGET").contains("tip: `get KEY...`"), "{}", error_text("MGET"));
+        assert!(error_text("gett").contains("'get'"), "{}", error_text("gett"));
+        for (names, _) in SUGGESTIONS {
+            for word in *names {
+                assert!(error_text(word).contains("unrecognized subcommand"), "{word} is a subcommand");
             }
         }
     }

@@ -1,6 +1,6 @@
-//! Tables for people.
+//! Plain-text tables.
 
-/// Columns as wide as their widest cell, two spaces apart; the first row is the head.
+/// Formats rows as left-aligned columns, two spaces apart.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -16,7 +16,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     })
 }
 
-/// One row of a table.
+/// Builds a row from its cells.
 pub(crate) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_lines_do_not_trail() {
+    fn aligns_columns_without_trailing_spaces() {
         let rows = [row(["NODE", "STATE"]), row(["n1", "up"]), row(["größer", ""])];
         assert_eq!(table(&rows), "NODE    STATE\nn1      up\ngrößer\n");
     }

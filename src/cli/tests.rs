@@ -1,4 +1,4 @@
-//! The command line as a whole: every help text, and how failures end.
+//! Tests of the whole command line: help texts, argument parsing and exit statuses.
 
 use clap::{Command, CommandFactory, Parser};
 
@@ -9,7 +9,7 @@ use crate::net::certs::CertsError;
 use crate::wire::rpc::KeyContext;
 
 #[test]
-fn the_arguments_of_all_verbs_are_consistent() {
+fn argument_definitions_are_consistent() {
     Cli::command().debug_assert();
 }
 
@@ -22,18 +22,18 @@ fn render(command: &mut Command, path: &str, texts: &mut Vec<(String, String)>) 
 }
 
 #[test]
-fn every_verb_has_a_help_text_that_says_what_it_does() {
+fn every_subcommand_has_a_description() {
     let mut texts = Vec::new();
     render(&mut Cli::command(), "", &mut texts);
     assert!(texts.len() > 10, "{}", texts.len());
     for (path, text) in texts {
-        assert!(text.contains("Usage:") && !text.starts_with("Usage:"), "{path} says nothing of itself: {text}");
+        assert!(text.contains("Usage:") && !text.starts_with("Usage:"), "{path} has no description: {text}");
     }
 }
 
 #[test]
 fn a_context_may_begin_with_a_dash() {
-    // The first byte of a position like this is one whose text form begins so.
+    // This position encodes to a token that starts with a dash.
     let context = CausalContext(KeyContext { position: 248, ..KeyContext::default() }).to_string();
     assert!(context.starts_with('-'), "{context}");
     let parsed = Cli::try_parse_from(["dynamomini", "put", "k", "v", "--context", &context]);
@@ -41,7 +41,7 @@ fn a_context_may_begin_with_a_dash() {
 }
 
 #[test]
-fn settings_have_flags_and_global_flags_go_anywhere() {
+fn accepts_valid_and_rejects_invalid_arguments() {
     let good = [
         "dynamomini --json config show --node-name n1 --set net.lanes=3 --member name=n1,quic=h:1",
         "dynamomini config check-client --nodes a:1,b:2 --timeout 5s -r 2 -w quorum --json",
@@ -108,12 +108,12 @@ fn settings_have_flags_and_global_flags_go_anywhere() {
         "dynamomini dev add --nodes 3",
         "dynamomini frob",
     ] {
-        assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line} was taken");
+        assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line} was accepted");
     }
 }
 
 #[test]
-fn wrong_usage_and_configuration_exit_with_2_and_all_else_with_1() {
+fn usage_errors_exit_with_2_and_others_with_1() {
     let problems = vec![Problem::at("f:1", "is wrong", "correct it")];
     let invalid = || ConfigError::Invalid { title: "node", problems: problems.clone() };
     assert_eq!(Failure::new(invalid().into(), false).status(), 2);

@@ -1,4 +1,4 @@
-//! `dynamomini top`: what each node does, second by second.
+//! `dynamomini top`: live request rates, latencies and resource usage per node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,10 +21,10 @@ use crate::wire::status::NodeStatus;
 /// Arguments of `top`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All figures are of the last interval. PUT/S, GET/S and SCAN/S count keys and pages that clients asked this \
-node for; PEER/S counts requests of other coordinators. Latencies are the median and what 1 in 100 exceeds, in milliseconds, \
-seen by the node from a request's arrival to its answer; READ and WRITE are calls of the storage, each for many requests. \
-CPU is in percent of one core. Estimates come from buckets: they may be off by up to half.
+    after_help = "All figures cover the last interval. PUT/S and GET/S count keys, and SCAN/S counts pages, that clients requested \
+from the node. PEER/S counts requests from other coordinators. Latencies are p50/p99 in milliseconds, measured on the node \
+from request to response. READ and WRITE are storage engine calls, each of which may serve many requests. Percentiles are \
+estimated from histogram buckets and may be off by up to 50%. CPU is in percent of one core.
 
 Examples:
   dynamomini top
@@ -32,29 +32,29 @@ Examples:
   dynamomini top --json --count 10"
 )]
 pub(crate) struct Args {
-    /// Time between looks: a number and a unit, as in 500ms or 5s.
+    /// The refresh interval, such as 500ms or 5s.
     #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = redraw::interval)]
     interval: Duration,
-    /// What comes first.
+    /// The sort order.
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "name")]
     sort: Sort,
-    /// Stop after so many looks.
+    /// Stop after this many refreshes.
     #[arg(long, value_name = "NUMBER")]
     count: Option<u64>,
     #[command(flatten)]
     connect: Connect,
 }
 
-/// The order of nodes.
+/// The sort order of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
     /// By name.
     Name,
     /// Most operations first.
     Ops,
-    /// Slowest first.
+    /// Highest p99 latency first.
     P99,
-    /// Busiest first.
+    /// Highest CPU usage first.
     Cpu,
     /// Most memory first.
     Rss,
@@ -62,21 +62,20 @@ enum Sort {
     Keys,
 }
 
-/// A node in one interval.
-struct Line {
+/// A node's status and its rates during one interval.
+struct NodeSample {
     report: Report,
     rates: Option<Rates>,
 }
 
 impl Args {
-    /// Shows until ^C.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { interval, sort, count, connect } = self;
         connect.run(context, async |client, _| {
             let mut before: BTreeMap<NodeName, (Instant, NodeStatus)> = BTreeMap::new();
             let mut is_first = true;
             redraw::run(context, interval, count, async || {
-                let reports = redraw::ask_all(client, redraw::patience(interval)).await;
+                let reports = redraw::fetch_statuses(client, redraw::timeout_for(interval)).await;
                 let now = Instant::now();
                 let line = |report: Report| {
                     let status = report.1.as_ref().ok();
@@ -84,16 +83,16 @@ impl Args {
                         let (at, before) = before.get(&status.node)?;
                         Rates::between(before, status, now.saturating_duration_since(*at))
                     });
-                    Line { report, rates }
+                    NodeSample { report, rates }
                 };
-                let mut lines: Vec<Line> = reports.into_iter().map(line).collect();
+                let mut lines: Vec<NodeSample> = reports.into_iter().map(line).collect();
                 for status in lines.iter().filter_map(|line| line.report.1.as_ref().ok()) {
                     before.insert(status.node.clone(), (now, status.clone()));
                 }
                 sort.apply(&mut lines);
-                // The first look is what the second is compared with.
-                let shown = !std::mem::take(&mut is_first);
-                shown.then(|| Frame { object: object(&lines, interval), text: text(&lines) })
+                // The first sample is only a baseline for the second.
+                let has_baseline = !std::mem::take(&mut is_first);
+                has_baseline.then(|| Frame { object: object(&lines, interval), text: text(&lines) })
             })
             .await
         })
@@ -101,23 +100,23 @@ impl Args {
 }
 
 impl Sort {
-    fn apply(self, lines: &mut [Line]) {
-        let usage = |line: &Line| line.report.1.as_ref().ok().and_then(|status| status.process);
-        let rates = |line: &Line| line.rates.clone().unwrap_or_default();
-        // Hundredths are as fine as anybody looks.
-        let hundredths = |number: f64| Duration::try_from_secs_f64(number).unwrap_or_default();
+    fn apply(self, lines: &mut [NodeSample]) {
+        let usage = |line: &NodeSample| line.report.1.as_ref().ok().and_then(|status| status.process);
+        let rates = |line: &NodeSample| line.rates.clone().unwrap_or_default();
+        // `f64` is not `Ord`, so convert to a type that is.
+        let sort_key = |number: f64| Duration::try_from_secs_f64(number).unwrap_or_default();
         match self {
             Self::Name => lines.sort_by(|a, b| a.report.0.name.cmp(&b.report.0.name)),
-            Self::Ops => lines.sort_by_key(|line| Reverse(hundredths(rates(line).operations()))),
+            Self::Ops => lines.sort_by_key(|line| Reverse(sort_key(rates(line).operations()))),
             Self::P99 => lines.sort_by_key(|line| Reverse(rates(line).slowest())),
-            Self::Cpu => lines.sort_by_key(|line| Reverse(rates(line).cores.map(hundredths))),
+            Self::Cpu => lines.sort_by_key(|line| Reverse(rates(line).cores.map(sort_key))),
             Self::Rss => lines.sort_by_key(|line| Reverse(usage(line).map(|usage| usage.resident))),
             Self::Keys => lines.sort_by_key(|line| Reverse(line.report.1.as_ref().ok().map(|status| status.keys))),
         }
     }
 }
 
-/// The state of a node in a word or two.
+/// Summarizes a node's health and readiness.
 pub(crate) fn state(status: &NodeStatus) -> &str {
     match status.health.split(':').next().unwrap_or_default() {
         "ok" if status.not_ready.is_empty() => "up",
@@ -126,25 +125,25 @@ pub(crate) fn state(status: &NodeStatus) -> &str {
     }
 }
 
-fn text(lines: &[Line]) -> String {
+fn text(lines: &[NodeSample]) -> String {
     let head = [
         "NODE", "STATE", "PUT/S", "GET/S", "SCAN/S", "PEER/S", "FAIL/S", "PUT MS", "GET MS", "READ MS", "WRITE MS",
         "KEYS", "BYTES", "HINTS", "CONNS", "BUSY", "CPU", "RSS",
     ];
     let mut rows = vec![row(head)];
-    let mut troubles = String::new();
+    let mut problems = String::new();
     let mut sum = Rates::default();
-    for Line { report: (member, answer), rates } in lines {
-        match answer {
+    for NodeSample { report: (member, response), rates } in lines {
+        match response {
             Ok(status) => {
                 rows.push(cells(member.name.as_str(), status, rates.as_ref()));
                 for reason in &status.not_ready {
-                    troubles.push_str(&format!("{}: {reason}\n", member.name));
+                    problems.push_str(&format!("{}: {reason}\n", member.name));
                 }
             }
             Err(error) => {
-                rows.push(row([member.name.as_str(), "unreachable"]));
-                troubles.push_str(&format!("{}: {error}\n", member.name));
+                rows.push(row([member.name.as_str(), "down"]));
+                problems.push_str(&format!("{}: {error}\n", member.name));
             }
         }
         if let Some(rates) = rates {
@@ -158,13 +157,13 @@ fn text(lines: &[Line]) -> String {
     let total =
         ["ALL", "", &rate(sum.puts), &rate(sum.gets), &rate(sum.scans), "", "", &millis(&sum.put), &millis(&sum.get)];
     rows.push(row(total));
-    let gap = if troubles.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{troubles}", table(&rows))
+    let gap = if problems.is_empty() { "" } else { "\n" };
+    format!("{}{gap}{problems}", table(&rows))
 }
 
 fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
-    let number = |of: fn(&Rates) -> f64| rates.map_or_else(|| "-".to_owned(), |rates| rate(of(rates)));
-    let took = |of: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(of(rates)));
+    let number = |field: fn(&Rates) -> f64| rates.map_or_else(|| "-".to_owned(), |rates| rate(field(rates)));
+    let latency = |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
     let cores = rates.and_then(|rates| rates.cores);
     row([
         name,
@@ -174,10 +173,10 @@ fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> 
         &number(|rates| rates.scans),
         &number(|rates| rates.replica),
         &number(|rates| rates.failures),
-        &took(|rates| &rates.put),
-        &took(|rates| &rates.get),
-        &took(|rates| &rates.read),
-        &took(|rates| &rates.write),
+        &latency(|rates| &rates.put),
+        &latency(|rates| &rates.get),
+        &latency(|rates| &rates.read),
+        &latency(|rates| &rates.write),
         &status.keys.to_string(),
         &bytes(status.bytes),
         &status.hints.to_string(),
@@ -192,17 +191,17 @@ fn rate(per_second: f64) -> String {
     if per_second > 0.0 && per_second < 10.0 { format!("{per_second:.1}") } else { format!("{per_second:.0}") }
 }
 
-/// Median and what 1 in 100 exceeds, in milliseconds.
-fn millis(held: &Distribution) -> String {
-    let show = |per_mille| held.per_mille(per_mille).map(|took| format!("{:.1}", took.as_secs_f64() * 1e3));
+/// Formats the p50 and p99 latencies in milliseconds.
+fn millis(samples: &Distribution) -> String {
+    let show = |per_mille| samples.per_mille(per_mille).map(|latency| format!("{:.1}", latency.as_secs_f64() * 1e3));
     match (show(500), show(990)) {
         (Some(median), Some(high)) => format!("{median}/{high}"),
         _ => "-".to_owned(),
     }
 }
 
-fn object(lines: &[Line], interval: Duration) -> Value {
-    let nodes = lines.iter().map(|Line { report: (member, answer), rates }| match answer {
+fn object(lines: &[NodeSample], interval: Duration) -> Value {
+    let nodes = lines.iter().map(|NodeSample { report: (member, response), rates }| match response {
         Err(error) => json!({"id": member.name.as_str(), "reachable": false, "state": "unreachable", "error": error}),
         Ok(status) => json!({
             "id": member.name.as_str(),

@@ -1,4 +1,4 @@
-//! `dynamomini watch`: prints what changes, as it changes.
+//! `dynamomini watch`: prints changes to the keys with a prefix as they happen.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,23 +9,25 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::connect::{Connect, KeyForm, escape};
+use crate::cli::connect::{Connect, KeyEncoding, escape};
 use crate::cli::{Context, Usage, out_file, output, scan};
 use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 
-/// When a change is kept once more: by then all nodes have told of it, and it need not be told again.
-const SETTLED: Duration = Duration::from_secs(1);
-/// How often it is kept that nothing has changed.
-const KEEP: Duration = Duration::from_secs(60);
+/// How long after a change the resume token is saved again. By then every node has reported the change, so a resumed
+/// watch does not repeat it.
+const SAVE_AFTER_CHANGE: Duration = Duration::from_secs(1);
+/// How often the resume token is saved while nothing changes.
+const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
 
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Goes on until ^C, whatever becomes of nodes. Each key that changes is told at least once with what it holds \
-last: values that are replaced at once may be left out, and the same may come twice, such as the last one before an interruption. What ends because its time is over is not told.
-Text: a line set<TAB>KEY or deleted<TAB>KEY, with what is not printable escaped; with --values set<TAB>KEY<TAB>VALUE, a line for \
-each sibling. With --json one object a line, as scan prints it, with \"found\", which is false once the key is gone, and \
-\"resume\", for --from. A first line has nothing but \"resume\": what is written from then on is told.
+    after_help = "Runs until Ctrl-C and survives the loss of a node. Every changed key is reported at least once with its latest value. \
+Intermediate values may be skipped, a change may be reported twice, and expiry is not reported.
+
+Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, each sibling is \
+printed as set<TAB>KEY<TAB>VALUE. With --json, each line is an object as printed by `scan`, plus \"found\" (false after a \
+delete) and \"resume\" (a token for --from). The first line has only \"resume\", and marks the start of the watch.
 
 Examples:
   dynamomini watch users/
@@ -33,63 +35,62 @@ Examples:
   dynamomini watch --json cart: | jq -r 'select(.found == false) | .key'"
 )]
 pub(crate) struct Args {
-    /// Only keys that begin with this.
+    /// Watch only the keys with this prefix.
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Values as well.
+    /// Also print values.
     #[arg(long)]
     values: bool,
-    /// Go on where an earlier watch was: what has changed since comes first.
+    /// Resume from a token that an earlier watch printed, starting with the changes since then.
     #[arg(long, value_name = "RESUME", conflicts_with = "state")]
     from: Option<Resume>,
-    /// Keep in this file how far this has come, and go on from there if there is one.
+    /// Save the resume token in this file, and resume from it if the file exists.
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// Stop after so many changes.
+    /// Stop after this many changes.
     #[arg(long, value_name = "NUMBER")]
     limit: Option<u64>,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
 
 impl Args {
-    /// Prints until ^C.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { prefix, values, from, state, limit, form, connect } = self;
-        let prefix = form.read(&prefix)?;
-        let kept = state.as_deref().map(load).transpose()?.flatten();
-        let options = WatchOptions { keys_only: !values, resume: from.or(kept) };
+        let Self { prefix, values, from, state, limit, encoding, connect } = self;
+        let prefix = encoding.decode(&prefix)?;
+        let saved = state.as_deref().map(load).transpose()?.flatten();
+        let options = WatchOptions { keys_only: !values, resume: from.or(saved) };
         connect.run(context, async |client: &Client, _| {
             let mut watch = client.watch(prefix, options);
-            let mut printer = Printer { context, values, state, left: limit.unwrap_or(u64::MAX), reached: None };
-            let done = printer.run(&mut watch).await;
-            if let Some(reached) = printer.reached.filter(|_| done.is_err() || !context.output.is_json()) {
-                output::note(&format!("to go on from here: --from {reached}"));
+            let mut printer = Printer { context, values, state, remaining: limit.unwrap_or(u64::MAX), reached: None };
+            let result = printer.run(&mut watch).await;
+            if let Some(reached) = printer.reached.filter(|_| result.is_err() || !context.output.is_json()) {
+                output::note(&format!("to resume: --from {reached}"));
             }
-            done
+            result
         })
     }
 }
 
-/// What an earlier watch has kept; nothing if there was none.
+/// Reads the resume token from a state file. Returns `None` if the file does not exist.
 fn load(file: &Path) -> anyhow::Result<Option<Resume>> {
     let text = match std::fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        text => text.with_context(|| format!("{} cannot be read", file.display()))?,
+        text => text.with_context(|| format!("failed to read {}", file.display()))?,
     };
     let resume = text.trim().parse();
-    resume.map(Some).map_err(|error| Usage(format!("{}: {error}; remove it to begin anew", file.display())).into())
+    resume.map(Some).map_err(|error| Usage(format!("{}: {error}; delete the file to start a new watch", file.display())).into())
 }
 
-/// Prints changes, and keeps how far that has come.
+/// Prints changes and saves the resume token.
 struct Printer<'a> {
     context: &'a Context,
     values: bool,
     state: Option<PathBuf>,
-    left: u64,
-    /// What comes after all that was printed.
+    remaining: u64,
+    /// The token that resumes after the last printed change.
     reached: Option<Resume>,
 }
 
@@ -97,50 +98,50 @@ impl Printer<'_> {
     async fn run(&mut self, watch: &mut Watch) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let is_json = self.context.output.is_json();
-        let begun = watch.begin().await?;
-        let first = if is_json { format!("{}\n", json!({"resume": begun.to_string()})) } else { String::new() };
-        if !self.print(&first, begun)? {
+        let start = watch.begin().await?;
+        let first = if is_json { format!("{}\n", json!({"resume": start.to_string()})) } else { String::new() };
+        if !self.print(&first, start)? {
             return Ok(());
         }
 
         let mut text = String::new();
         let mut warned = false;
-        let mut pause = SETTLED;
-        while self.left > 0 {
+        let mut save_delay = SAVE_AFTER_CHANGE;
+        while self.remaining > 0 {
             let change = tokio::select! {
                 biased;
                 _ = interrupt.recv() => {
-                    // What was not printed yet comes again.
+                    // Do not advance the token past buffered changes, so that a resumed watch repeats them.
                     watch.resume().filter(|_| text.is_empty()).map_or(Ok(true), |resume| self.print("", resume))?;
                     return Ok(());
                 }
                 change = watch.next() => change,
-                () = sleep(pause) => {
+                () = sleep(save_delay) => {
                     watch.resume().map_or(Ok(true), |resume| self.print("", resume))?;
-                    pause = KEEP;
+                    save_delay = SAVE_WHEN_IDLE;
                     continue;
                 }
             };
             if watch.lacks_deletes() && !std::mem::replace(&mut warned, true) {
                 output::note(
-                    "the last watch was so long ago that keys deleted since may be missing: compare with scan",
+                    "the resume token is old, so some deletes may be missing; use scan to resynchronize",
                 );
             }
             let change = match change {
                 Ok(Some(change)) => change,
                 Ok(None) => return Ok(()),
                 Err(error) if error.is_retryable() => {
-                    output::note(&format!("{error}; the watch goes on when they answer"));
+                    output::note(&format!("{error}; will retry"));
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
 
-            self.left -= 1;
-            pause = SETTLED;
+            self.remaining -= 1;
+            save_delay = SAVE_AFTER_CHANGE;
             text.push_str(&lines(is_json, self.values, &change));
-            // What is there goes out before more is waited for.
-            if text.len() >= scan::FLUSH || self.left == 0 || !watch.is_ready() {
+            // Flush before waiting for the next change.
+            if text.len() >= scan::FLUSH_BYTES || self.remaining == 0 || !watch.is_ready() {
                 if !self.print(&text, change.resume)? {
                     return Ok(());
                 }
@@ -150,7 +151,7 @@ impl Printer<'_> {
         Ok(())
     }
 
-    /// Prints, and then notes that it was. False when nobody reads any more.
+    /// Prints `text` and then saves `resume`. Returns false if standard output was closed.
     fn print(&mut self, text: &str, resume: Resume) -> anyhow::Result<bool> {
         if !self.context.output.stream(text)? {
             return Ok(false);
@@ -163,7 +164,7 @@ impl Printer<'_> {
     }
 }
 
-/// What is printed of one change.
+/// Formats one change.
 fn lines(is_json: bool, values: bool, change: &Change) -> String {
     let Change { key, found, resume } = change;
     if is_json {

@@ -16,7 +16,7 @@ use crate::cli::Context;
 use crate::cli::backup::progress::{Progress, share_of};
 use crate::cli::backup::read::Saved;
 use crate::cli::backup::{Source, lineages};
-use crate::cli::connect::{Connect, KeyForm};
+use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::Client;
 use crate::common::env::millis;
 use crate::common::limits;
@@ -60,7 +60,7 @@ pub(super) struct Args {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    form: KeyForm,
+    encoding: KeyEncoding,
     #[command(flatten)]
     connect: Connect,
 }
@@ -108,11 +108,11 @@ struct Tally {
 impl Args {
     /// Restores.
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { place, run, prefix, force, form, connect } = self;
+        let Self { place, run, prefix, force, encoding, connect } = self;
         let namespace = connect.namespace()?;
         let mut source = Source::open(&place, run, force)?;
         let begun_ms = source.about.begun_ms;
-        let wanted = Wanted { run, namespace, prefix: form.read(&prefix)?.to_vec(), begun_ms };
+        let wanted = Wanted { run, namespace, prefix: encoding.decode(&prefix)?.to_vec(), begun_ms };
         let (tally, took) = connect.run(context, async |client, config| {
             check_namespaces(client, &source, &wanted)?;
             let lineages = lineages(context, client).await?;

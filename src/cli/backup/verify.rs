@@ -10,7 +10,7 @@ use crate::backup::{Done, End, Kind, Position, entries};
 use crate::cli::backup::Source;
 use crate::cli::backup::folder::{Run, runs};
 use crate::cli::backup::read::{Blocks, Damage};
-use crate::cli::{Context, Said};
+use crate::cli::{Context, AlreadyReported};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 
@@ -41,7 +41,7 @@ struct Found {
 impl Args {
     /// Checks.
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        context.log_for_people()?;
+        context.init_logging()?;
         let found = if self.place.is_dir() { folder(&self.place)? } else { stream(&self.place)? };
         let Found { files, keys, damages } = &found;
         let damaged = damages.iter().map(|damage| json!({"file": damage.file, "why": damage.why}));
@@ -54,7 +54,7 @@ impl Args {
         })?;
         match damages.len() {
             0 => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
             count => bail!("{count} damaged; `backup restore --force` passes over what cannot be read"),
         }
     }

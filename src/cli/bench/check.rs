@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use crate::cli::bench::data::{DataArgs, DataSet, Fault};
 use crate::cli::bench::tally::{Failures, walk};
-use crate::cli::connect::{Access, Connect, escape};
-use crate::cli::{Context, Said};
+use crate::cli::connect::{Connector, Connect, escape};
+use crate::cli::{Context, AlreadyReported};
 use crate::client::{Client, ClientError, Found, GetOptions};
 use crate::model::types::NodeName;
 
@@ -64,12 +64,12 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let data = self.data.data()?;
         let Self { data: DataArgs { keys, .. }, every_node, in_flight, connect } = self;
-        let mut access = connect.prepare(context)?;
+        let mut connector = connect.prepare(context)?;
         let report = context.block_on(None, async {
             let mut report = Report { keys, passes: Vec::new(), interrupted: false };
-            for node in nodes(&access, every_node).await? {
-                access.node = node;
-                let (pass, whole) = check(&access, &data, keys, usize::from(in_flight)).await?;
+            for node in nodes(&connector, every_node).await? {
+                connector.node = node;
+                let (pass, whole) = check(&connector, &data, keys, usize::from(in_flight)).await?;
                 report.passes.push(pass);
                 if !whole {
                     report.interrupted = true;
@@ -82,26 +82,26 @@ impl Args {
         if report.passes.iter().all(|pass| pass.right == keys) {
             return Ok(());
         }
-        if context.output.is_json() { Err(Said.into()) } else { bail!("the data set is not what it should be") }
+        if context.output.is_json() { Err(AlreadyReported.into()) } else { bail!("the data set is not what it should be") }
     }
 }
 
 /// Through whom to read, one pass for each.
-async fn nodes(access: &Access, every_node: bool) -> anyhow::Result<Vec<Option<NodeName>>> {
+async fn nodes(connector: &Connector, every_node: bool) -> anyhow::Result<Vec<Option<NodeName>>> {
     if !every_node {
-        return Ok(vec![access.node.clone()]);
+        return Ok(vec![connector.node.clone()]);
     }
-    let client = access.connect().await?;
+    let client = connector.connect().await?;
     let nodes = client.view().info().members.iter().map(|member| Some(member.name.clone())).collect();
     client.close().await;
     Ok(nodes)
 }
 
 /// One pass, and whether it went to its end.
-async fn check(access: &Access, data: &DataSet, keys: u64, at_once: usize) -> anyhow::Result<(Pass, bool)> {
-    let client = access.connect().await?;
-    let options = GetOptions { r: access.config.r, ..GetOptions::default() };
-    let mut pass = Pass { node: access.node.clone(), ..Pass::default() };
+async fn check(connector: &Connector, data: &DataSet, keys: u64, at_once: usize) -> anyhow::Result<(Pass, bool)> {
+    let client = connector.connect().await?;
+    let options = GetOptions { r: connector.config.r, ..GetOptions::default() };
+    let mut pass = Pass { node: connector.node.clone(), ..Pass::default() };
     let work = |range| read(&client, data, options.clone(), range);
     let take = |batch: Vec<(u64, Result<Found, ClientError>)>| {
         batch.into_iter().for_each(|(number, found)| pass.judge(data, number, found));

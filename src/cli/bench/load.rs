@@ -12,7 +12,7 @@ use crate::cli::bench::draw;
 use crate::cli::bench::tally::{Failures, walk};
 use crate::cli::connect::Connect;
 use crate::cli::patience::Patience;
-use crate::cli::{Context, Said};
+use crate::cli::{Context, AlreadyReported};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;
 use crate::config::ClientConfig;
@@ -71,7 +71,7 @@ impl Args {
         context.output.print(&report, Report::text)?;
         match report.keys - report.written {
             0 => Ok(()),
-            _ if context.output.is_json() => Err(Said.into()),
+            _ if context.output.is_json() => Err(AlreadyReported.into()),
             left => bail!("{left} of {} keys were not written", report.keys),
         }
     }

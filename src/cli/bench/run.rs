@@ -19,8 +19,8 @@ use crate::cli::bench::schedule::Plan;
 use crate::cli::bench::tally::{interrupted, walk};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
-use crate::cli::connect::{Access, Connect};
-use crate::cli::{Context, Said, out_file, output};
+use crate::cli::connect::{Connector, Connect};
+use crate::cli::{Context, AlreadyReported, out_file, output};
 use crate::client::{Client, ClientError, Found, GetOptions, Hedging};
 use crate::common::limits;
 use crate::model::types::ConflictPolicy;
@@ -43,31 +43,31 @@ pub(super) struct Job {
 
 /// Measures and reports.
 pub(super) fn run(context: &Context, connect: Connect, mut job: Job) -> anyhow::Result<()> {
-    let access = connect.prepare(context)?;
-    job.plan.patience = access.config.timeout;
-    let report = context.block_on(None, load(context, &access, &job))?;
+    let connector = connect.prepare(context)?;
+    job.plan.patience = connector.config.timeout;
+    let report = context.block_on(None, load(context, &connector, &job))?;
     context.output.print(&report, Report::text)?;
     match report.shortfall() {
         (0, 0) => Ok(()),
-        _ if context.output.is_json() => Err(Said.into()),
+        _ if context.output.is_json() => Err(AlreadyReported.into()),
         (0, not_begun) => bail!("{not_begun} operations were not begun"),
         (errors, _) => bail!("{errors} operations failed"),
     }
 }
 
-async fn load(context: &Context, access: &Access, job: &Job) -> anyhow::Result<Report> {
-    let clients = connect_all(access, job).await?;
-    let contexts = keeps_siblings(access, &clients).then(Arc::<Contexts>::default).filter(|_| !job.blind);
+async fn load(context: &Context, connector: &Connector, job: &Job) -> anyhow::Result<Report> {
+    let clients = connect_all(connector, job).await?;
+    let contexts = keeps_siblings(connector, &clients).then(Arc::<Contexts>::default).filter(|_| !job.blind);
     let target = |client: &Client| ClusterTarget {
         client: client.clone(),
-        r: access.config.r,
-        w: access.config.w,
+        r: connector.config.r,
+        w: connector.config.w,
         contexts: contexts.clone(),
     };
     if let (Some(contexts), Some(client)) = (&contexts, clients.first()) {
-        learn(access, client, &job.workload, contexts).await;
+        learn(connector, client, &job.workload, contexts).await;
     }
-    let nodes = access.file.as_deref().map(processes::of_cluster).unwrap_or_default();
+    let nodes = connector.file.as_deref().map(processes::of_cluster).unwrap_or_default();
     let own = processes::own();
     let mut watched = Watched::default();
     let mut sent = Attempts::default();
@@ -85,7 +85,7 @@ async fn load(context: &Context, access: &Access, job: &Job) -> anyhow::Result<R
     }
     let measured = measured?;
     let refused = contexts.as_ref().map_or(0, |contexts| contexts.refused());
-    let asked = asked(access, job, contexts.is_some());
+    let asked = asked(connector, job, contexts.is_some());
     let title = format!("{}, {}, {} in flight", asked.mix, asked.distribution, asked.in_flight);
     let report = Report::new(asked, &measured, &watched, (refused, Attempts::of(&clients).since(sent)));
     join_all(clients.into_iter().map(Client::close)).await;
@@ -97,14 +97,14 @@ async fn load(context: &Context, access: &Access, job: &Job) -> anyhow::Result<R
 
 /// Reads the keys that will be written, so that the first write of each replaces what is there. A key that cannot be
 /// read is left to the run.
-async fn learn(access: &Access, client: &Client, workload: &Workload, contexts: &Contexts) {
+async fn learn(connector: &Connector, client: &Client, workload: &Workload, contexts: &Contexts) {
     if !workload.mix.has(Kind::Put) {
         return;
     }
     let keys = workload.keys.min(u64::try_from(limits::BENCH_CONTEXTS_MAX).unwrap_or(u64::MAX));
     let read = async |range: Range<u64>| {
         let keys: Vec<Bytes> = range.clone().map(|number| workload.data.key(number)).collect();
-        let options = GetOptions { r: access.config.r, ..GetOptions::default() };
+        let options = GetOptions { r: connector.config.r, ..GetOptions::default() };
         range.zip(client.multi_get(&keys, options).await).collect::<Vec<_>>()
     };
     let take = |batch: Vec<(u64, Result<Found, ClientError>)>| {
@@ -115,25 +115,25 @@ async fn learn(access: &Access, client: &Client, workload: &Workload, contexts: 
     walk(&workload.data, keys, READ_AT_ONCE, "read", read, take).await;
 }
 
-async fn connect_all(access: &Access, job: &Job) -> anyhow::Result<Vec<Client>> {
+async fn connect_all(connector: &Connector, job: &Job) -> anyhow::Result<Vec<Client>> {
     let mut clients = Vec::with_capacity(job.clients);
     for _ in 0..job.clients {
-        clients.push(access.connect_with(job.hedging.then(Hedging::default)).await?);
+        clients.push(connector.connect_with(job.hedging.then(Hedging::default)).await?);
     }
     Ok(clients)
 }
 
 /// Whether the clients' namespace keeps concurrent writes, so that a write has to say what it replaces.
-fn keeps_siblings(access: &Access, clients: &[Client]) -> bool {
+fn keeps_siblings(connector: &Connector, clients: &[Client]) -> bool {
     clients.first().is_some_and(|client| {
         let view = client.view();
         let mut policies = view.info().namespaces.iter();
-        let own = policies.find(|(name, _)| *name == access.config.namespace);
+        let own = policies.find(|(name, _)| *name == connector.config.namespace);
         own.is_none_or(|(_, policy)| policy.conflict == ConflictPolicy::Siblings)
     })
 }
 
-fn asked(access: &Access, job: &Job, contexts: bool) -> Asked {
+fn asked(connector: &Connector, job: &Job, contexts: bool) -> Asked {
     let Workload { data, mix, popularity, keys, .. } = &job.workload;
     Asked {
         mix: mix.to_string(),
@@ -145,9 +145,9 @@ fn asked(access: &Access, job: &Job, contexts: bool) -> Asked {
         in_flight: job.plan.in_flight,
         rate: job.plan.rate,
         seed: data.seed,
-        namespace: access.config.namespace.to_string(),
-        r: access.config.r.map(|r| r.to_string()),
-        w: access.config.w.map(|w| w.to_string()),
+        namespace: connector.config.namespace.to_string(),
+        r: connector.config.r.map(|r| r.to_string()),
+        w: connector.config.w.map(|w| w.to_string()),
         contexts,
         hedging: job.hedging,
     }

@@ -1,107 +1,107 @@
-//! Changes of owners: planned, shown, confirmed, ordered, waited for.
+//! Ownership changes: shows the plan, asks for confirmation, submits the change and optionally waits for it.
 
 use std::time::Duration;
 
 use anyhow::anyhow;
 use serde_json::json;
 
-use crate::cli::cluster::snapshot::Situation;
-use crate::cli::cluster::wait::Waited;
-use crate::cli::cluster::command::{Asked, Doing, Looking, Order, Wish};
+use crate::cli::cluster::snapshot::ClusterSnapshot;
+use crate::cli::cluster::wait::WaitOutcome;
+use crate::cli::cluster::command::{ChangeRequest, ApplyFlags, PlanFlags, ApplyOptions, ChangeCommand};
 use crate::cli::cluster::{plan_output, wait};
-use crate::cli::waiting::Waiting;
-use crate::cli::{Context, Said, confirm};
+use crate::cli::waiting::WaitFlags;
+use crate::cli::{Context, AlreadyReported, confirm};
 use crate::client::{Client, ClientError};
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::Plan;
 use crate::wire::layout::Despite;
 
-/// Nodes that are asked for a change, one after the other.
-const TRIES: u32 = 3;
-/// How long one node may take to say how it is.
-const LOOK: Duration = Duration::from_secs(5);
-/// How long the nodes may take to agree on a change: the one before it may have to be completed first, and two that are
-/// asked for at once spoil each other's attempts, which are slow on busy machines.
-const AGREEMENT: Duration = Duration::from_secs(30);
+/// The maximum number of nodes to which a change is submitted, one after another.
+const MAX_ATTEMPTS: u32 = 3;
+/// The timeout for each node's status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for consensus on a change. It is long because the previous change may have to be completed first, and
+/// because concurrent proposals preempt each other, which is slow on busy machines.
+const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Shows what a change would do.
-pub(super) fn plan(context: &Context, wish: Wish<Looking>) -> anyhow::Result<()> {
-    let (asked, Looking { connect }) = wish.split();
+/// Prints the plan for a change without applying it.
+pub(super) fn plan(context: &Context, command: ChangeCommand<PlanFlags>) -> anyhow::Result<()> {
+    let (request, PlanFlags { connect }) = command.split();
     connect.run(context, async |client, config| {
-        let (situation, _, plan) = work_out(client, config.timeout, &asked).await?;
-        context.output.print(&plan_output::object(&plan, &situation), |_| plan_output::text(&plan, &situation))?;
-        refuse(&plan, context)
+        let (snapshot, _, plan) = build_plan(client, config.timeout, &request).await?;
+        context.output.print(&plan_output::object(&plan, &snapshot), |_| plan_output::text(&plan, &snapshot))?;
+        reject_if_unsafe(&plan, context)
     })
 }
 
-/// Carries one out.
-pub(super) fn run(context: &Context, wish: Wish<Doing>) -> anyhow::Result<()> {
-    let (asked, Doing { order, connect }) = wish.split();
-    confirm::check(context, order.yes, "this changes who owns data (`dynamomini cluster plan` shows how)")?;
-    let mut access = connect.prepare(context)?;
-    access.config.timeout = access.config.timeout.max(AGREEMENT);
+/// Applies a change.
+pub(super) fn run(context: &Context, command: ChangeCommand<ApplyFlags>) -> anyhow::Result<()> {
+    let (request, ApplyFlags { options: flags, connect }) = command.split();
+    confirm::check(context, flags.yes, "this command changes data ownership (preview it with `dynamomini cluster plan`)")?;
+    let mut connector = connect.prepare(context)?;
+    connector.config.timeout = connector.config.timeout.max(CONSENSUS_TIMEOUT);
     context.block_on(None, async {
-        let client = access.connect().await?;
-        let done = carry_out(context, &client, &asked, &order).await;
+        let client = connector.connect().await?;
+        let result = apply(context, &client, &request, &flags).await;
         client.close().await;
-        done
+        result
     })
 }
 
-async fn carry_out(context: &Context, client: &Client, asked: &Asked, order: &Order) -> anyhow::Result<()> {
-    let (situation, change, plan) = work_out(client, LOOK, asked).await?;
+async fn apply(context: &Context, client: &Client, request: &ChangeRequest, flags: &ApplyOptions) -> anyhow::Result<()> {
+    let (snapshot, change, plan) = build_plan(client, STATUS_TIMEOUT, request).await?;
     let json = context.output.is_json();
     if !json {
-        context.output.line(&plan_output::text(&plan, &situation))?;
+        context.output.line(&plan_output::text(&plan, &snapshot))?;
     }
-    if order.despite() == Despite::Nothing && !plan.dangers.is_empty() {
+    if flags.force_level() == Despite::Nothing && !plan.dangers.is_empty() {
         if json {
-            let object = json!({"plan": plan_output::object(&plan, &situation), "refused": plan.dangers});
+            let object = json!({"plan": plan_output::object(&plan, &snapshot), "refused": plan.dangers});
             context.output.print(&object, |_| String::new())?;
         }
-        return refuse(&plan, context);
+        return reject_if_unsafe(&plan, context);
     }
-    confirm::ask(order.yes)?;
-    let layout = agreed(client, &change, order.despite()).await?;
+    confirm::prompt(flags.yes)?;
+    let layout = submit(client, &change, flags.force_level()).await?;
     let id = layout.next.as_ref().map(|next| format!("layout-{}", next.since));
     if !json {
         let text = match &id {
-            Some(id) => format!("begun as task {id}: `dynamomini tasks show {id}` tells how it gets on"),
-            None => "the change is given up: owners stay who they are".to_owned(),
+            Some(id) => format!("started task {id}; follow it with `dynamomini tasks show {id}`"),
+            None => "the ownership change was cancelled".to_owned(),
         };
         context.output.line(&text)?;
     }
-    let waited = match order.waiting {
-        Waiting { wait: true, within } => Some(wait::wait(client, &change, layout.version, within).await?),
-        Waiting { wait: false, .. } => None,
+    let outcome = match flags.waiting {
+        WaitFlags { wait: true, within } => Some(wait::wait(client, &change, layout.version, within).await?),
+        WaitFlags { wait: false, .. } => None,
     };
     let object = json!({
-        "plan": plan_output::object(&plan, &situation),
+        "plan": plan_output::object(&plan, &snapshot),
         "task": id,
         "version": layout.version,
-        "waited": waited.as_ref().map(Waited::object),
+        "waited": outcome.as_ref().map(WaitOutcome::object),
     });
-    match waited {
+    match outcome {
         None if !json => Ok(()),
-        Some(waited) if !json => waited.text().and_then(|text| context.output.line(&text)),
-        waited => {
+        Some(outcome) if !json => outcome.text().and_then(|text| context.output.line(&text)),
+        outcome => {
             context.output.print(&object, |_| String::new())?;
-            if waited.is_none_or(|waited| waited.is_done()) { Ok(()) } else { Err(Said.into()) }
+            if outcome.is_none_or(|outcome| outcome.is_done()) { Ok(()) } else { Err(AlreadyReported.into()) }
         }
     }
 }
 
-/// Has the change agreed on. A node that was lost before it answered may have had it done, so that is looked at before
-/// another one is asked.
-async fn agreed(client: &Client, change: &Change, despite: Despite) -> anyhow::Result<Layout> {
-    let mut tries = TRIES;
+/// Submits the change for consensus. A node that became unreachable may have committed the change before it could
+/// respond, so the layout is checked before the next node is tried.
+async fn submit(client: &Client, change: &Change, despite: Despite) -> anyhow::Result<Layout> {
+    let mut attempts_left = MAX_ATTEMPTS;
     loop {
-        tries -= 1;
+        attempts_left -= 1;
         match client.change_layout(change.clone(), despite).await {
-            Err(error @ ClientError::Unreachable(_)) if tries > 0 => {
-                tracing::info!(%error, "asking another node");
+            Err(error @ ClientError::Unreachable(_)) if attempts_left > 0 => {
+                tracing::info!(%error, "node is unreachable; retrying on another node");
                 let view = client.refresh().await?;
-                if wait::holds(change, view.layout()) {
+                if wait::is_applied(change, view.layout()) {
                     return Ok(view.layout().clone());
                 }
             }
@@ -110,18 +110,18 @@ async fn agreed(client: &Client, change: &Change, despite: Despite) -> anyhow::R
     }
 }
 
-async fn work_out(client: &Client, patience: Duration, asked: &Asked) -> anyhow::Result<(Situation, Change, Plan)> {
-    let situation = Situation::find(client, patience).await?;
-    let change = situation.change(asked)?;
-    let plan = Plan::of(&situation.view, &change, &situation.facts)?;
-    Ok((situation, change, plan))
+async fn build_plan(client: &Client, timeout: Duration, request: &ChangeRequest) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
+    let snapshot = ClusterSnapshot::fetch(client, timeout).await?;
+    let change = snapshot.change(request)?;
+    let plan = Plan::of(&snapshot.view, &change, &snapshot.facts)?;
+    Ok((snapshot, change, plan))
 }
 
-/// Fails when the plan is not safe.
-fn refuse(plan: &Plan, context: &Context) -> anyhow::Result<()> {
+/// Fails if the plan is unsafe.
+fn reject_if_unsafe(plan: &Plan, context: &Context) -> anyhow::Result<()> {
     match plan.dangers.as_slice() {
         [] => Ok(()),
-        _ if context.output.is_json() => Err(Said.into()),
-        dangers => Err(anyhow!("refused, since it is not safe: {}; --force does it all the same", dangers.join("; "))),
+        _ if context.output.is_json() => Err(AlreadyReported.into()),
+        dangers => Err(anyhow!("the change is unsafe: {}; use --force to apply it anyway", dangers.join("; "))),
     }
 }

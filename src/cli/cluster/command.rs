@@ -1,139 +1,139 @@
-//! The changes that can be asked for on the command line, with different flags for looking and for doing.
+//! The subcommands that change ownership. `cluster plan` reuses them with a different set of flags.
 
 use clap::Subcommand;
 
 use crate::cli::connect::Connect;
-use crate::cli::waiting::Waiting;
+use crate::cli::waiting::WaitFlags;
 use crate::model::types::{Namespace, NodeName, Zone};
 use crate::wire::layout::Despite;
 
-/// A change.
+/// An ownership change with the flags `F`.
 #[derive(Debug, Subcommand)]
-pub(super) enum Wish<F: clap::Args> {
-    /// Give a node that owns nothing its share. A new node asks for it itself, unless its cluster.join is `approve`.
+pub(super) enum ChangeCommand<F: clap::Args> {
+    /// Give a new node its share of the data. Nodes join automatically unless their cluster.join is `approve`.
     Join {
-        /// The node; it must run, and have found the cluster.
+        /// The node, which must be running and connected to the cluster.
         name: NodeName,
         #[command(flatten)]
-        role: Role,
+        overrides: JoinOverrides,
         #[command(flatten)]
         flags: F,
     },
-    /// Let a member hand its share over to the others. It serves until they have it.
+    /// Decommission a member. It keeps serving until it has handed its data over.
     Leave {
         /// The member.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Give up a member that will not come back: the others make the copies among themselves.
+    /// Remove a member that is permanently down. The other members re-replicate its data.
     Remove {
         /// The member.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Let a node take the place of a member that will not come back: just its partitions move.
+    /// Replace a member that is permanently down with a new node. Only that member's partitions move.
     Replace {
-        /// The member that is gone.
+        /// The member that is down.
         old: NodeName,
-        /// The node that takes its place; it must run, have found the cluster, and own nothing.
+        /// The replacement, which must be running, connected to the cluster, and own no data.
         new: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Give a member another share against the others.
+    /// Change a member's weight, which determines its share of the data.
     Weight {
         /// The member.
         name: NodeName,
-        /// Its share, 100 by default; with 0 it owns nothing.
+        /// The new weight. Members start with 100 by default, and a member with 0 owns no data.
         #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::common::limits::WEIGHT_MAX)))]
         weight: u32,
         #[command(flatten)]
         flags: F,
     },
-    /// Say that a member is in another failure zone.
+    /// Move a member to another failure zone.
     Zone {
         /// The member.
         name: NodeName,
-        /// Its zone from now on.
+        /// The new zone.
         #[arg(id = "member-zone", value_name = "ZONE")]
         zone: Zone,
         #[command(flatten)]
         flags: F,
     },
-    /// Keep another number of copies of each key of a namespace.
+    /// Change the replica count (N) of a namespace.
     Copies {
-        // `--namespace` is an argument of this verb, too, and has the name of the field.
+        // This argument needs its own ID, because the `--namespace` flag already uses the field's name.
         /// The namespace.
-        #[arg(id = "whose", value_name = "NAMESPACE")]
+        #[arg(id = "target-namespace", value_name = "NAMESPACE")]
         namespace: Namespace,
-        /// Copies of each key from now on: its N.
+        /// The new replica count.
         #[arg(value_name = "N")]
         n: u8,
         #[command(flatten)]
         flags: F,
     },
-    /// Cut every partition in two, for a cluster that has outgrown them: half of the data gets other owners, once, and
-    /// from then on joins and leaves move less.
+    /// Double the number of partitions, for a cluster that has outgrown them. Half of the data moves once, and later
+    /// joins and leaves move less.
     Split {
         #[command(flatten)]
         flags: F,
     },
-    /// Give up the change that is under way: owners stay who they are.
+    /// Cancel the ownership change in progress and keep the current owners.
     Cancel {
         #[command(flatten)]
         flags: F,
     },
 }
 
-/// As what a node joins, where that is not what it says itself.
+/// Overrides for the zone and weight that a joining node advertises.
 #[derive(Debug, Default, Clone, clap::Args)]
-pub(super) struct Role {
-    /// Its failure zone, if not the one it says it is in.
+pub(super) struct JoinOverrides {
+    /// The failure zone. Defaults to the one in the node's configuration.
     #[arg(long = "zone", id = "member-zone", value_name = "ZONE")]
     pub(super) zone: Option<Zone>,
-    /// Its share against others, if not the one it says.
+    /// The weight. Defaults to the one in the node's configuration.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(crate::common::limits::WEIGHT_MAX)))]
     pub(super) weight: Option<u32>,
 }
 
-/// Flags for looking only.
+/// Flags of `cluster plan`.
 #[derive(Debug, clap::Args)]
-pub(super) struct Looking {
+pub(super) struct PlanFlags {
     #[command(flatten)]
     pub(super) connect: Connect,
 }
 
-/// Flags for doing it.
+/// Flags of the subcommands that apply a change.
 #[derive(Debug, clap::Args)]
-pub(super) struct Doing {
+pub(super) struct ApplyFlags {
     #[command(flatten)]
-    pub(super) order: Order,
+    pub(super) options: ApplyOptions,
     #[command(flatten)]
     pub(super) connect: Connect,
 }
 
-/// How it is to be carried out.
+/// Options that control how a change is applied.
 #[derive(Debug, clap::Args)]
-pub(super) struct Order {
-    /// Do not ask whether to go on.
+pub(super) struct ApplyOptions {
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub(super) yes: bool,
-    /// Also when the plan is not safe.
+    /// Apply the change even if the plan is unsafe.
     #[arg(long)]
     pub(super) force: bool,
-    /// Have one node decide it alone, with `remove` and `replace`, when most members that own data are gone for good
-    /// and no majority can agree any more. Not for members that are only cut off: both sides would go on.
+    /// Let one node decide a `remove` or `replace` alone, after a majority of the members was lost permanently. Never
+    /// use this during a network partition: both sides would continue independently.
     #[arg(long)]
     pub(super) without_majority: bool,
     #[command(flatten)]
-    pub(super) waiting: Waiting,
+    pub(super) waiting: WaitFlags,
 }
 
-impl Order {
-    /// Despite what the change is ordered.
-    pub(super) fn despite(&self) -> Despite {
+impl ApplyOptions {
+    /// Returns which safety checks to override.
+    pub(super) fn force_level(&self) -> Despite {
         match (self.without_majority, self.force) {
             (true, _) => Despite::NoMajority,
             (false, true) => Despite::Danger,
@@ -144,8 +144,8 @@ impl Order {
 
 /// A change without its flags.
 #[derive(Debug, Clone)]
-pub(super) enum Asked {
-    Join(NodeName, Role),
+pub(super) enum ChangeRequest {
+    Join(NodeName, JoinOverrides),
     Leave(NodeName),
     Remove(NodeName),
     Replace(NodeName, NodeName),
@@ -156,19 +156,19 @@ pub(super) enum Asked {
     Cancel,
 }
 
-impl<F: clap::Args> Wish<F> {
-    /// What is asked for, and how.
-    pub(super) fn split(self) -> (Asked, F) {
+impl<F: clap::Args> ChangeCommand<F> {
+    /// Separates the change from its flags.
+    pub(super) fn split(self) -> (ChangeRequest, F) {
         match self {
-            Self::Join { name, role, flags } => (Asked::Join(name, role), flags),
-            Self::Leave { name, flags } => (Asked::Leave(name), flags),
-            Self::Remove { name, flags } => (Asked::Remove(name), flags),
-            Self::Replace { old, new, flags } => (Asked::Replace(old, new), flags),
-            Self::Weight { name, weight, flags } => (Asked::Weight(name, weight), flags),
-            Self::Zone { name, zone, flags } => (Asked::Zone(name, zone), flags),
-            Self::Copies { namespace, n, flags } => (Asked::Copies(namespace, n), flags),
-            Self::Split { flags } => (Asked::Split, flags),
-            Self::Cancel { flags } => (Asked::Cancel, flags),
+            Self::Join { name, overrides, flags } => (ChangeRequest::Join(name, overrides), flags),
+            Self::Leave { name, flags } => (ChangeRequest::Leave(name), flags),
+            Self::Remove { name, flags } => (ChangeRequest::Remove(name), flags),
+            Self::Replace { old, new, flags } => (ChangeRequest::Replace(old, new), flags),
+            Self::Weight { name, weight, flags } => (ChangeRequest::Weight(name, weight), flags),
+            Self::Zone { name, zone, flags } => (ChangeRequest::Zone(name, zone), flags),
+            Self::Copies { namespace, n, flags } => (ChangeRequest::Copies(namespace, n), flags),
+            Self::Split { flags } => (ChangeRequest::Split, flags),
+            Self::Cancel { flags } => (ChangeRequest::Cancel, flags),
         }
     }
 }

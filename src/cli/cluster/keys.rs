@@ -1,4 +1,4 @@
-//! `dynamomini cluster keys`: the keys that seal gossip datagrams.
+//! `dynamomini cluster keys`: rotates the keys that encrypt gossip datagrams.
 
 use std::time::Duration;
 
@@ -15,46 +15,46 @@ use crate::wire::gossip::{KeyOrder, KeyStatus, KeysReport};
 /// Arguments of `cluster keys`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys are made by the nodes and travel only between nodes, over their authenticated connections: \
-nothing needs to be configured. To change the key, in this order:
-  dynamomini cluster keys add            every member gets the new key, and opens with it
-  dynamomini cluster keys use ID         every member seals with it (10 s after it got it at the earliest)
-  dynamomini cluster keys list           wait until no member is missing and the new key seals
-  dynamomini cluster keys remove OLD     nobody opens with the old one any more, for ever
+    after_help = "Nodes generate gossip keys and exchange them over their authenticated connections, so no configuration is needed. \
+To rotate the key:
+  dynamomini cluster keys add            distribute a new key, which members accept for decryption
+  dynamomini cluster keys use ID         encrypt with it (each member waits until it has had the key for 10 s)
+  dynamomini cluster keys list           wait until every member has the new key and it is in use
+  dynamomini cluster keys remove OLD     revoke the old key permanently
 
-`use` is refused while members that are up cannot be given the key, `remove` while the key is in use. A member that was \
-away gets the keyring when it connects again. Orders need an administrator's certificate."
+`use` is rejected if a live member did not receive the key, and `remove` is rejected while the key is in use. A member \
+that was down receives the keyring when it reconnects. Changes require an administrator certificate."
 )]
 pub(super) struct Keys {
     #[command(subcommand)]
-    order: Order,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Order {
-    /// List the keys, and who has them.
+enum Command {
+    /// List the keys and the members that have them.
     List {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Make a key and give it to all members, without using it yet.
+    /// Generate a key and distribute it to all members, without using it yet.
     Add {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Seal with this key.
+    /// Encrypt gossip with this key.
     Use {
-        /// The key, as listed.
+        /// The key ID, as shown by `list`.
         id: KeyId,
-        /// Also when members that are up could not be given it.
+        /// Proceed even if some live members did not receive the key.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Remove this key for ever.
+    /// Revoke this key permanently.
     Remove {
-        /// The key, as listed.
+        /// The key ID, as shown by `list`.
         id: KeyId,
         #[command(flatten)]
         connect: Connect,
@@ -62,20 +62,19 @@ enum Order {
 }
 
 impl Keys {
-    /// Orders and prints.
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let (connect, order, done) = match self.order {
-            Order::List { connect } => (connect, KeyOrder::List, ""),
-            Order::Add { connect } => (connect, KeyOrder::Add, "added"),
-            Order::Use { id, force, connect } => {
-                (connect, KeyOrder::Use { id: id.0, force }, "is to be used from now on")
+        let (connect, order, action) = match self.command {
+            Command::List { connect } => (connect, KeyOrder::List, ""),
+            Command::Add { connect } => (connect, KeyOrder::Add, "added"),
+            Command::Use { id, force, connect } => {
+                (connect, KeyOrder::Use { id: id.0, force }, "selected for encryption")
             }
-            Order::Remove { id, connect } => (connect, KeyOrder::Remove { id: id.0 }, "removed"),
+            Command::Remove { id, connect } => (connect, KeyOrder::Remove { id: id.0 }, "removed"),
         };
         connect.run(context, async |client, _| {
             let report = client.gossip_keys(order).await?;
             let now_ms = context.env.wall_ms();
-            context.output.print(&object(&report), |_| text(&report, done, now_ms))
+            context.output.print(&object(&report), |_| text(&report, action, now_ms))
         })
     }
 }
@@ -86,14 +85,14 @@ fn state(key: &KeyStatus) -> &'static str {
         KeyStatus { seals: true, preferred: true, .. } => "in use",
         KeyStatus { seals: true, .. } => "still in use",
         KeyStatus { preferred: true, .. } => "soon in use",
-        KeyStatus { .. } => "opens",
+        KeyStatus { .. } => "decrypt only",
     }
 }
 
-fn text(report: &KeysReport, done: &str, now_ms: u64) -> String {
+fn text(report: &KeysReport, action: &str, now_ms: u64) -> String {
     let mut text = String::new();
     if let Some(subject) = report.subject {
-        text.push_str(&format!("key {} {done}\n\n", KeyId(subject)));
+        text.push_str(&format!("key {} {action}\n\n", KeyId(subject)));
     }
     let mut rows = vec![row(["KEY", "STATE", "AGE"])];
     for key in &report.keys {
@@ -105,7 +104,7 @@ fn text(report: &KeysReport, done: &str, now_ms: u64) -> String {
         |names: &[crate::model::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     text.push_str(&format!("\nheld by {}\n", names(&report.agree)));
     if !report.missed.is_empty() {
-        text.push_str(&format!("not yet by {}\n", names(&report.missed)));
+        text.push_str(&format!("not yet held by {}\n", names(&report.missed)));
     }
     text
 }
@@ -135,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_key_says_what_it_is_good_for() {
+    fn shows_the_state_of_each_key() {
         let key =
             |number, preferred, seals, removed| KeyStatus { id: [number; 8], made_ms: 0, preferred, seals, removed };
         let report = KeysReport {
@@ -144,10 +143,10 @@ mod tests {
             agree: vec!["n1".parse().unwrap()],
             missed: vec!["n2".parse().unwrap()],
         };
-        let text = text(&report, "is to be used from now on", 60_000);
-        assert!(text.starts_with("key 0202020202020202 is to be used"), "{text}");
+        let text = text(&report, "selected for encryption", 60_000);
+        assert!(text.starts_with("key 0202020202020202 selected for encryption"), "{text}");
         assert!(text.contains("0101010101010101  still in use  1m 0s"), "{text}");
-        assert!(text.contains("not yet by n2"), "{text}");
+        assert!(text.contains("not yet held by n2"), "{text}");
         assert_eq!(object(&report)["keys"][2]["removed"], true);
     }
 }

@@ -1,6 +1,6 @@
-//! `dynamomini cluster`: what an administrator does to a running cluster: who owns data, and the keys of gossip.
+//! `dynamomini cluster`: changes data ownership and rotates gossip keys.
 //!
-//! What a change would do is worked out in [`crate::placement::plan`]; that it is carried out is the nodes' matter.
+//! [`crate::placement::plan`] computes the effect of a change, and the nodes carry it out. Start reading at `change`.
 
 mod change;
 mod snapshot;
@@ -19,9 +19,9 @@ use crate::cli::connect::Connect;
 /// Arguments of `cluster`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A change gives data new owners while the cluster serves. Its plan is shown first: what moves, for how long, how many \
-copies answer meanwhile, how even it is in the end; a plan that is not safe is refused, with the reasons, unless --force is \
-given. Changes need an administrator's certificate and a majority of the members.
+    after_help = "An ownership change moves data between nodes while the cluster keeps serving. The plan is printed first: how much \
+data moves, the estimated duration, how many replicas stay available, and the resulting balance. An unsafe plan is rejected \
+unless --force is given. Changes require an administrator certificate and a majority of the members.
 
 Examples:
   dynamomini cluster show
@@ -35,36 +35,35 @@ Examples:
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Show who has which part in owning data, and the change that is under way.
+enum Command {
+    /// Show each member's ownership state and any change in progress.
     Show {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Show what a change would do and whether it is safe, without asking for it.
-    #[command(after_help = "Exit status 1 when the change would be refused without --force.")]
+    /// Preview a change and check whether it is safe, without applying it.
+    #[command(after_help = "The exit status is 1 if the change would be rejected without --force.")]
     Plan {
         #[command(subcommand)]
-        wish: command::Wish<command::Looking>,
+        change: command::ChangeCommand<command::PlanFlags>,
     },
     #[command(flatten)]
-    Change(command::Wish<command::Doing>),
-    /// List and change the keys that seal gossip datagrams.
+    Change(command::ChangeCommand<command::ApplyFlags>),
+    /// List and rotate the keys that encrypt gossip datagrams.
     Keys(keys::Keys),
 }
 
 impl Args {
-    /// Asks, orders, and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        match self.what {
-            What::Show { connect } => show::run(context, connect),
-            What::Plan { wish } => change::plan(context, wish),
-            What::Change(wish) => change::run(context, wish),
-            What::Keys(keys) => keys.run(context),
+        match self.command {
+            Command::Show { connect } => show::run(context, connect),
+            Command::Plan { change } => change::plan(context, change),
+            Command::Change(change) => change::run(context, change),
+            Command::Keys(keys) => keys.run(context),
         }
     }
 }

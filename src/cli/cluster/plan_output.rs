@@ -1,45 +1,45 @@
-//! A plan for people and for programs.
+//! Formats the plan for an ownership change as text or JSON.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::cluster::snapshot::Situation;
+use crate::cli::cluster::snapshot::ClusterSnapshot;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::{bytes, span};
 use crate::placement::layout::Change;
 use crate::placement::plan::{NodePlan, Plan, RingPlan};
 
-pub(super) fn text(plan: &Plan, situation: &Situation) -> String {
+pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     let mut text = String::new();
     match plan.changes.as_slice() {
-        [] => text.push_str("plan: no change is under way afterwards; owners stay who they are\n"),
+        [] => text.push_str("plan: cancel the change in progress and keep the current owners\n"),
         changes => changes.iter().for_each(|change| text.push_str(&format!("plan: {}\n", change.describe()))),
     }
     text.push_str(&format!("\n{}", nodes(plan)));
     if plan.zones.len() > 1 {
         text.push_str(&format!("\n{}", zones(plan)));
     }
-    text.push_str(&format!("\n{}\n", moves(plan, situation)));
+    text.push_str(&format!("\n{}\n", transfer_summary(plan, snapshot)));
     for ring in &plan.rings {
-        let (now, then) = ring.max_over_mean;
+        let (now, after) = ring.max_over_mean;
         text.push_str(&format!(
-            "of {} copies, {} answer now, {} at least while it goes on; max/mean {now:.3} now, {then:.3} afterwards\n",
+            "N={}: {} replicas available now, at least {} during the change; max/mean {now:.3} now, {after:.3} afterwards\n",
             ring.copies,
             ring.live_now,
-            least(ring)
+            min_available(ring)
         ));
     }
     plan.notes.iter().for_each(|note| text.push_str(&format!("note: {note}\n")));
-    plan.dangers.iter().for_each(|danger| text.push_str(&format!("not safe: {danger}\n")));
+    plan.dangers.iter().for_each(|danger| text.push_str(&format!("unsafe: {danger}\n")));
     text
 }
 
-/// How many owners answer at the worst moment; of both placements where there are to be more or fewer.
-fn least(ring: &RingPlan) -> String {
+/// Formats the minimum number of available owners during the change, for both placements if the replica count changes.
+fn min_available(ring: &RingPlan) -> String {
     let (present, next) = ring.live_least;
     if ring.copies.is_changing() {
-        format!("{present} of the present and {next} of the next")
+        format!("{present} of the current and {next} of the new")
     } else {
         present.min(next).to_string()
     }
@@ -47,12 +47,12 @@ fn least(ring: &RingPlan) -> String {
 
 fn nodes(plan: &Plan) -> String {
     let mut rows =
-        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "OWNS", "THEN", "FETCHES", "BYTES", "GIVES UP", "RATIO"])];
+        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "OWNS", "AFTER", "FETCHES", "BYTES", "DROPS", "RATIO"])];
     rows.extend(plan.nodes.iter().map(|node| {
         let weight = |weight: Option<u32>| weight.map_or_else(|| "-".to_owned(), |weight| weight.to_string());
         let weight = match node.weight {
             (before, after) if before == after => weight(before),
-            (before, after) => format!("{} > {}", weight(before), weight(after)),
+            (before, after) => format!("{} -> {}", weight(before), weight(after)),
         };
         row([
             node.name.as_str(),
@@ -71,36 +71,36 @@ fn nodes(plan: &Plan) -> String {
 }
 
 fn zones(plan: &Plan) -> String {
-    let mut rows = vec![row(["ZONE", "NODES", "THEN", "OWNS", "THEN"])];
+    let mut rows = vec![row(["ZONE", "NODES", "AFTER", "OWNS", "AFTER"])];
     rows.extend(plan.zones.iter().map(|zone| {
         let numbers =
             [zone.nodes.0.to_string(), zone.nodes.1.to_string(), zone.owned.0.to_string(), zone.owned.1.to_string()];
-        let [before, after, owns, then] = &numbers;
-        row([zone.name.as_str(), before, after, owns, then])
+        let [before, after, owns, owns_after] = &numbers;
+        row([zone.name.as_str(), before, after, owns, owns_after])
     }));
     table(&rows)
 }
 
-fn moves(plan: &Plan, situation: &Situation) -> String {
-    let rate = bytes(situation.facts.rate);
-    let source = if situation.measured { "as it did last" } else { "assumed: nothing was measured here yet" };
-    let about = match (plan.bytes, plan.takes) {
+fn transfer_summary(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
+    let rate = bytes(snapshot.facts.rate);
+    let source = if snapshot.measured { "measured during the last transfer" } else { "assumed, not yet measured" };
+    let estimate = match (plan.bytes, plan.takes) {
         (Some(moved), Some(takes)) => format!(
-            ", about {} if all are alike; about {} at {rate}/s into each node ({source})",
+            ", about {} if partitions are equal in size; estimated time {} at {rate}/s per node ({source})",
             bytes(moved),
-            minutes(takes)
+            format_estimate(takes)
         ),
         _ => String::new(),
     };
-    format!("{} copies of partitions are made ({} at least){about}", plan.copies, plan.least_copies)
+    format!("{} partition replicas to copy (minimum possible: {}){estimate}", plan.copies, plan.least_copies)
 }
 
-/// A span that is an estimate.
-fn minutes(takes: Duration) -> String {
-    if takes < Duration::from_secs(60) { "a minute or less".to_owned() } else { span(takes) }
+/// Formats an estimated duration.
+fn format_estimate(takes: Duration) -> String {
+    if takes < Duration::from_secs(60) { "under a minute".to_owned() } else { span(takes) }
 }
 
-pub(super) fn object(plan: &Plan, situation: &Situation) -> Value {
+pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
     let node = |node: &NodePlan| {
         json!({
             "id": node.name.as_str(), "alive": node.alive, "zone": node.zone.as_str(),
@@ -122,14 +122,14 @@ pub(super) fn object(plan: &Plan, situation: &Situation) -> Value {
         })
     });
     json!({
-        "version": situation.view.version(),
+        "version": snapshot.view.version(),
         "changes": plan.changes.iter().map(Change::describe).collect::<Vec<_>>(),
         "copies": plan.copies,
         "least_copies": plan.least_copies,
         "bytes": plan.bytes,
         "seconds": plan.takes.map(|takes| takes.as_secs()),
-        "bytes_per_second": situation.facts.rate,
-        "rate_measured": situation.measured,
+        "bytes_per_second": snapshot.facts.rate,
+        "rate_measured": snapshot.measured,
         "nodes": plan.nodes.iter().map(node).collect::<Vec<_>>(),
         "zones": zones.collect::<Vec<_>>(),
         "rings": rings.collect::<Vec<_>>(),

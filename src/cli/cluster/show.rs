@@ -1,25 +1,25 @@
-//! `dynamomini cluster show`: who has which part in owning data, and the change that is under way.
+//! `dynamomini cluster show`: each member's ownership state and any change in progress.
 
 use serde_json::{Value, json};
 
 use crate::cli::Context;
-use crate::cli::cluster::wait::{Heard, hear};
+use crate::cli::cluster::wait::{LayoutSurvey, survey_layout};
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Role, Stage};
 
-/// Asks all members and prints.
+/// Queries all members and prints the layout.
 pub(super) fn run(context: &Context, connect: Connect) -> anyhow::Result<()> {
     connect.run(context, async |client, _| {
-        let heard = hear(client).await?;
-        context.output.print(&object(&heard), |_| text(&heard))
+        let survey = survey_layout(client).await?;
+        context.output.print(&object(&survey), |_| text(&survey))
     })
 }
 
-/// The part of a member.
-fn part(heard: &Heard, name: &NodeName) -> &'static str {
-    let layout = &heard.layout;
+/// Returns a member's ownership state.
+fn ownership_state(survey: &LayoutSurvey, name: &NodeName) -> &'static str {
+    let layout = &survey.layout;
     let after = layout.next.as_ref().map(|next| next.placement.has(name));
     match (layout.current.has(name), after) {
         (true, Some(false)) if layout.dead().any(|dead| dead == name) => "removed",
@@ -29,22 +29,22 @@ fn part(heard: &Heard, name: &NodeName) -> &'static str {
     }
 }
 
-fn members(heard: &Heard) -> Vec<(&NodeName, &Role)> {
-    heard.layout.members().into_iter().collect()
+fn members(survey: &LayoutSurvey) -> Vec<(&NodeName, &Role)> {
+    survey.layout.members().into_iter().collect()
 }
 
-fn text(heard: &Heard) -> String {
+fn text(survey: &LayoutSurvey) -> String {
     let mut rows =
-        vec![row(["NODE", "PART", "ZONE", "WEIGHT", "PLACED AS", "WORKS BY", "CONFIRMED", "COPIED", "QUIC"])];
-    let mut troubles = String::new();
-    for (name, role) in members(heard) {
-        let said = heard.shown.iter().find(|(asked, _)| asked == name).map(|(_, shown)| shown);
-        let report = match said {
-            Some(Ok(shown)) => {
-                [shown.report.adopted, shown.report.confirmed, shown.report.copied].map(|at| at.to_string())
+        vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "PLACED AS", "ADOPTED", "CONFIRMED", "COPIED", "QUIC"])];
+    let mut problems = String::new();
+    for (name, role) in members(survey) {
+        let response = survey.report.iter().find(|(node, _)| node == name).map(|(_, status)| status);
+        let report = match response {
+            Some(Ok(status)) => {
+                [status.report.adopted, status.report.confirmed, status.report.copied].map(|at| at.to_string())
             }
             Some(Err(error)) => {
-                troubles.push_str(&format!("{name}: {error}\n"));
+                problems.push_str(&format!("{name}: {error}\n"));
                 ["-", "-", "-"].map(str::to_owned)
             }
             None => ["-", "-", "-"].map(str::to_owned),
@@ -54,7 +54,7 @@ fn text(heard: &Heard) -> String {
         let weight = role.weight.to_string();
         rows.push(row([
             name.as_str(),
-            part(heard, name),
+            ownership_state(survey, name),
             role.zone.as_str(),
             &weight,
             seat,
@@ -64,30 +64,30 @@ fn text(heard: &Heard) -> String {
             &role.quic,
         ]));
     }
-    let mut text = format!("layout of version {}\n\n{}", heard.layout.version, table(&rows));
-    match &heard.layout.next {
-        None => text.push_str("\nno change is under way\n"),
+    let mut text = format!("layout version {}\n\n{}", survey.layout.version, table(&rows));
+    match &survey.layout.next {
+        None => text.push_str("\nno ownership change in progress\n"),
         Some(next) => {
-            text.push_str(&format!("\nchange layout-{} is under way ({}):\n", next.since, next.stage.as_str()));
-            let changes = heard.layout.differences();
+            text.push_str(&format!("\nownership change layout-{} in progress ({}):\n", next.since, next.stage.as_str()));
+            let changes = survey.layout.differences();
             changes.iter().for_each(|change| text.push_str(&format!("  {}\n", change.describe())));
-            heard.obstacles.iter().for_each(|obstacle| text.push_str(&format!("waits: {obstacle}\n")));
+            survey.obstacles.iter().for_each(|obstacle| text.push_str(&format!("waiting: {obstacle}\n")));
         }
     }
-    let gap = if troubles.is_empty() { "" } else { "\n" };
-    format!("{text}{gap}{troubles}")
+    let gap = if problems.is_empty() { "" } else { "\n" };
+    format!("{text}{gap}{problems}")
 }
 
-fn object(heard: &Heard) -> Value {
-    let layout = &heard.layout;
+fn object(survey: &LayoutSurvey) -> Value {
+    let layout = &survey.layout;
     let member = |(name, role): (&NodeName, &Role)| {
-        let said = heard.shown.iter().find(|(asked, _)| asked == name).and_then(|(_, shown)| shown.as_ref().ok());
+        let response = survey.report.iter().find(|(node, _)| node == name).and_then(|(_, report)| report.as_ref().ok());
         json!({
-            "id": name.as_str(), "part": part(heard, name), "zone": role.zone.as_str(), "weight": role.weight,
+            "id": name.as_str(), "part": ownership_state(survey, name), "zone": role.zone.as_str(), "weight": role.weight,
             "placed_as": role.seat.as_str(), "quic": role.quic,
-            "adopted": said.map(|shown| shown.report.adopted),
-            "confirmed": said.map(|shown| shown.report.confirmed),
-            "copied": said.map(|shown| shown.report.copied),
+            "adopted": response.map(|status| status.report.adopted),
+            "confirmed": response.map(|status| status.report.confirmed),
+            "copied": response.map(|status| status.report.copied),
         })
     };
     json!({
@@ -95,8 +95,8 @@ fn object(heard: &Heard) -> Value {
         "task": layout.next.as_ref().map(|next| format!("layout-{}", next.since)),
         "stage": layout.stage().map_or("settled", Stage::as_str),
         "changes": layout.differences().iter().map(Change::describe).collect::<Vec<_>>(),
-        "waits_for": heard.obstacles,
-        "confirmed": heard.confirmed,
-        "members": members(heard).into_iter().map(member).collect::<Vec<_>>(),
+        "waits_for": survey.obstacles,
+        "confirmed": survey.confirmed,
+        "members": members(survey).into_iter().map(member).collect::<Vec<_>>(),
     })
 }

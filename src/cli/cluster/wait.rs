@@ -1,4 +1,4 @@
-//! Waiting until a change is settled, with what it waits for meanwhile.
+//! Waits for an ownership change to complete, and shows its progress.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -18,123 +18,122 @@ use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::wire::layout::Shown;
 use crate::wire::tasks::TaskOrder;
 
-/// Pause between looks.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What came of waiting.
-pub(crate) enum Waited {
-    /// It is done, everywhere.
+/// The outcome of waiting for an ownership change.
+pub(crate) enum WaitOutcome {
+    /// Every responding node has confirmed the change.
     Done(Duration),
-    /// It was given up.
+    /// The change was cancelled.
     Cancelled,
-    /// Time was up.
-    TooLong(Vec<String>),
+    /// The wait timed out. Holds the reasons why the change is blocked.
+    TimedOut(Vec<String>),
 }
 
-impl Waited {
-    /// Whether it is done.
+impl WaitOutcome {
+    /// Returns whether the change completed.
     pub(crate) fn is_done(&self) -> bool {
         matches!(self, Self::Done(_))
     }
 
-    /// For programs.
+    /// Returns the outcome as JSON.
     pub(crate) fn object(&self) -> Value {
         match self {
-            Self::Done(took) => {
-                json!({"outcome": "done", "took_ms": millis(*took)})
+            Self::Done(elapsed) => {
+                json!({"outcome": "done", "took_ms": millis(*elapsed)})
             }
             Self::Cancelled => json!({"outcome": "cancelled"}),
-            Self::TooLong(waits_for) => json!({"outcome": "timed-out", "waits_for": waits_for}),
+            Self::TimedOut(waits_for) => json!({"outcome": "timed-out", "waits_for": waits_for}),
         }
     }
 
-    /// For people.
+    /// Returns the success message.
     ///
     /// # Errors
-    /// When it is not done.
+    /// Fails if the change was cancelled or the wait timed out.
     pub(crate) fn text(&self) -> anyhow::Result<String> {
         match self {
-            Self::Done(took) => Ok(format!("settled after {}", span(*took))),
-            Self::Cancelled => bail!("the change was given up before it was done: see `dynamomini tasks list`"),
-            Self::TooLong(waits_for) if waits_for.is_empty() => bail!("it is not settled yet, and goes on"),
-            Self::TooLong(waits_for) => bail!("it is not settled yet, and goes on; it waits: {}", waits_for.join("; ")),
+            Self::Done(elapsed) => Ok(format!("completed in {}", span(*elapsed))),
+            Self::Cancelled => bail!("the ownership change was cancelled before it completed; see `dynamomini tasks list`"),
+            Self::TimedOut(waits_for) if waits_for.is_empty() => bail!("timed out; the change is still in progress"),
+            Self::TimedOut(waits_for) => bail!("timed out; the change is still in progress and waiting: {}", waits_for.join("; ")),
         }
     }
 }
 
-/// All that members say of the layout: the latest, whether all that answer have confirmed it, what the leader waits
-/// for.
-pub(super) struct Heard {
+/// The members' combined view: the latest layout, whether every responding member has confirmed it, and the reasons why
+/// the leader cannot advance the change.
+pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
     pub(super) obstacles: Vec<String>,
-    pub(super) shown: Vec<(NodeName, Result<Shown, String>)>,
+    pub(super) report: Vec<(NodeName, Result<Shown, String>)>,
 }
 
-/// Asks all members.
-pub(super) async fn hear(client: &Client) -> anyhow::Result<Heard> {
-    // While nobody answers, those known last are asked.
+/// Requests the layout from all members.
+pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurvey> {
+    // If the refresh fails, query the last known members.
     if let Err(error) = client.refresh().await {
-        tracing::debug!(%error, "the cluster cannot be learnt anew");
+        tracing::debug!(%error, "failed to refresh the cluster view");
     }
     let view = client.view();
     let names: Vec<NodeName> = view.info().members.iter().map(|member| member.name.clone()).collect();
-    let asked = names.into_iter().map(async |name| {
-        let shown = client.layout(&name).await.map_err(|error| error.to_string());
-        (name, shown)
+    let requests = names.into_iter().map(async |name| {
+        let report = client.layout(&name).await.map_err(|error| error.to_string());
+        (name, report)
     });
-    let shown = join_all(asked).await;
-    let answers = || shown.iter().filter_map(|(_, shown)| shown.as_ref().ok());
-    let latest = answers().map(|shown| &shown.layout).max_by_key(|layout| layout.version);
+    let reports = join_all(requests).await;
+    let responses = || reports.iter().filter_map(|(_, reports)| reports.as_ref().ok());
+    let latest = responses().map(|report| &report.layout).max_by_key(|layout| layout.version);
     let layout = latest.unwrap_or_else(|| view.layout()).clone();
-    let at = |shown: &&Shown| shown.layout.version == layout.version;
+    let is_latest = |report: &&Shown| report.layout.version == layout.version;
     let obstacles: BTreeSet<String> =
-        answers().filter(at).flat_map(|shown| shown.obstacles.iter().map(ToString::to_string)).collect();
-    let confirmed = layout.version == 0 || answers().all(|shown| shown.report.confirmed >= layout.version);
-    Ok(Heard { confirmed, obstacles: obstacles.into_iter().collect(), layout, shown })
+        responses().filter(is_latest).flat_map(|report| report.obstacles.iter().map(ToString::to_string)).collect();
+    let confirmed = layout.version == 0 || responses().all(|report| report.report.confirmed >= layout.version);
+    Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), layout, report: reports })
 }
 
-/// Waits until a change that began with this version is done or given up, and everybody that answers works by the
-/// outcome.
+/// Waits until the change that started at layout `version` has completed or was cancelled, and every responding member
+/// has confirmed the resulting layout.
 pub(crate) async fn wait(
     client: &Client,
     change: &Change,
     version: u64,
     within: Option<Duration>,
-) -> anyhow::Result<Waited> {
-    let began = Instant::now();
-    let shows = std::io::stderr().is_terminal();
-    let waited = loop {
-        let heard = hear(client).await?;
-        if heard.layout.version >= version && heard.layout.next.is_none() && heard.confirmed {
-            break if holds(change, &heard.layout) { Waited::Done(began.elapsed()) } else { Waited::Cancelled };
+) -> anyhow::Result<WaitOutcome> {
+    let started = Instant::now();
+    let show_progress = std::io::stderr().is_terminal();
+    let outcome = loop {
+        let survey = survey_layout(client).await?;
+        if survey.layout.version >= version && survey.layout.next.is_none() && survey.confirmed {
+            break if is_applied(change, &survey.layout) { WaitOutcome::Done(started.elapsed()) } else { WaitOutcome::Cancelled };
         }
-        if within.is_some_and(|within| began.elapsed() >= within) {
-            break Waited::TooLong(heard.obstacles);
+        if within.is_some_and(|within| started.elapsed() >= within) {
+            break WaitOutcome::TimedOut(survey.obstacles);
         }
-        if shows {
-            output::progress(&progress(client, &heard).await);
+        if show_progress {
+            output::progress(&progress(client, &survey).await);
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     };
-    if shows {
+    if show_progress {
         output::progress("");
     }
-    Ok(waited)
+    Ok(outcome)
 }
 
-/// Whether a layout is as the change wants it.
-pub(super) fn holds(change: &Change, layout: &Layout) -> bool {
+/// Returns whether `layout` already reflects `change`.
+pub(super) fn is_applied(change: &Change, layout: &Layout) -> bool {
     matches!(change.apply(layout), Err(ChangeError::Nothing(_) | ChangeError::Member(_) | ChangeError::NotAMember(_)))
 }
 
-async fn progress(client: &Client, heard: &Heard) -> String {
-    let stage = heard.layout.stage().map_or("settling", |stage| stage.as_str());
-    let since = heard.layout.next.as_ref().map(|next| next.since);
+async fn progress(client: &Client, survey: &LayoutSurvey) -> String {
+    let stage = survey.layout.stage().map_or("settling", |stage| stage.as_str());
+    let since = survey.layout.next.as_ref().map(|next| next.since);
     let tasks = client.tasks(TaskOrder::List).await.map(|report| tasks::merge(report.tasks)).unwrap_or_default();
-    let whole = tasks.iter().find(|task| Some(task.change) == since);
-    let share = whole.map_or_else(String::new, |task| format!(", {}", task.progress()));
+    let task_summary = tasks.iter().find(|task| Some(task.change) == since);
+    let share = task_summary.map_or_else(String::new, |task| format!(", {}", task.progress()));
     let waits =
-        if heard.obstacles.is_empty() { String::new() } else { format!("; waits: {}", heard.obstacles.join("; ")) };
+        if survey.obstacles.is_empty() { String::new() } else { format!("; waiting: {}", survey.obstacles.join("; ")) };
     format!("{stage}{share}{waits}")
 }

@@ -63,7 +63,7 @@ pub(super) struct Args {
 impl Args {
     /// Asks, waits, prints.
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        context.log_for_people()?;
+        context.init_logging()?;
         let shown = self.dir.display().to_string();
         let root = fs::canonicalize(&self.dir).with_context(|| format!("no cluster in {shown}"))?;
         let layout = Layout { root };
@@ -117,12 +117,12 @@ impl Args {
         }
         let log = entry.dir.join("node.log");
         let give_up = Instant::now() + START_PATIENCE;
-        let shows = std::io::stderr().is_terminal();
+        let show_progress = std::io::stderr().is_terminal();
         loop {
             if Instant::now() >= give_up {
                 bail!("{} was started and is not heard of: see {}", entry.id, log.display());
             }
-            if shows {
+            if show_progress {
                 output::progress(&format!("waiting for {} to find the cluster", entry.id));
             }
             if self.approve {
@@ -156,8 +156,8 @@ impl Args {
         let NodeEntry { id, pid, quic, config, .. } = entry;
         let is_default = Some(self.dir.as_path()) == Path::new(DEV_CLIENT_FILE).parent();
         let client =
-            if is_default { String::new() } else { format!(" --config {}", program::word(layout.client_config())) };
-        let program = program::called();
+            if is_default { String::new() } else { format!(" --config {}", program::shell_quote(layout.client_config())) };
+        let program = program::name();
         let pid = pid.unwrap_or_default();
         let mut text = format!("added {id}: pid {pid}, {quic}, {}\n", config.display());
         text.push_str(match (owns, self.approve) {
@@ -182,11 +182,11 @@ impl Args {
 /// Fails when no `dev` runs in the folder.
 fn check_running(layout: &Layout) -> anyhow::Result<()> {
     if !layout.cluster_json().exists() {
-        bail!("no cluster runs in {}: start it with `{} dev`", layout.root.display(), program::called());
+        bail!("no cluster runs in {}: start it with `{} dev`", layout.root.display(), program::name());
     }
     match Lock::take(&layout.dev_lock()) {
         Err(Locked::By(_)) => Ok(()),
         Err(Locked::Unusable(error)) => bail!("{}: {error}", layout.dev_lock().display()),
-        Ok(_) => bail!("`{} dev` does not run in {}: start it there", program::called(), layout.root.display()),
+        Ok(_) => bail!("`{} dev` does not run in {}: start it there", program::name(), layout.root.display()),
     }
 }

@@ -355,9 +355,9 @@ impl Cluster {
         self.forget(&ended);
         let restart = match ended.kind {
             Kind::Node => {
-                format!("{} node --config {}", program::called(), program::word(self.layout.node_config(&ended.name)))
+                format!("{} node --config {}", program::name(), program::shell_quote(self.layout.node_config(&ended.name)))
             }
-            Kind::Redis => format!("{} {}", self.program, program::word(self.layout.redis_config(&ended.name))),
+            Kind::Redis => format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&ended.name))),
         };
         let Ended { name, kind, pid, how, log, .. } = ended;
         let log_tail = process::tail(&log);

@@ -65,10 +65,10 @@ impl fmt::Display for Event {
             Self::Ready { nodes, client_config, redis_cli, dir, default_dir } => {
                 ready(f, nodes)?;
                 let config =
-                    if *default_dir { String::new() } else { format!(" --config {}", program::word(client_config)) };
+                    if *default_dir { String::new() } else { format!(" --config {}", program::shell_quote(client_config)) };
                 next(f, nodes, &config, redis_cli)?;
-                let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::word(dir)) };
-                write!(f, "\n^C stops all; `{} dev{dir}` starts them again with their data.", program::called())
+                let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
+                write!(f, "\n^C stops all; `{} dev{dir}` starts them again with their data.", program::name())
             }
             Self::Added { node } => {
                 write!(f, "added {} (pid {}), {}", node.id, node.pid.unwrap_or_default(), node.quic)
@@ -98,14 +98,14 @@ fn ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
 
 fn next(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli: &str) -> fmt::Result {
     writeln!(f, "\nIn another terminal:")?;
-    let program = program::called();
+    let program = program::name();
     writeln!(f, "  {program} set{config} greeting hello")?;
     writeln!(f, "  {program} get{config} greeting")?;
     writeln!(f, "  {program} top{config}")?;
     writeln!(f, "  {redis_cli} get greeting")?;
     if let Some(last) = nodes.last() {
         writeln!(f, "  kill -9 {:<8} # ends {}; the others go on", last.pid.unwrap_or_default(), last.id)?;
-        writeln!(f, "  {program} node --config {}", program::word(&last.config))?;
+        writeln!(f, "  {program} node --config {}", program::shell_quote(&last.config))?;
     }
     Ok(())
 }

@@ -79,7 +79,7 @@ pub(super) fn redis_cli(layout: &Layout, ports: &Ports, tls: bool) -> String {
         return plain;
     }
     let TlsFiles { ca, cert, key } = admin(layout);
-    let [ca, cert, key] = [ca, cert, key].map(program::word);
+    let [ca, cert, key] = [ca, cert, key].map(program::shell_quote);
     format!("{plain} --tls --cacert {ca} --cert {cert} --key {key}")
 }
 

@@ -125,7 +125,7 @@ impl Args {
             Some(What::Add(add)) => return add.run(context),
             None => {}
         }
-        context.log_for_people()?;
+        context.init_logging()?;
         let settings = if self.settings.is_empty() { None } else { Some(settings::parse(&self.settings)?) };
         let Self { nodes, storage, zones, base_port, .. } = self;
         let wanted = Wanted { nodes, storage, zones, base_port, settings };

@@ -1,4 +1,4 @@
-//! `dynamomini tasks`: what the nodes work on for a while: changes of owners and their parts, repairs.
+//! `dynamomini tasks`: lists and controls background tasks, such as ownership changes and repairs.
 
 mod merge;
 
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use clap::Subcommand;
-pub(crate) use merge::{Whole, merge};
+pub(crate) use merge::{TaskSummary, merge};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::{Context, Said, confirm, output, waiting};
+use crate::cli::{Context, AlreadyReported, confirm, output, waiting};
 use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::NodeName;
@@ -21,16 +21,17 @@ use crate::placement::layout::Change;
 use crate::wire::layout::Despite;
 use crate::wire::tasks::{TaskKind, TaskOrder, TaskState, TasksReport};
 
-/// How often is looked how a task gets on.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `tasks`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "KIND is rebalance (a change of owners as a whole), copy (one node's fetching for it), shed (one node's dropping of \
-what it owns no more) or repair (comparisons that were asked for). STATE is pending, running, paused, done, failed or \
-cancelled. DONE counts partitions, once for each number of copies. A node remembers its last 16 tasks that have ended; of repairs the last one. \
-Orders need an administrator's certificate.
+    after_help = "KIND   rebalance (a whole ownership change), copy (one node fetching its new partitions), shed (one node dropping
+       partitions that it no longer owns) or repair (requested anti-entropy)
+STATE  pending, running, paused, done, failed or cancelled
+DONE   completed partitions, counted once for each replica count in use
+
+Each node remembers its last 16 finished tasks, and only its last repair. Changes require an administrator certificate.
 
 Examples:
   dynamomini tasks list
@@ -41,52 +42,52 @@ Examples:
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// List the tasks of all nodes, and those that ended lately.
+enum Command {
+    /// List the running and recently finished tasks of all nodes.
     List {
         #[command(flatten)]
         connect: Connect,
     },
     /// Show one task.
     Show {
-        /// The task, as listed.
+        /// The task ID, as shown by `list`.
         id: String,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Hold a copy or shed task between two pages, or all copying of a rebalance, also over restarts.
+    /// Pause a copy or shed task, or all copying for a rebalance. The pause survives restarts.
     Pause {
-        /// The task, as listed.
+        /// The task ID, as shown by `list`.
         id: String,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Go on with a task that is held.
+    /// Resume a paused task.
     Resume {
-        /// The task, as listed.
+        /// The task ID, as shown by `list`.
         id: String,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Give up the change that a rebalance or copy belongs to: owners stay who they are.
+    /// Cancel the ownership change that a rebalance or copy task belongs to, and keep the current owners.
     Cancel {
-        /// The task, as listed.
+        /// The task ID, as shown by `list`.
         id: String,
-        /// Do not ask whether to go on.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Wait until a task has ended. Exit status 1 when it has not succeeded.
+    /// Wait for a task to finish. The exit status is 1 unless it succeeded.
     Wait {
-        /// The task, as listed.
+        /// The task ID, as shown by `list`.
         id: String,
-        /// How long to wait at most, such as 30s or 5m; by default for as long as it takes.
+        /// The maximum time to wait, such as 30s or 5m. By default there is no limit.
         #[arg(long, value_name = "SPAN", value_parser = waiting::within)]
         within: Option<Duration>,
         #[command(flatten)]
@@ -95,65 +96,64 @@ enum What {
 }
 
 impl Args {
-    /// Asks, orders, and prints.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        match self.what {
-            What::List { connect } => connect.run(context, async |client, _| {
-                let listed = Listed::of(client.tasks(TaskOrder::List).await?);
-                context.output.print(&listed.object(), |_| listed.text(context.env.wall_ms()))
+        match self.command {
+            Command::List { connect } => connect.run(context, async |client, _| {
+                let list = TaskList::new(client.tasks(TaskOrder::List).await?);
+                context.output.print(&list.object(), |_| list.text(context.env.wall_ms()))
             }),
-            What::Show { id, connect } => connect.run(context, async |client, _| {
-                let listed = Listed::of(client.tasks(TaskOrder::List).await?);
-                show(context, listed.named(&id)?)
+            Command::Show { id, connect } => connect.run(context, async |client, _| {
+                let list = TaskList::new(client.tasks(TaskOrder::List).await?);
+                show(context, list.find(&id)?)
             }),
-            What::Pause { id, connect } => order(context, connect, &id, TaskOrder::Pause(id.clone())),
-            What::Resume { id, connect } => order(context, connect, &id, TaskOrder::Resume(id.clone())),
-            What::Cancel { id, yes, connect } => {
+            Command::Pause { id, connect } => pause_or_resume(context, connect, &id, TaskOrder::Pause(id.clone())),
+            Command::Resume { id, connect } => pause_or_resume(context, connect, &id, TaskOrder::Resume(id.clone())),
+            Command::Cancel { id, yes, connect } => {
                 confirm::check(
                     context,
                     yes,
-                    "this gives up a change of owners, and what was fetched for it is dropped",
+                    "this command cancels an ownership change and discards the data copied so far",
                 )?;
                 connect.run(context, async |client, _| cancel(context, client, &id, yes).await)
             }
-            What::Wait { id, within, connect } => {
-                let ended = connect.run(context, async |client, _| wait(client, &id, within).await)?;
-                show(context, &ended)?;
-                match ended.state {
+            Command::Wait { id, within, connect } => {
+                let task = connect.run(context, async |client, _| wait(client, &id, within).await)?;
+                show(context, &task)?;
+                match task.state {
                     TaskState::Done => Ok(()),
-                    _ if context.output.is_json() => Err(Said.into()),
+                    _ if context.output.is_json() => Err(AlreadyReported.into()),
                     state if state.has_ended() => bail!("task {id} is {}", state.as_str()),
-                    _ => bail!("task {id} has not ended in time, and goes on"),
+                    _ => bail!("timed out; task {id} has not finished yet"),
                 }
             }
         }
     }
 }
 
-/// What all nodes told.
-struct Listed {
-    tasks: Vec<Whole>,
-    silent: Vec<(NodeName, String)>,
+/// The tasks of all nodes, and the nodes that did not respond.
+struct TaskList {
+    tasks: Vec<TaskSummary>,
+    unreachable: Vec<(NodeName, String)>,
 }
 
-impl Listed {
-    fn of(report: TasksReport) -> Self {
-        Self { tasks: merge(report.tasks), silent: report.silent }
+impl TaskList {
+    fn new(report: TasksReport) -> Self {
+        Self { tasks: merge(report.tasks), unreachable: report.silent }
     }
 
-    fn named(&self, id: &str) -> anyhow::Result<&Whole> {
-        let unknown = || anyhow!("no node that answers knows a task {id}: see `dynamomini tasks list`");
+    fn find(&self, id: &str) -> anyhow::Result<&TaskSummary> {
+        let unknown = || anyhow!("no responding node knows task {id}; see `dynamomini tasks list`");
         self.tasks.iter().find(|task| task.id == id).ok_or_else(unknown)
     }
 
     fn object(&self) -> Value {
-        let silent = self.silent.iter().map(|(name, why)| json!({"id": name.as_str(), "error": why}));
-        json!({"tasks": self.tasks.iter().map(Whole::object).collect::<Vec<_>>(), "silent": silent.collect::<Vec<_>>()})
+        let unreachable = self.unreachable.iter().map(|(name, error)| json!({"id": name.as_str(), "error": error}));
+        json!({"tasks": self.tasks.iter().map(TaskSummary::object).collect::<Vec<_>>(), "silent": unreachable.collect::<Vec<_>>()})
     }
 
     fn text(&self, now_ms: u64) -> String {
         let mut rows =
-            vec![row(["ID", "KIND", "STATE", "PERCENT", "DONE", "RECORDS", "BYTES", "RATE", "LEFT", "BEGAN", "WHAT"])];
+            vec![row(["ID", "KIND", "STATE", "PERCENT", "DONE", "RECORDS", "BYTES", "RATE", "LEFT", "STARTED", "DESCRIPTION"])];
         rows.extend(self.tasks.iter().map(|task| {
             let ago = |ms: u64| {
                 if ms == 0 {
@@ -171,103 +171,103 @@ impl Listed {
                 &task.records.to_string(),
                 &bytes(task.bytes),
                 &format!("{}/s", bytes(task.rate)),
-                &task.left.map_or_else(|| "-".to_owned(), span),
+                &task.remaining.map_or_else(|| "-".to_owned(), span),
                 &ago(task.began_ms),
-                &task.what,
+                &task.description,
             ])
         }));
         let mut text = if self.tasks.is_empty() { "no tasks\n".to_owned() } else { table(&rows) };
         let waiting = self.tasks.iter().filter(|task| !task.state.has_ended() && !task.waits_for.is_empty());
         let waiting: String =
-            waiting.map(|task| format!("{} waits: {}\n", task.id, task.waits_for.join("; "))).collect();
-        let silent: String = self.silent.iter().map(|(name, why)| format!("{name} was not heard: {why}\n")).collect();
-        if !(waiting.is_empty() && silent.is_empty()) {
-            text.push_str(&format!("\n{waiting}{silent}"));
+            waiting.map(|task| format!("{} is waiting: {}\n", task.id, task.waits_for.join("; "))).collect();
+        let unreachable: String = self.unreachable.iter().map(|(name, error)| format!("{name} did not respond: {error}\n")).collect();
+        if !(waiting.is_empty() && unreachable.is_empty()) {
+            text.push_str(&format!("\n{waiting}{unreachable}"));
         }
         text
     }
 }
 
-fn show(context: &Context, task: &Whole) -> anyhow::Result<()> {
+fn show(context: &Context, task: &TaskSummary) -> anyhow::Result<()> {
     context.output.print(&task.object(), |_| {
-        let mut text = format!("{} ({}): {}\n", task.id, task.kind.as_str(), task.what);
+        let mut text = format!("{} ({}): {}\n", task.id, task.kind.as_str(), task.description);
         text.push_str(&format!("{}, {}\n", task.state.as_str(), task.progress()));
         text.push_str(&format!("{} records, {}\n", task.records, bytes(task.bytes)));
-        task.waits_for.iter().for_each(|what| text.push_str(&format!("waits: {what}\n")));
+        task.waits_for.iter().for_each(|reason| text.push_str(&format!("waiting: {reason}\n")));
         text
     })
 }
 
-/// Has nodes hold a task or go on with it.
-fn order(context: &Context, connect: Connect, id: &str, order: TaskOrder) -> anyhow::Result<()> {
+/// Sends a pause or resume command, and prints the task.
+fn pause_or_resume(context: &Context, connect: Connect, id: &str, pause_or_resume: TaskOrder) -> anyhow::Result<()> {
     connect.run(context, async |client, _| {
-        let report = client.tasks(order).await?;
+        let report = client.tasks(pause_or_resume).await?;
         let found = report.found;
-        let listed = Listed::of(report);
-        let task = listed.named(id)?;
+        let list = TaskList::new(report);
+        let task = list.find(id)?;
         if !found {
-            bail!("a {} cannot be held: only copy and shed tasks, and the copying of a rebalance", task.kind.as_str());
+            bail!("a {} task cannot be paused; only copy, shed and rebalance tasks can", task.kind.as_str());
         }
         if task.state.has_ended() {
-            bail!("task {id} is {} already", task.state.as_str());
+            bail!("task {id} is already {}", task.state.as_str());
         }
-        if !listed.silent.is_empty() && task.kind == TaskKind::Rebalance {
-            let names: Vec<&str> = listed.silent.iter().map(|(name, _)| name.as_str()).collect();
-            output::note(&format!("not heard, and not told: {}", names.join(", ")));
+        if !list.unreachable.is_empty() && task.kind == TaskKind::Rebalance {
+            let names: Vec<&str> = list.unreachable.iter().map(|(name, _)| name.as_str()).collect();
+            output::note(&format!("these nodes did not respond and did not receive the command: {}", names.join(", ")));
         }
         show(context, task)
     })
 }
 
 async fn cancel(context: &Context, client: &Client, id: &str, yes: bool) -> anyhow::Result<()> {
-    let listed = Listed::of(client.tasks(TaskOrder::List).await?);
-    let task = listed.named(id)?;
+    let list = TaskList::new(client.tasks(TaskOrder::List).await?);
+    let task = list.find(id)?;
     if task.change == 0 || task.kind == TaskKind::Shed {
-        bail!("a {} cannot be cancelled, only held: `dynamomini tasks pause {id}`", task.kind.as_str());
+        bail!("a {} task cannot be cancelled, only paused: `dynamomini tasks pause {id}`", task.kind.as_str());
     }
-    let under_way = client.refresh().await?.layout().next.as_ref().map(|next| next.since);
-    if under_way != Some(task.change) {
-        bail!("the change that {id} belongs to is not under way any more");
+    let in_progress = client.refresh().await?.layout().next.as_ref().map(|next| next.since);
+    if in_progress != Some(task.change) {
+        bail!("the ownership change of task {id} is no longer in progress");
     }
     if !yes {
-        context.output.line(&format!("{}: {}, {}", task.id, task.what, task.progress()))?;
+        context.output.line(&format!("{}: {}, {}", task.id, task.description, task.progress()))?;
     }
-    confirm::ask(yes)?;
+    confirm::prompt(yes)?;
     client.change_layout(Change::Cancel, Despite::Nothing).await?;
     let value = json!({"id": id, "state": TaskState::Cancelled.as_str()});
-    context.output.print(&value, |_| "the change is given up: owners stay who they are".to_owned())
+    context.output.print(&value, |_| "the ownership change was cancelled".to_owned())
 }
 
-/// Waits until a task has ended; returns how it is then, or when time is up.
-async fn wait(client: &Client, id: &str, within: Option<Duration>) -> anyhow::Result<Whole> {
-    let began = Instant::now();
-    let shows = std::io::stderr().is_terminal();
-    let mut known: Option<Whole> = None;
+/// Waits until the task finishes or `within` expires, and returns its last known state.
+async fn wait(client: &Client, id: &str, within: Option<Duration>) -> anyhow::Result<TaskSummary> {
+    let started = Instant::now();
+    let show_progress = std::io::stderr().is_terminal();
+    let mut known: Option<TaskSummary> = None;
     loop {
         match client.tasks(TaskOrder::List).await {
             Ok(report) => {
-                let listed = Listed::of(report);
-                match (listed.named(id), &known) {
+                let list = TaskList::new(report);
+                match (list.find(id), &known) {
                     (Ok(task), _) => known = Some(task.clone()),
                     (Err(error), None) => return Err(error),
-                    // A node that was restarted has forgotten it, or is silent for a moment.
+                    // The node restarted and forgot the task, or is briefly unreachable.
                     (Err(_), Some(_)) => {}
                 }
             }
             Err(error) if known.is_none() => return Err(error.into()),
-            Err(error) => tracing::debug!(%error, "no node tells of its tasks now"),
+            Err(error) => tracing::debug!(%error, "failed to list tasks; will retry"),
         }
         if let Some(task) = &known {
-            if shows {
+            if show_progress {
                 output::progress(&task.progress());
             }
-            if task.state.has_ended() || within.is_some_and(|within| began.elapsed() >= within) {
-                if shows {
+            if task.state.has_ended() || within.is_some_and(|within| started.elapsed() >= within) {
+                if show_progress {
                     output::progress("");
                 }
                 return Ok(task.clone());
             }
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
