@@ -306,7 +306,7 @@ fn describe_text(block: &Described) -> String {
             format!("private key, {algorithm}\n  public key   SHA-256 {public_key}\n")
         }
         Described::Key { algorithm, public_key: None } => format!("private key in {algorithm} format\n"),
-        Described::Unreadable { what } => format!("{description}\n"),
+        Described::Unreadable { what } => format!("{what}\n"),
     }
 }
 

@@ -1,6 +1,7 @@
-//! The running `dev` takes in a node that `dev add` asks for: by a file in the folder, answered by another.
+//! The supervisor's side of `dev add`. The request and the response are files in the cluster directory.
 //!
-//! So all processes are started, watched and ended by one, and a new node goes on when `dev add` has returned.
+//! The running `dev` starts the new node itself, so that one process supervises all nodes and the node outlives `dev
+//! add`.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,98 +12,97 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::Context;
 use crate::cli::dev::files::NodeEntry;
-use crate::cli::dev::folder::{Added, Folder, Spec};
-use crate::cli::dev::layout::Layout;
+use crate::cli::dev::folder::{AddedNode, ClusterDir, Spec};
+use crate::cli::dev::layout::ClusterPaths;
 use crate::cli::dev::ports::Ports;
 use crate::cli::dev::{files, folder};
 use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{HostChecks, judge_node};
 
-/// Pause between looks for a request.
-pub(super) const PAUSE: Duration = Duration::from_millis(200);
-/// How long the redis-server of a new node may take.
-pub(super) const REDIS_PATIENCE: Duration = Duration::from_secs(20);
+/// The polling interval for requests and responses.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout for a new node's redis-server to start.
+pub(super) const REDIS_START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the running `dev` answers.
+/// The response to `dev add`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Answer {
+pub(super) enum AddResponse {
     Started(NodeEntry),
-    /// Why it is not.
+    /// The reason why the node was not started.
     Refused(String),
 }
 
-/// Forgets what was asked of a `dev` that is gone.
-pub(super) fn clear(layout: &Layout) -> anyhow::Result<()> {
+/// Removes any request and response left over from an earlier run.
+pub(super) fn clear(layout: &ClusterPaths) -> anyhow::Result<()> {
     folder::remove(&layout.add_request())?;
-    folder::remove(&layout.add_answer())
+    folder::remove(&layout.add_response())
 }
 
-/// What is asked for now, if anything is. A request that cannot be read is answered so: it is no reason to end a
-/// cluster.
-pub(super) fn requested(layout: &Layout) -> Option<Added> {
+/// Takes the pending request, if any. An unreadable request gets an error response and does not stop the cluster.
+pub(super) fn take_request(layout: &ClusterPaths) -> Option<AddedNode> {
     let path = layout.add_request();
-    let read = || -> anyhow::Result<Option<Added>> {
+    let read = || -> anyhow::Result<Option<AddedNode>> {
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
-        // Whatever it says, it is dealt with once.
+        // Remove the file before parsing it, so that an invalid request is handled only once.
         folder::remove(&path)?;
         Ok(Some(serde_json::from_str(&text)?))
     };
     read().unwrap_or_else(|error| {
-        answer(layout, Err(error.context(path.display().to_string())));
+        respond(layout, Err(error.context(path.display().to_string())));
         None
     })
 }
 
-pub(super) fn answer(layout: &Layout, outcome: anyhow::Result<NodeEntry>) {
-    let answer = match outcome {
-        Ok(entry) => Answer::Started(entry),
+pub(super) fn respond(layout: &ClusterPaths, outcome: anyhow::Result<NodeEntry>) {
+    let respond = match outcome {
+        Ok(entry) => AddResponse::Started(entry),
         Err(error) => {
-            tracing::warn!("no node was added: {error:#}");
-            Answer::Refused(format!("{error:#}"))
+            tracing::warn!("failed to add a node: {error:#}");
+            AddResponse::Refused(format!("{error:#}"))
         }
     };
-    let text = serde_json::to_string(&answer).context("an answer");
-    let written = text.and_then(|text| folder::write_whole(&layout.add_answer(), &text));
+    let text = serde_json::to_string(&respond).context("failed to encode the response");
+    let written = text.and_then(|text| folder::write_atomically(&layout.add_response(), &text));
     if let Err(error) = written {
-        tracing::warn!("`dynamomini dev add` cannot be answered: {error:#}");
+        tracing::warn!("failed to respond to `dynamomini dev add`: {error:#}");
     }
 }
 
-/// All that it takes to make a node.
-pub(super) struct Adopter<'a> {
+/// The state needed to add nodes to a running cluster.
+pub(super) struct NodeAdder<'a> {
     pub(super) context: &'a Context,
-    pub(super) folder: &'a Folder,
+    pub(super) cluster_dir: &'a ClusterDir,
     pub(super) spec: Spec,
     pub(super) ports: Ports,
 }
 
-impl Adopter<'_> {
-    /// Makes everything that one more node needs, and tells what the cluster is with it. Until that is kept, the
-    /// cluster is what it was.
-    pub(super) fn prepare(&mut self, layout: &Layout, wanted: Added) -> anyhow::Result<(Spec, NodeEntry)> {
+impl NodeAdder<'_> {
+    /// Creates the certificate and configuration of a new node, and returns the extended spec. The cluster does not
+    /// change until the spec is passed to [`Self::commit`].
+    pub(super) fn prepare(&mut self, layout: &ClusterPaths, request: AddedNode) -> anyhow::Result<(Spec, NodeEntry)> {
         let index = self.spec.total();
         if index >= limits::DEV_NODES_MAX {
-            bail!("this cluster has {index} nodes already, the most that `dynamomini dev` runs");
+            bail!("the cluster already has {index} nodes, the maximum for `dynamomini dev`");
         }
-        self.ports.extend(index).context("there are no ports for one more node")?;
+        self.ports.extend(index).context("no ports are available for another node")?;
         let mut spec = self.spec.clone();
-        spec.added.push(wanted);
-        files::certificates(self.context, layout, &spec)?;
-        files::configuration(layout, &spec, &self.ports, index)?;
-        let entry = NodeEntry::of(layout, &self.ports, index);
+        spec.added.push(request);
+        files::create_certificates(self.context, layout, &spec)?;
+        files::write_node_config(layout, &spec, &self.ports, index)?;
+        let entry = NodeEntry::new(layout, &self.ports, index);
         let inputs = Inputs { file: Some(entry.config.clone()), ..Inputs::default() };
         judge_node(&inputs, HostChecks::WithoutPorts, self.context.env.wall_ms()).into_result()?;
         Ok((spec, entry))
     }
 
-    /// Goes on with this cluster, also at the next start.
-    pub(super) fn keep(&mut self, spec: Spec) -> anyhow::Result<()> {
-        self.folder.remember(&spec)?;
+    /// Makes `spec` current, and saves it for the next start.
+    pub(super) fn commit(&mut self, spec: Spec) -> anyhow::Result<()> {
+        self.cluster_dir.save_spec(&spec)?;
         self.spec = spec;
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! A dev cluster from its start to its end: what is started in which order, what is watched, what is ended when.
+//! Supervises a dev cluster: starts the redis-servers and nodes, reports processes that exit, and shuts everything
+//! down.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,15 +11,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::dev::adopt::Adopter;
-use crate::cli::dev::event::{Event, Voice};
+use crate::cli::dev::adopt::NodeAdder;
+use crate::cli::dev::event::{Event, EventPrinter};
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
-use crate::cli::dev::folder::{Added, Folder, Spec};
-use crate::cli::dev::layout::{Layout, node_name};
-use crate::cli::dev::ports::{Ports, Unclaimed};
-use crate::cli::dev::process::{Ended, Kind, Process, Stop};
+use crate::cli::dev::folder::{AddedNode, ClusterDir, Spec};
+use crate::cli::dev::layout::{ClusterPaths, node_name};
+use crate::cli::dev::ports::{Ports, ClaimError};
+use crate::cli::dev::process::{Exited, ProcessKind, Process, StopControl};
 use crate::cli::dev::signals::Signals;
-use crate::cli::dev::{Storage, Wanted, adopt, files, folder, guard, ports, process, ready, redis, settings};
+use crate::cli::dev::{Storage, ClusterOptions, adopt, files, folder, guard, ports, process, ready, redis, settings};
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
@@ -27,69 +28,69 @@ use crate::daemon;
 use crate::daemon::lock::{Lock, Locked};
 use crate::model::types::NodeName;
 
-/// How long the nodes of the start before, which may still be ending, are waited for.
-const LEFT_PATIENCE: Duration = Duration::from_secs(12);
-/// Pause between looks at them.
-const LEFT_PAUSE: Duration = Duration::from_millis(100);
-/// What a node gets beyond its own time for shutting down.
+/// How long to wait for the processes of the previous run to exit.
+const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(12);
+/// The polling interval for that wait.
+const PREVIOUS_RUN_POLL: Duration = Duration::from_millis(100);
+/// The time that a node gets in addition to its own shutdown timeout.
 const NODE_GRACE: Duration = Duration::from_secs(5);
-/// How often is said what is still waited for.
-const PROGRESS: Duration = Duration::from_secs(2);
+/// The interval between progress messages during shutdown.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Makes the cluster or finds it, starts it, and runs it until a signal comes.
-pub(super) async fn run(context: &Context, dir: PathBuf, wanted: Wanted) -> anyhow::Result<()> {
+/// Creates or reopens the cluster, starts it, and runs it until a signal arrives.
+pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
-    let voice = Voice(context.output);
-    let folder = Folder::open(&dir)?;
-    let mut spec = folder.settle(&wanted)?;
+    let events = EventPrinter(context.output);
+    let cluster_dir = ClusterDir::open(&dir)?;
+    let mut spec = cluster_dir.resolve_spec(&options)?;
     let program = if spec.storage == Storage::Redis { Some(redis::find().await?) } else { None };
-    let layout = Layout { root: folder.root.clone() };
+    let layout = ClusterPaths { root: cluster_dir.root.clone() };
     tokio::select! {
         biased;
         _ = signals.next() => return Ok(()),
-        ended = all_ended(&voice, &layout, &spec) => ended?,
+        exited = wait_for_previous_run(&events, &layout, &spec) => exited?,
     }
-    let ports = take_ports(&spec, wanted.base_port)?;
+    let ports = take_ports(&spec, options.base_port)?;
     spec.base_port = ports.base;
-    folder.remember(&spec)?;
-    files::certificates(context, &layout, &spec)?;
-    files::configurations(&layout, &spec, &ports)?;
-    let Judged { patience, redis_tls } = check(context, &layout, &spec)?;
+    cluster_dir.save_spec(&spec)?;
+    files::create_certificates(context, &layout, &spec)?;
+    files::write_configs(&layout, &spec, &ports)?;
+    let ClusterSettings { shutdown_timeout, redis_tls } = check(context, &layout, &spec)?;
     folder::remove(&layout.cluster_json())?;
-    voice.say(&Event::Starting {
+    events.emit(&Event::Starting {
         nodes: spec.total(),
         storage: spec.storage.name(),
         zones: spec.zones,
         base_port: ports.base,
         dir: layout.root.clone(),
-        again: folder.is_restart(),
+        again: cluster_dir.is_restart(),
     });
     adopt::clear(&layout)?;
     let redis_cli = files::redis_cli(&layout, &ports, redis_tls);
-    let mut cluster = Cluster::new(layout, voice, patience, redis_cli);
+    let mut cluster = Cluster::new(layout, events, shutdown_timeout, redis_cli);
     let outcome = match cluster.start(&spec, &ports, program, &mut signals).await {
         Ok(Some(file)) => {
-            let adopter = Adopter { context, folder: &folder, spec, ports };
-            cluster.serve(file, &dir, &mut signals, adopter).await
+            let adder = NodeAdder { context, cluster_dir: &cluster_dir, spec, ports };
+            cluster.serve(file, &dir, &mut signals, adder).await
         }
-        Ok(None) => Ok("a signal came"),
+        Ok(None) => Ok("received a signal"),
         Err(error) => Err(error),
     };
-    voice.say(&Event::Stopping { why: outcome.as_ref().map_or("the start failed", |why| why) });
+    events.emit(&Event::Stopping { why: outcome.as_ref().map_or("startup failed", |reason| reason) });
     cluster.stop(&mut signals).await;
     folder::remove(&cluster.layout.cluster_json())?;
-    voice.say(&Event::Done { dir: cluster.layout.root.clone() });
+    events.emit(&Event::Done { dir: cluster.layout.root.clone() });
     outcome.map(drop)
 }
 
-/// The ports that were asked for, else those of the start before if they are free, else the first free ones.
-fn take_ports(spec: &Spec, wanted: Option<u16>) -> anyhow::Result<Ports> {
-    if let Some(base) = wanted {
+/// Claims the requested ports, or else those of the previous run if they are free, or else the first free range.
+fn take_ports(spec: &Spec, options: Option<u16>) -> anyhow::Result<Ports> {
+    if let Some(base) = options {
         ports::check(base, spec.total())?;
-        let fix = "stop what holds it, or leave --base-port out";
+        let fix = "stop the process that uses it, or omit --base-port";
         return ports::claim(base, spec.total()).map_err(|unclaimed| match unclaimed {
-            Unclaimed::Taken(taken) => anyhow!("--base-port {base}: {taken}; {fix}"),
-            no_folder @ Unclaimed::NoFolder { .. } => no_folder.into(),
+            ClaimError::Taken(taken) => anyhow!("--base-port {base}: {taken}; {fix}"),
+            no_temp_dir @ ClaimError::TempDir { .. } => no_temp_dir.into(),
         });
     }
     if spec.base_port > 0
@@ -100,91 +101,94 @@ fn take_ports(spec: &Spec, wanted: Option<u16>) -> anyhow::Result<Ports> {
     ports::find(spec.total())
 }
 
-/// Waits until no process of the start before uses its data any more: after a `dev` that was killed they take a moment.
-async fn all_ended(voice: &Voice, layout: &Layout, spec: &Spec) -> anyhow::Result<()> {
-    let give_up = Instant::now() + LEFT_PATIENCE;
+/// Waits until no process of the previous run still uses its data. If `dev` was killed, its children take a moment to
+/// exit.
+async fn wait_for_previous_run(events: &EventPrinter, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
+    let deadline = Instant::now() + PREVIOUS_RUN_TIMEOUT;
     for name in (0..spec.total()).map(node_name) {
-        let mut said = false;
-        while let Some(user) = user_of(layout, &name).await {
-            if Instant::now() >= give_up {
-                bail!("{user} of this cluster runs already, perhaps started by hand: stop it first");
+        let mut announced = false;
+        while let Some(user) = data_user(layout, &name).await {
+            if Instant::now() >= deadline {
+                bail!("{user} of this cluster is already running, perhaps started by hand; stop it first");
             }
-            if !said {
-                voice.say(&Event::Waiting { what: format!("{user} of the start before to end") });
-                said = true;
+            if !announced {
+                events.emit(&Event::Waiting { what: format!("{user} of the previous run to exit") });
+                announced = true;
             }
-            sleep(LEFT_PAUSE).await;
+            sleep(PREVIOUS_RUN_POLL).await;
         }
     }
     Ok(())
 }
 
-/// The process that uses a node's data now.
-async fn user_of(layout: &Layout, name: &NodeName) -> Option<String> {
+/// Describes the process that is using a node's data, if any.
+async fn data_user(layout: &ClusterPaths, name: &NodeName) -> Option<String> {
     if let Err(Locked::By(pid)) = Lock::take(&layout.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
     }
-    let serves = redis::listens(&layout.redis_socket(name)).await;
+    let serves = redis::is_listening(&layout.redis_socket(name)).await;
     serves.then(|| format!("the redis-server of {name}"))
 }
 
-/// What the configurations of the nodes say of the cluster.
-struct Judged {
-    /// How long the nodes may take to end.
-    patience: Duration,
-    /// Whether Redis clients speak TLS.
+/// The settings that the supervisor needs from the nodes' configurations.
+struct ClusterSettings {
+    /// How long the nodes may take to shut down.
+    shutdown_timeout: Duration,
+    /// Whether the Redis listener uses TLS.
     redis_tls: bool,
 }
 
-/// Judges the configuration of each node as the node will.
-fn check(context: &Context, layout: &Layout, spec: &Spec) -> anyhow::Result<Judged> {
+/// Validates each node's configuration as the node itself will.
+fn check(context: &Context, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
-    settings::own_variables().for_each(|own| drop(env.remove(&own)));
-    let mut all = Judged { patience: Duration::ZERO, redis_tls: false };
+    settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
+    let mut merged = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
     for index in 0..spec.total() {
         let file = Some(layout.node_config(&node_name(index)));
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
         let config = judge_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
-        all.patience = all.patience.max(config.timeouts.shutdown);
-        all.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
+        merged.shutdown_timeout = merged.shutdown_timeout.max(config.timeouts.shutdown);
+        merged.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
     }
-    all.patience += NODE_GRACE;
-    Ok(all)
+    merged.shutdown_timeout += NODE_GRACE;
+    Ok(merged)
 }
 
-/// The processes that were started.
+/// The running processes of a cluster.
 struct Cluster {
-    layout: Layout,
-    voice: Voice,
-    running: FuturesUnordered<BoxFuture<'static, Ended>>,
-    names: Vec<(Kind, NodeName)>,
+    layout: ClusterPaths,
+    events: EventPrinter,
+    running: FuturesUnordered<BoxFuture<'static, Exited>>,
+    names: Vec<(ProcessKind, NodeName)>,
     /// Nodes whose redis-server has lost its guard.
     unguarded: Vec<NodeName>,
-    stop_nodes: Stop,
-    stop_redis: Stop,
+    stop_nodes: StopControl,
+    stop_redis: StopControl,
     program: &'static str,
-    /// How `redis-cli` is called for the first node.
+    /// The `redis-cli` command line for the first node.
     redis_cli: String,
 }
 
 impl Cluster {
-    fn new(layout: Layout, voice: Voice, patience: Duration, redis_cli: String) -> Self {
-        let stop = |patience| Stop { asked: CancellationToken::new(), hurry: CancellationToken::new(), patience };
+    fn new(layout: ClusterPaths, events: EventPrinter, shutdown_timeout: Duration, redis_cli: String) -> Self {
+        let stop = |shutdown_timeout| StopControl { requested: CancellationToken::new(), kill: CancellationToken::new(), timeout: shutdown_timeout };
         Self {
             layout,
-            voice,
+            events,
             running: FuturesUnordered::new(),
             names: Vec::new(),
             unguarded: Vec::new(),
-            stop_nodes: stop(patience),
-            // A guard ends its server by force in time; ending the guard by force would leave the server behind.
-            stop_redis: stop(guard::PATIENCE + NODE_GRACE),
+            stop_nodes: stop(shutdown_timeout),
+            // A guard kills its server after a timeout. Wait longer than that, because killing the guard would orphan
+            // the server.
+            stop_redis: stop(guard::STOP_TIMEOUT + NODE_GRACE),
             program: "redis-server",
             redis_cli,
         }
     }
 
-    /// Starts the redis-servers, then the nodes, and waits until all serve. `None` when a signal came first.
+    /// Starts the redis-servers, then the nodes, and waits until all are ready. Returns `None` if a signal arrives
+    /// first.
     async fn start(
         &mut self,
         spec: &Spec,
@@ -193,7 +197,7 @@ impl Cluster {
         signals: &mut Signals,
     ) -> anyhow::Result<Option<ClusterFile>> {
         let indices = 0..spec.total();
-        let mut entries: Vec<NodeEntry> = indices.map(|index| NodeEntry::of(&self.layout, ports, index)).collect();
+        let mut entries: Vec<NodeEntry> = indices.map(|index| NodeEntry::new(&self.layout, ports, index)).collect();
         if let Some(program) = program {
             self.program = program;
             for entry in &mut entries {
@@ -201,10 +205,10 @@ impl Cluster {
             }
             let sockets: Vec<PathBuf> = entries.iter().map(|entry| self.layout.redis_socket(&entry.id)).collect();
             let serving = async {
-                join_all(sockets.iter().map(|socket| redis::serving(socket))).await;
+                join_all(sockets.iter().map(|socket| redis::wait_until_serving(socket))).await;
                 Ok(())
             };
-            if self.until(signals, "a redis-server", serving).await?.is_none() {
+            if self.await_startup(signals, "a redis-server", serving).await?.is_none() {
                 return Ok(None);
             }
         }
@@ -214,7 +218,7 @@ impl Cluster {
         }
         let identity = files::admin(&self.layout);
         let nodes: Vec<_> = entries.iter().map(|entry| (entry.id.clone(), entry.quic.clone())).collect();
-        let serves = self.until(signals, "a node", ready::wait(&identity, &nodes)).await?;
+        let serves = self.await_startup(signals, "a node", ready::wait(&identity, &nodes)).await?;
         let file = ClusterFile { nodes: entries, client_config: self.layout.client_config() };
         Ok(serves.map(|()| file))
     }
@@ -228,34 +232,34 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node that was asked for while the cluster runs, and writes down that it is there.
+    /// Starts a node for `dev add`, and records it in the cluster's files.
     async fn admit(
         &mut self,
         file: &mut ClusterFile,
-        adopter: &mut Adopter<'_>,
-        wanted: Added,
+        adder: &mut NodeAdder<'_>,
+        request: AddedNode,
     ) -> anyhow::Result<NodeEntry> {
-        let (spec, mut entry) = adopter.prepare(&self.layout, wanted)?;
-        // Before it runs: a node that has joined must be there at the next start, too.
-        let before = adopter.spec.clone();
-        adopter.keep(spec)?;
-        if let Err(error) = self.start_added(&adopter.spec, &mut entry).await {
+        let (spec, mut entry) = adder.prepare(&self.layout, request)?;
+        // Save the spec before starting the node: once it has joined, the next run must start it too.
+        let before = adder.spec.clone();
+        adder.commit(spec)?;
+        if let Err(error) = self.start_added(&adder.spec, &mut entry).await {
             if entry.redis_pid.is_some() {
                 redis::shut_down(&self.layout.redis_socket(&entry.id)).await;
             }
-            adopter.keep(before).with_context(|| format!("{error:#}; the next start tries it again"))?;
+            adder.commit(before).with_context(|| format!("{error:#}; the next run will try to start the node again"))?;
             return Err(error);
         }
 
         file.nodes.push(entry.clone());
-        let told = files::client_configuration(&self.layout, &adopter.spec, &adopter.ports);
-        if let Err(error) = file.write(&self.layout).and(told) {
+        let client_file = files::write_client_config(&self.layout, &adder.spec, &adder.ports);
+        if let Err(error) = file.write(&self.layout).and(client_file) {
             tracing::warn!(
-                "{} runs, and the files for clients do not name it until the next start: {error:#}",
+                "{} is running, but the client files will not list it until the next run: {error:#}",
                 entry.id
             );
         }
-        self.voice.say(&Event::Added { node: entry.clone() });
+        self.events.emit(&Event::Added { node: entry.clone() });
         Ok(entry)
     }
 
@@ -263,9 +267,9 @@ impl Cluster {
         if spec.storage == Storage::Redis {
             self.start_redis(spec, entry).await?;
             let socket = self.layout.redis_socket(&entry.id);
-            timeout(adopt::REDIS_PATIENCE, redis::serving(&socket))
+            timeout(adopt::REDIS_START_TIMEOUT, redis::wait_until_serving(&socket))
                 .await
-                .map_err(|_| anyhow!("its redis-server does not serve"))?;
+                .map_err(|_| anyhow!("the node's redis-server did not start in time"))?;
         }
         entry.pid = Some(self.add(Process::node(&self.layout, &entry.id)?));
         Ok(())
@@ -275,140 +279,141 @@ impl Cluster {
         let pid = process.pid;
         self.names.push((process.kind, process.name.clone()));
         let stop = match process.kind {
-            Kind::Node => self.stop_nodes.clone(),
-            Kind::Redis => self.stop_redis.clone(),
+            ProcessKind::Node => self.stop_nodes.clone(),
+            ProcessKind::Redis => self.stop_redis.clone(),
         };
         self.running.push(Box::pin(process.watch(stop)));
         pid
     }
 
-    /// Does something that needs all processes. `None` when a signal came first.
-    async fn until<T>(
+    /// Awaits `work` with the startup timeout, and fails if a process exits meanwhile. Returns `None` if a signal
+    /// arrives first.
+    async fn await_startup<T>(
         &mut self,
         signals: &mut Signals,
-        whom: &str,
+        subject: &str,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<Option<T>> {
         tokio::select! {
             biased;
             _ = signals.next() => Ok(None),
-            Some(ended) = self.running.next() => {
-                self.forget(&ended);
-                let name = &ended.name;
-                let how = &ended.how;
-                let tail = process::tail_text(&ended.log);
-                Err(anyhow!("the {} of {name} ended before the cluster was ready: {how}\n{tail}", word(ended.kind)))
+            Some(exited) = self.running.next() => {
+                self.forget(&exited);
+                let name = &exited.name;
+                let how = &exited.exit_status;
+                let tail = process::tail_text(&exited.log);
+                Err(anyhow!("the {} of {name} exited before the cluster was ready: {how}\n{tail}", process_name(exited.kind)))
             }
-            done = timeout(ready::PATIENCE, work) => match done {
-                Ok(done) => done.map(Some),
+            result = timeout(ready::STARTUP_TIMEOUT, work) => match result {
+                Ok(result) => result.map(Some),
                 Err(_) => {
                     let logs: Vec<String> = self.names.iter().map(|(kind, name)| process::tail_text(&self.log(*kind, name))).collect();
-                    let patience = ready::PATIENCE.as_secs();
-                    Err(anyhow!("{whom} did not serve within {patience} s\n{}", logs.join("\n")))
+                    let seconds = ready::STARTUP_TIMEOUT.as_secs();
+                    Err(anyhow!("{subject} was not ready within {seconds} s\n{}", logs.join("\n")))
                 }
             },
         }
     }
 
-    fn log(&self, kind: Kind, name: &NodeName) -> PathBuf {
+    fn log(&self, kind: ProcessKind, name: &NodeName) -> PathBuf {
         match kind {
-            Kind::Node => self.layout.node_log(name),
-            Kind::Redis => self.layout.redis_log(name),
+            ProcessKind::Node => self.layout.node_log(name),
+            ProcessKind::Redis => self.layout.redis_log(name),
         }
     }
 
-    /// Tells that all serve, and goes on until a signal comes, which it names.
+    /// Announces that the cluster is ready and supervises it until a signal arrives. Returns the reason for stopping.
     async fn serve(
         &mut self,
         mut file: ClusterFile,
         dir: &Path,
         signals: &mut Signals,
-        mut adopter: Adopter<'_>,
+        mut adder: NodeAdder<'_>,
     ) -> anyhow::Result<&'static str> {
         file.write(&self.layout)?;
         let default_dir = Some(dir) == Path::new(DEV_CLIENT_FILE).parent();
         let ClusterFile { nodes, client_config } = file.clone();
         let redis_cli = self.redis_cli.clone();
         let dir = dir.to_owned();
-        self.voice.say(&Event::Ready { nodes, client_config, redis_cli, dir, default_dir });
-        let mut looks = interval(adopt::PAUSE);
+        self.events.emit(&Event::Ready { nodes, client_config, redis_cli, dir, default_dir });
+        let mut poll = interval(adopt::POLL_INTERVAL);
         loop {
             tokio::select! {
                 biased;
-                why = signals.next() => return Ok(why),
-                Some(ended) = self.running.next() => {
-                    file.forget(ended.kind, &ended.name);
+                reason = signals.next() => return Ok(reason),
+                Some(exited) = self.running.next() => {
+                    file.forget(exited.kind, &exited.name);
                     if let Err(error) = file.write(&self.layout) {
-                        tracing::warn!("cluster.json names a process that is gone: {error:#}");
+                        tracing::warn!("failed to remove an exited process from cluster.json: {error:#}");
                     }
-                    self.report(ended);
+                    self.report(exited);
                 }
-                _ = looks.tick() => if let Some(wanted) = adopt::requested(&self.layout) {
-                    let outcome = self.admit(&mut file, &mut adopter, wanted).await;
-                    adopt::answer(&self.layout, outcome);
+                _ = poll.tick() => if let Some(options) = adopt::take_request(&self.layout) {
+                    let outcome = self.admit(&mut file, &mut adder, options).await;
+                    adopt::respond(&self.layout, outcome);
                 },
             }
         }
     }
 
-    fn report(&mut self, ended: Ended) {
-        self.forget(&ended);
-        let restart = match ended.kind {
-            Kind::Node => {
-                format!("{} node --config {}", program::name(), program::shell_quote(self.layout.node_config(&ended.name)))
+    fn report(&mut self, exited: Exited) {
+        self.forget(&exited);
+        let restart = match exited.kind {
+            ProcessKind::Node => {
+                format!("{} node --config {}", program::name(), program::shell_quote(self.layout.node_config(&exited.name)))
             }
-            Kind::Redis => format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&ended.name))),
+            ProcessKind::Redis => format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&exited.name))),
         };
-        let Ended { name, kind, pid, how, log, .. } = ended;
+        let Exited { name, kind, pid, exit_status: how, log, .. } = exited;
         let log_tail = process::tail(&log);
-        self.voice.say(&Event::Ended { id: name, process: word(kind), pid, how, restart, log, log_tail });
+        self.events.emit(&Event::Ended { id: name, process: process_name(kind), pid, how, restart, log, log_tail });
     }
 
-    fn forget(&mut self, ended: &Ended) {
-        if ended.left_behind {
-            self.unguarded.push(ended.name.clone());
+    fn forget(&mut self, exited: &Exited) {
+        if exited.orphaned {
+            self.unguarded.push(exited.name.clone());
         }
-        self.names.retain(|(kind, name)| (*kind, name) != (ended.kind, &ended.name));
+        self.names.retain(|(kind, name)| (*kind, name) != (exited.kind, &exited.name));
     }
 
-    /// Ends the nodes, then the redis-servers they used.
+    /// Stops the nodes, and then their redis-servers.
     async fn stop(&mut self, signals: &mut Signals) {
-        self.stop_nodes.asked.cancel();
-        self.drain(Kind::Node, signals).await;
-        self.stop_redis.asked.cancel();
-        self.drain(Kind::Redis, signals).await;
+        self.stop_nodes.requested.cancel();
+        self.drain(ProcessKind::Node, signals).await;
+        self.stop_redis.requested.cancel();
+        self.drain(ProcessKind::Redis, signals).await;
         for name in &self.unguarded {
-            if timeout(guard::PATIENCE, redis::shut_down(&self.layout.redis_socket(name))).await.is_err() {
-                tracing::warn!(%name, "the redis-server has lost its guard and does not end");
+            if timeout(guard::STOP_TIMEOUT, redis::shut_down(&self.layout.redis_socket(name))).await.is_err() {
+                tracing::warn!(%name, "failed to stop a redis-server that has lost its guard");
             }
         }
     }
 
-    async fn drain(&mut self, kind: Kind, signals: &mut Signals) {
-        let mut progress = interval(PROGRESS);
+    async fn drain(&mut self, kind: ProcessKind, signals: &mut Signals) {
+        let mut progress = interval(PROGRESS_INTERVAL);
         progress.reset();
         while self.names.iter().any(|(running, _)| *running == kind) {
             tokio::select! {
                 biased;
-                Some(ended) = self.running.next() => {
-                    self.forget(&ended);
-                    let Ended { name, kind, how, .. } = ended;
-                    self.voice.say(&Event::Stopped { id: name, process: word(kind), how });
+                Some(exited) = self.running.next() => {
+                    self.forget(&exited);
+                    let Exited { name, kind, exit_status: how, .. } = exited;
+                    self.events.emit(&Event::Stopped { id: name, process: process_name(kind), how });
                 }
-                // A guard is never ended by force: its server would be left behind.
-                _ = signals.next() => if kind == Kind::Node { self.stop_nodes.hurry.cancel() },
+                // Never kill a guard, because that would orphan its server.
+                _ = signals.next() => if kind == ProcessKind::Node { self.stop_nodes.kill.cancel() },
                 _ = progress.tick() => {
-                    let left: Vec<&str> = self.names.iter().filter(|(left, _)| *left == kind).map(|(_, name)| name.as_str()).collect();
-                    self.voice.say(&Event::Waiting { what: format!("the {} of {}", word(kind), left.join(", ")) });
+                    let remaining: Vec<&str> = self.names.iter().filter(|(remaining, _)| *remaining == kind).map(|(_, name)| name.as_str()).collect();
+                    self.events.emit(&Event::Waiting { what: format!("the {} of {}", process_name(kind), remaining.join(", ")) });
                 }
             }
         }
     }
 }
 
-fn word(kind: Kind) -> &'static str {
+fn process_name(kind: ProcessKind) -> &'static str {
     match kind {
-        Kind::Node => "node",
-        Kind::Redis => "redis-server",
+        ProcessKind::Node => "node",
+        ProcessKind::Redis => "redis-server",
     }
 }

@@ -1,4 +1,4 @@
-//! What `dev` says while it runs: lines for people, or one JSON object a line for programs.
+//! The events that `dev` prints, as text or as one JSON object per line.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,19 +9,19 @@ use crate::cli::dev::files::NodeEntry;
 use crate::cli::{Output, program};
 use crate::model::types::NodeName;
 
-/// Something that people or programs want to know.
+/// A lifecycle event of the cluster. Variant and field names are released JSON keys.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub(super) enum Event {
     /// The processes are about to be started.
     Starting { nodes: u16, storage: &'static str, zones: u16, base_port: u16, dir: PathBuf, again: bool },
-    /// Something takes its time.
+    /// An operation is taking a while.
     Waiting { what: String },
-    /// Every node serves.
+    /// All nodes are ready.
     Ready { nodes: Vec<NodeEntry>, client_config: PathBuf, redis_cli: String, dir: PathBuf, default_dir: bool },
-    /// A node was added, and starts.
+    /// A node was added and is starting.
     Added { node: NodeEntry },
-    /// A process has ended although it was not told to.
+    /// A process exited unexpectedly.
     Ended {
         id: NodeName,
         process: &'static str,
@@ -31,23 +31,23 @@ pub(super) enum Event {
         log: PathBuf,
         log_tail: Vec<String>,
     },
-    /// All are being ended.
+    /// Shutdown has begun.
     Stopping { why: &'static str },
-    /// One has ended as it was told to.
+    /// A process exited during shutdown.
     Stopped { id: NodeName, process: &'static str, how: String },
-    /// All have ended.
+    /// All processes have exited.
     Done { dir: PathBuf },
 }
 
-/// Where events go.
+/// Prints events to standard output.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Voice(pub(super) Output);
+pub(super) struct EventPrinter(pub(super) Output);
 
-impl Voice {
-    /// Says it. A cluster neither ends nor hangs because nobody listens.
-    pub(super) fn say(&self, event: &Event) {
+impl EventPrinter {
+    /// Prints an event. A closed or stalled reader neither stops nor blocks the cluster.
+    pub(super) fn emit(&self, event: &Event) {
         if let Err(error) = self.0.print_or_drop(event) {
-            tracing::warn!(%error, "standard output cannot be written");
+            tracing::warn!(%error, "failed to write to standard output");
         }
     }
 }
@@ -63,31 +63,31 @@ impl fmt::Display for Event {
             }
             Self::Waiting { what } => write!(f, "waiting for {what}"),
             Self::Ready { nodes, client_config, redis_cli, dir, default_dir } => {
-                ready(f, nodes)?;
+                write_ready(f, nodes)?;
                 let config =
                     if *default_dir { String::new() } else { format!(" --config {}", program::shell_quote(client_config)) };
-                next(f, nodes, &config, redis_cli)?;
+                write_next_steps(f, nodes, &config, redis_cli)?;
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
-                write!(f, "\n^C stops all; `{} dev{dir}` starts them again with their data.", program::name())
+                write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())
             }
             Self::Added { node } => {
                 write!(f, "added {} (pid {}), {}", node.id, node.pid.unwrap_or_default(), node.quic)
             }
             Self::Ended { id, process, pid, how, restart, log, log_tail } => {
-                write!(f, "the {process} of {id} (pid {pid}) has ended: {how}; the others go on")?;
+                write!(f, "the {process} of {id} (pid {pid}) exited: {how}; the other nodes keep running")?;
                 write!(f, "\n  the last lines of {}:", log.display())?;
                 log_tail.iter().try_for_each(|line| write!(f, "\n    {line}"))?;
-                write!(f, "\n  to start it again: {restart}")
+                write!(f, "\n  to restart it: {restart}")
             }
-            Self::Stopping { why } => write!(f, "stopping: {why} (once more to stop at once)"),
+            Self::Stopping { why } => write!(f, "stopping: {why} (repeat the signal to stop immediately)"),
             Self::Stopped { id, process, how } => write!(f, "stopped the {process} of {id}: {how}"),
-            Self::Done { dir } => write!(f, "stopped; the data stays in {}", dir.display()),
+            Self::Done { dir } => write!(f, "stopped; the data remains in {}", dir.display()),
         }
     }
 }
 
-fn ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
-    writeln!(f, "ready: every one of {} nodes serves", nodes.len())?;
+fn write_ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
+    writeln!(f, "ready: all {} nodes are serving", nodes.len())?;
     for NodeEntry { id, pid, quic, admin, redis_pid, .. } in nodes {
         let redis = redis_pid.map_or_else(String::new, |pid| format!("  redis-server pid {pid}"));
         let pid = pid.unwrap_or_default();
@@ -96,7 +96,7 @@ fn ready(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry]) -> fmt::Result {
     Ok(())
 }
 
-fn next(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli: &str) -> fmt::Result {
+fn write_next_steps(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli: &str) -> fmt::Result {
     writeln!(f, "\nIn another terminal:")?;
     let program = program::name();
     writeln!(f, "  {program} set{config} greeting hello")?;
@@ -104,7 +104,7 @@ fn next(f: &mut fmt::Formatter<'_>, nodes: &[NodeEntry], config: &str, redis_cli
     writeln!(f, "  {program} top{config}")?;
     writeln!(f, "  {redis_cli} get greeting")?;
     if let Some(last) = nodes.last() {
-        writeln!(f, "  kill -9 {:<8} # ends {}; the others go on", last.pid.unwrap_or_default(), last.id)?;
+        writeln!(f, "  kill -9 {:<8} # crash {}; the other nodes keep serving", last.pid.unwrap_or_default(), last.id)?;
         writeln!(f, "  {program} node --config {}", program::shell_quote(&last.config))?;
     }
     Ok(())

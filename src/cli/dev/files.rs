@@ -1,4 +1,5 @@
-//! The files of a dev cluster: certificates, made once; configurations, written at each start; `cluster.json`.
+//! The generated files of a dev cluster: certificates (created once), configurations (rewritten at each start) and
+//! `cluster.json`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use toml::Table;
 
 use crate::cli::dev::folder::Spec;
-use crate::cli::dev::layout::{Layout, node_name};
+use crate::cli::dev::layout::{ClusterPaths, node_name};
 use crate::cli::dev::ports::{NodePorts, Ports};
-use crate::cli::dev::process::Kind;
+use crate::cli::dev::process::ProcessKind;
 use crate::cli::dev::{Storage, folder, settings};
 use crate::cli::{Context, program};
 use crate::common::limits;
@@ -23,21 +24,23 @@ use crate::net::certs::{Authority, Subject, authority, store};
 use crate::node::admin;
 use crate::storage::create_directory;
 
-/// The name of every dev cluster: its authority, not its name, keeps it apart from others.
+/// The name of every dev cluster. Clusters are kept apart by their CAs, not by their names.
 const CLUSTER: &str = "dev";
-/// The name of the one client, who may do everything.
+/// The name of the administrator, which is the only client.
 const ADMIN: &str = "admin";
 /// Validity of certificates, in days.
 const DAYS: u32 = 3650;
 
-/// Seeds that each node is given.
+/// The number of seeds per founding node.
 const SEEDS: usize = 3;
 
-/// Settings that suit nodes which share one machine; those of the user go over them. Packets as large as loopback takes
-/// save much of the cost of sending; a connection to a node that was killed is given up soon, but not while a busy
-/// machine makes a living one wait; threads beyond one for each core only take turns; and the caches of all nodes must
-/// fit into memory beside each other.
-fn suited(nodes: u16) -> [(&'static str, u64); 5] {
+/// Returns defaults for nodes that share one machine. The user's settings override them.
+///
+/// - Large packets on loopback save much of the cost of sending.
+/// - Short timeouts detect a killed node quickly, but still tolerate a busy machine.
+/// - More threads than cores would only contend.
+/// - The caches of all nodes must fit into memory together.
+fn shared_machine_defaults(nodes: u16) -> [(&'static str, u64); 5] {
     let nodes = u64::from(nodes.max(1));
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     [
@@ -45,36 +48,36 @@ fn suited(nodes: u16) -> [(&'static str, u64); 5] {
         ("timeouts.keepalive_ms", 500),
         ("timeouts.idle_ms", 2_000),
         ("runtime.threads", (cores / nodes).max(1)),
-        ("storage.cache_mib", (spare_mib() / CACHES_SHARE / nodes).clamp(CACHE_MIB.0, CACHE_MIB.1)),
+        ("storage.cache_mib", (available_mib() / CACHE_MEMORY_DIVISOR / nodes).clamp(CACHE_MIB.0, CACHE_MIB.1)),
     ]
 }
 
-/// All caches together take one part in so many of the memory that is free.
-const CACHES_SHARE: u64 = 4;
-/// The least and the most of one node's cache.
+/// All caches together use at most the available memory divided by this number.
+const CACHE_MEMORY_DIVISOR: u64 = 4;
+/// The minimum and maximum size of one node's cache.
 const CACHE_MIB: (u64, u64) = (64, 512);
 
-/// Memory that nobody uses, as far as the system says.
-fn spare_mib() -> u64 {
+/// Returns the available memory, or 0 if the system does not report it.
+fn available_mib() -> u64 {
     let kib = admin::said("/proc/meminfo", "MemAvailable:").and_then(|kib| kib.parse::<u64>().ok());
     kib.unwrap_or(0) >> 10
 }
 
-/// The files of a node's or client's identity.
-fn identity(layout: &Layout, name: &str) -> TlsFiles {
+/// Returns the TLS files of a node or client.
+fn identity(layout: &ClusterPaths, name: &str) -> TlsFiles {
     let certs = layout.certs();
-    let [cert, key] = ["crt", "key"].map(|ending| certs.join(format!("{name}.{ending}")));
+    let [cert, key] = ["crt", "key"].map(|extension| certs.join(format!("{name}.{extension}")));
     TlsFiles { ca: certs.join(authority::CA_CERT), cert, key }
 }
 
-/// The files of the one that may do everything.
-pub(super) fn admin(layout: &Layout) -> TlsFiles {
+/// Returns the TLS files of the administrator.
+pub(super) fn admin(layout: &ClusterPaths) -> TlsFiles {
     identity(layout, ADMIN)
 }
 
-/// How `redis-cli` is called for the first node.
-pub(super) fn redis_cli(layout: &Layout, ports: &Ports, tls: bool) -> String {
-    let plain = format!("redis-cli -p {}", ports.of(0).redis);
+/// Returns the `redis-cli` command line for the first node.
+pub(super) fn redis_cli(layout: &ClusterPaths, ports: &Ports, tls: bool) -> String {
+    let plain = format!("redis-cli -p {}", ports.node(0).redis);
     if !tls {
         return plain;
     }
@@ -89,11 +92,11 @@ fn set_identity(table: &mut Table, files: &TlsFiles) {
     }
 }
 
-/// Makes the authority and the certificates that are not there yet.
-pub(super) fn certificates(context: &Context, layout: &Layout, spec: &Spec) -> anyhow::Result<()> {
+/// Creates the CA and any missing certificates.
+pub(super) fn create_certificates(context: &Context, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
     let dir = layout.certs();
     if !dir.join(authority::CA_CERT).exists() {
-        // A key alone is what a start that was interrupted has left: nothing was signed with it.
+        // Overwrite a key without a certificate: an interrupted start left it, and it has signed nothing.
         Authority::create(&context.env, &CLUSTER.parse::<ClusterName>()?, DAYS)?.save(&dir, true)?;
     }
     let authority = Authority::load(&dir)?;
@@ -112,48 +115,48 @@ pub(super) fn certificates(context: &Context, layout: &Layout, spec: &Spec) -> a
 }
 
 /// Writes the configurations of all nodes and of the client.
-pub(super) fn configurations(layout: &Layout, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
-    (0..spec.total()).try_for_each(|index| configuration(layout, spec, ports, index))?;
-    client_configuration(layout, spec, ports)
+pub(super) fn write_configs(layout: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
+    (0..spec.total()).try_for_each(|index| write_node_config(layout, spec, ports, index))?;
+    write_client_config(layout, spec, ports)
 }
 
-/// Writes that of one node.
-pub(super) fn configuration(layout: &Layout, spec: &Spec, ports: &Ports, index: u16) -> anyhow::Result<()> {
+/// Writes the configuration of one node.
+pub(super) fn write_node_config(layout: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16) -> anyhow::Result<()> {
     let values = settings::values(&spec.settings)?;
     let name = node_name(index);
     create_directory(&layout.node(&name))?;
     let table = node_table(layout, spec, ports, index, &values);
-    let note = "# Written by `dynamomini dev` at each start: give settings to it, after --.\n";
-    folder::write_whole(&layout.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
+    let note = "# Rewritten by `dynamomini dev` at each start. To change settings, pass them to `dev` after --.\n";
+    folder::write_atomically(&layout.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
 }
 
-/// Writes that of the client.
-pub(super) fn client_configuration(layout: &Layout, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
+/// Writes the client configuration.
+pub(super) fn write_client_config(layout: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
     let mut table = Table::new();
     set(&mut table, "cluster.name", CLUSTER.into());
-    let nodes = (0..spec.total()).map(|index| local(ports.of(index).quic).into());
+    let nodes = (0..spec.total()).map(|index| local(ports.node(index).quic).into());
     set(&mut table, "nodes", toml::Value::Array(nodes.collect()));
     set_identity(&mut table, &admin(layout));
-    folder::write_whole(&layout.client_config(), &toml::to_string(&table)?)
+    folder::write_atomically(&layout.client_config(), &toml::to_string(&table)?)
 }
 
-fn node_table(layout: &Layout, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
+fn node_table(layout: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
     let name = node_name(index);
-    let NodePorts { quic, gossip, admin, redis } = ports.of(index);
+    let NodePorts { quic, gossip, admin, redis } = ports.node(index);
     let mut table = Table::new();
-    for (key, number) in suited(spec.total()) {
+    for (key, number) in shared_machine_defaults(spec.total()) {
         set(&mut table, key, integer(number));
     }
-    // With fewer nodes than copies no quorum could ever be met.
+    // Cap N at the number of nodes, or no quorum could be reached.
     set(&mut table, "namespaces.default.n", integer(u64::from(spec.nodes.min(3))));
     set(&mut table, "gossip.preset", "local".into());
     for (key, value) in values {
         set(&mut table, key, to_toml(key, value));
     }
-    // A node that was added knows of no others, and any of those may be gone.
-    let most = if spec.added(index).is_some() { limits::SEEDS_MAX } else { SEEDS };
-    let seeds = (0..spec.total()).filter(|seed| *seed != index).take(most);
-    let seeds: Vec<toml::Value> = seeds.map(|seed| local(ports.of(seed).quic).into()).collect();
+    // An added node has no member list, and any other node may be down, so it gets as many seeds as possible.
+    let max_seeds = if spec.added(index).is_some() { limits::SEEDS_MAX } else { SEEDS };
+    let seeds = (0..spec.total()).filter(|seed| *seed != index).take(max_seeds);
+    let seeds: Vec<toml::Value> = seeds.map(|seed| local(ports.node(seed).quic).into()).collect();
     if !seeds.is_empty() {
         set(&mut table, "cluster.seeds", toml::Value::Array(seeds));
     }
@@ -172,8 +175,8 @@ fn node_table(layout: &Layout, spec: &Spec, ports: &Ports, index: u16, values: &
     match spec.added(index) {
         None => drop(table.insert("members".to_owned(), members(spec, ports))),
         Some(added) => {
-            let in_turn = || (spec.zones > 1).then(|| zone(spec, index));
-            if let Some(zone) = added.zone.clone().or_else(in_turn) {
+            let round_robin = || (spec.zones > 1).then(|| zone(spec, index));
+            if let Some(zone) = added.zone.clone().or_else(round_robin) {
                 set(&mut table, "node.zone", zone.into());
             }
             if let Some(weight) = added.weight {
@@ -187,14 +190,14 @@ fn node_table(layout: &Layout, spec: &Spec, ports: &Ports, index: u16, values: &
     table
 }
 
-/// The zone of a node, dealt out in turn.
+/// Returns a node's zone, assigned round-robin.
 fn zone(spec: &Spec, index: u16) -> String {
     format!("z{}", index % spec.zones + 1)
 }
 
 fn members(spec: &Spec, ports: &Ports) -> toml::Value {
     let member = |index| {
-        let NodePorts { quic, gossip, .. } = ports.of(index);
+        let NodePorts { quic, gossip, .. } = ports.node(index);
         let mut member = Table::new();
         member.insert("name".to_owned(), node_name(index).as_str().into());
         member.insert("quic".to_owned(), local(quic).into());
@@ -207,7 +210,7 @@ fn members(spec: &Spec, ports: &Ports) -> toml::Value {
     toml::Value::Array((0..spec.nodes).map(member).collect())
 }
 
-/// Sets a dotted key, making the tables on the way.
+/// Sets a dotted key, creating intermediate tables.
 fn set(table: &mut Table, key: &str, value: toml::Value) {
     match key.split_once('.') {
         None => drop(table.insert(key.to_owned(), value)),
@@ -221,7 +224,7 @@ fn set(table: &mut Table, key: &str, value: toml::Value) {
 }
 
 fn to_toml(key: &str, value: &Value) -> toml::Value {
-    // What was given as text is kept as text, and a file wants a number.
+    // `--set` values are stored as text, but the file format requires numeric settings to be integers.
     let is_number = NODE
         .settings
         .iter()
@@ -230,12 +233,12 @@ fn to_toml(key: &str, value: &Value) -> toml::Value {
         Value::Text(text) if is_number => text.parse().map_or_else(|_| text.as_str().into(), integer),
         Value::Text(text) => text.as_str().into(),
         Value::Integer(number) => integer(*number),
-        Value::Bool(yes) => (*yes).into(),
+        Value::Bool(flag) => (*flag).into(),
         Value::List(texts) => texts.clone().into(),
     }
 }
 
-/// Bounds in the table of settings keep numbers far below the end of `i64`.
+/// Converts a number. The bounds of the settings keep it far below `i64::MAX`.
 fn integer(number: u64) -> toml::Value {
     toml::Value::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
@@ -244,7 +247,7 @@ fn text(path: &Path) -> toml::Value {
     path.display().to_string().into()
 }
 
-/// An address of this machine.
+/// Returns the loopback address with this port.
 pub(super) fn local(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
@@ -253,7 +256,7 @@ pub(super) fn local(port: u16) -> String {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct NodeEntry {
     pub(super) id: NodeName,
-    /// Its process, as long as the one that `dev` started runs.
+    /// The process ID, while the process that `dev` started is running.
     pub(super) pid: Option<u32>,
     pub(super) quic: String,
     pub(super) gossip: String,
@@ -267,10 +270,10 @@ pub(super) struct NodeEntry {
 }
 
 impl NodeEntry {
-    /// The node with this number, which does not run yet.
-    pub(super) fn of(layout: &Layout, ports: &Ports, index: u16) -> Self {
+    /// Creates the entry for the node with this index, which is not running yet.
+    pub(super) fn new(layout: &ClusterPaths, ports: &Ports, index: u16) -> Self {
         let name = node_name(index);
-        let NodePorts { quic, gossip, admin, redis } = ports.of(index);
+        let NodePorts { quic, gossip, admin, redis } = ports.node(index);
         Self {
             pid: None,
             quic: local(quic),
@@ -285,7 +288,7 @@ impl NodeEntry {
     }
 }
 
-/// The whole of `cluster.json`.
+/// The contents of `cluster.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct ClusterFile {
     pub(super) nodes: Vec<NodeEntry>,
@@ -293,18 +296,18 @@ pub(super) struct ClusterFile {
 }
 
 impl ClusterFile {
-    /// Forgets a process that has ended: its number may become another's.
-    pub(super) fn forget(&mut self, kind: Kind, name: &NodeName) {
+    /// Clears the ID of a process that has exited, because the system may reuse it.
+    pub(super) fn forget(&mut self, kind: ProcessKind, name: &NodeName) {
         for entry in self.nodes.iter_mut().filter(|entry| entry.id == *name) {
             match kind {
-                Kind::Node => entry.pid = None,
-                Kind::Redis => entry.redis_pid = None,
+                ProcessKind::Node => entry.pid = None,
+                ProcessKind::Redis => entry.redis_pid = None,
             }
         }
     }
 
-    /// Writes it anew.
-    pub(super) fn write(&self, layout: &Layout) -> anyhow::Result<()> {
-        folder::write_whole(&layout.cluster_json(), &serde_json::to_string_pretty(self)?)
+    /// Rewrites `cluster.json` atomically.
+    pub(super) fn write(&self, layout: &ClusterPaths) -> anyhow::Result<()> {
+        folder::write_atomically(&layout.cluster_json(), &serde_json::to_string_pretty(self)?)
     }
 }

@@ -1,4 +1,4 @@
-//! The folder of a dev cluster: whose it is, that nobody else uses it, and what its cluster was made with.
+//! The directory of a dev cluster: its lock, and the spec with which the cluster was created.
 
 use std::fs;
 use std::fs::File;
@@ -8,150 +8,151 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::dev::{Storage, Wanted};
+use crate::cli::dev::{Storage, ClusterOptions};
 use crate::daemon::lock::{Lock, Locked};
 
-/// The file that makes a folder one of ours.
+/// The spec file, which also marks the directory as a dev cluster.
 const SPEC: &str = "dev.json";
-/// The file whose lock a running `dev` holds.
+/// The lock file that a running `dev` holds.
 pub(super) const LOCK: &str = "dev.lock";
-/// What [`SPEC`] is called while it is written.
-const SPEC_DRAFT: &str = "dev.draft";
-/// The version of what [`SPEC`] holds.
+/// The temporary name of [`SPEC`] while it is being written.
+const SPEC_TEMP: &str = "dev.draft";
+/// The format version of [`SPEC`].
 const FORMAT: u32 = 1;
 
-/// What a cluster was made with.
+/// The parameters with which a cluster was created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Spec {
     format: u32,
-    /// The founding members.
+    /// The number of founding members.
     pub(super) nodes: u16,
     pub(super) storage: Storage,
     pub(super) zones: u16,
-    /// The first port of the start before; 0 before the first.
+    /// The base port of the previous run, or 0 before the first run.
     pub(super) base_port: u16,
     /// Settings of all nodes, as `KEY=VALUE`.
     pub(super) settings: Vec<String>,
-    /// Nodes that were added while it ran.
+    /// The nodes added with `dev add`.
     #[serde(default)]
-    pub(super) added: Vec<Added>,
+    pub(super) added: Vec<AddedNode>,
 }
 
-/// A node that was added while the cluster ran.
+/// The parameters of a node added with `dev add`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Added {
-    /// Its zone, if not the next in turn.
+pub(super) struct AddedNode {
+    /// The zone, or `None` for round-robin.
     pub(super) zone: Option<String>,
-    /// Its weight, if not the usual one.
+    /// The weight, or `None` for the default.
     pub(super) weight: Option<u32>,
-    /// Whether it waits for `dynamomini cluster join` or `replace`.
+    /// Whether the node waits for `dynamomini cluster join` or `replace`.
     pub(super) approve: bool,
 }
 
 impl Spec {
-    /// All nodes, those that were added among them.
+    /// Returns the number of nodes, including added ones.
     pub(super) fn total(&self) -> u16 {
         self.nodes.saturating_add(u16::try_from(self.added.len()).unwrap_or(u16::MAX))
     }
 
-    /// The node with this number, if it was added.
-    pub(super) fn added(&self, index: u16) -> Option<&Added> {
+    /// Returns the parameters of the node with this index, if it was added.
+    pub(super) fn added(&self, index: u16) -> Option<&AddedNode> {
         self.added.get(usize::from(index.checked_sub(self.nodes)?))
     }
 }
 
-/// A folder that this process alone uses.
+/// A cluster directory, locked for this process.
 #[derive(Debug)]
-pub(super) struct Folder {
-    /// Its absolute path.
+pub(super) struct ClusterDir {
+    /// The absolute path.
     pub(super) root: PathBuf,
-    /// The cluster in it, if there is one.
-    found: Option<Spec>,
-    /// Unlocked by the system when this process ends, however it does.
+    /// The spec of the existing cluster, if any.
+    existing: Option<Spec>,
+    /// The system releases the lock when this process exits, even after a crash.
     _lock: Lock,
 }
 
-impl Folder {
-    /// Opens the folder, making it when it is not there, and locks it.
+impl ClusterDir {
+    /// Opens and locks the directory, creating it if necessary.
     ///
     /// # Errors
-    /// When it holds something else, or another `dev` uses it.
+    /// Fails if the directory contains unrelated files or another `dev` is using it.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
-        let shown = dir.display();
+        let path_text = dir.display();
         fs::create_dir_all(dir)
-            .with_context(|| format!("the folder {shown} cannot be made: name another with --dir"))?;
-        let root = fs::canonicalize(dir).with_context(|| shown.to_string())?;
+            .with_context(|| format!("failed to create directory {path_text}; choose another with --dir"))?;
+        let root = fs::canonicalize(dir).with_context(|| path_text.to_string())?;
         if root.to_str().is_none() {
-            bail!("{}: the path is not UTF-8, as configuration files must be: name another folder", root.display());
+            bail!("{}: the path must be UTF-8, because it appears in configuration files; choose another directory", root.display());
         }
-        refuse_strangers(&root)?;
+        reject_unrelated_files(&root)?;
         let lock = lock(&root)?;
-        let found = read(&root)?;
-        Ok(Self { root, found, _lock: lock })
+        let existing = read(&root)?;
+        Ok(Self { root, existing, _lock: lock })
     }
 
-    /// Whether it held a cluster already.
+    /// Returns whether the directory already contained a cluster.
     pub(super) fn is_restart(&self) -> bool {
-        self.found.is_some()
+        self.existing.is_some()
     }
 
-    /// What the cluster is to be: what was asked for where the folder leaves it open, else what the folder says.
+    /// Combines the command-line options with the existing cluster's spec, or with the defaults for a new cluster.
     ///
     /// # Errors
-    /// When the folder's cluster is another one than was asked for.
-    pub(super) fn settle(&self, wanted: &Wanted) -> anyhow::Result<Spec> {
-        let spec = match &self.found {
+    /// Fails if the options conflict with the existing cluster.
+    pub(super) fn resolve_spec(&self, options: &ClusterOptions) -> anyhow::Result<Spec> {
+        let spec = match &self.existing {
             None => Spec {
                 format: FORMAT,
-                nodes: wanted.nodes.unwrap_or(3),
-                storage: wanted.storage.unwrap_or(Storage::Embedded),
-                zones: wanted.zones.unwrap_or(1),
+                nodes: options.nodes.unwrap_or(3),
+                storage: options.storage.unwrap_or(Storage::Embedded),
+                zones: options.zones.unwrap_or(1),
                 base_port: 0,
-                settings: wanted.settings.clone().unwrap_or_default(),
+                settings: options.settings.clone().unwrap_or_default(),
                 added: Vec::new(),
             },
-            Some(found) => {
-                self.same("nodes", wanted.nodes, found.nodes)?;
-                self.same("storage", wanted.storage.map(Storage::name), found.storage.name())?;
-                self.same("zones", wanted.zones, found.zones)?;
-                let settings = wanted.settings.clone().unwrap_or_else(|| found.settings.clone());
-                Spec { settings, ..found.clone() }
+            Some(existing) => {
+                self.ensure_same("nodes", options.nodes, existing.nodes)?;
+                self.ensure_same("storage", options.storage.map(Storage::name), existing.storage.name())?;
+                self.ensure_same("zones", options.zones, existing.zones)?;
+                let settings = options.settings.clone().unwrap_or_else(|| existing.settings.clone());
+                Spec { settings, ..existing.clone() }
             }
         };
         if spec.zones > spec.nodes {
-            bail!("{} zones are more than {} nodes: give --zones no more than --nodes", spec.zones, spec.nodes);
+            bail!("--zones {} exceeds --nodes {}", spec.zones, spec.nodes);
         }
         Ok(spec)
     }
 
-    fn same<T: PartialEq + std::fmt::Display>(&self, what: &str, wanted: Option<T>, found: T) -> anyhow::Result<()> {
-        match wanted {
-            Some(wanted) if wanted != found => Err(anyhow!(
-                "{} holds a cluster with --{what} {found}, not {wanted}: leave --{what} out to start that one, name \
-                 another folder with --dir, or remove this one to lose its data",
+    fn ensure_same<T: PartialEq + std::fmt::Display>(&self, flag: &str, requested: Option<T>, existing: T) -> anyhow::Result<()> {
+        match requested {
+            Some(requested) if requested != existing => Err(anyhow!(
+                "{} contains a cluster with --{flag} {existing}, not {requested}; omit --{flag} to start that cluster, \
+                 choose another directory with --dir, or delete the directory and lose its data",
                 self.root.display()
             )),
             _ => Ok(()),
         }
     }
 
-    /// Writes down what the cluster is made with.
-    pub(super) fn remember(&self, spec: &Spec) -> anyhow::Result<()> {
-        write_whole(&self.root.join(SPEC), &serde_json::to_string_pretty(spec)?)
+    /// Saves the spec.
+    pub(super) fn save_spec(&self, spec: &Spec) -> anyhow::Result<()> {
+        write_atomically(&self.root.join(SPEC), &serde_json::to_string_pretty(spec)?)
     }
 }
 
-/// Refuses a folder with files that are not ours, before anything is written into it.
-fn refuse_strangers(root: &Path) -> anyhow::Result<()> {
+/// Rejects a directory that contains unrelated files, before anything is written to it.
+fn reject_unrelated_files(root: &Path) -> anyhow::Result<()> {
     if root.join(SPEC).exists() {
         return Ok(());
     }
     for entry in fs::read_dir(root).with_context(|| root.display().to_string())? {
         let name = entry?.file_name();
-        // A start that got no further has left nothing but these.
-        if name != LOCK && name != SPEC_DRAFT {
+        // An interrupted first start leaves only these two files.
+        if name != LOCK && name != SPEC_TEMP {
             bail!(
-                "{} holds something else than a dev cluster ({}): name a new or empty folder with --dir",
+                "{} is not a dev cluster and is not empty (it contains {}); choose a new or empty directory with \
+                 --dir",
                 root.display(),
                 name.display()
             );
@@ -161,12 +162,12 @@ fn refuse_strangers(root: &Path) -> anyhow::Result<()> {
 }
 
 fn lock(root: &Path) -> anyhow::Result<Lock> {
-    let shown = root.display();
+    let path_text = root.display();
     Lock::take(&root.join(LOCK)).map_err(|locked| match locked {
         Locked::By(pid) => {
-            anyhow!("another `dynamomini dev` runs in {shown} (pid {pid}): stop it, or name another folder")
+            anyhow!("another `dynamomini dev` is running in {path_text} (pid {pid}); stop it, or choose another directory")
         }
-        Locked::Unusable(error) => anyhow!("{shown} cannot be locked: {error}"),
+        Locked::Unusable(error) => anyhow!("failed to lock {path_text}: {error}"),
     })
 }
 
@@ -180,21 +181,21 @@ fn read(root: &Path) -> anyhow::Result<Option<Spec>> {
     let spec: Result<Spec, _> = serde_json::from_str(&text);
     match spec {
         Ok(spec) if spec.format == FORMAT => Ok(Some(spec)),
-        Ok(spec) => bail!("{} has format {}, not {FORMAT}: name another folder", path.display(), spec.format),
-        Err(error) => bail!("{} is damaged ({error}): name another folder, or remove this one", path.display()),
+        Ok(spec) => bail!("{} has format {}, expected {FORMAT}; choose another directory", path.display(), spec.format),
+        Err(error) => bail!("{} is corrupt ({error}); choose another directory, or delete this one", path.display()),
     }
 }
 
-/// Replaces a file as a whole: a reader sees the old one or the new one.
-pub(super) fn write_whole(path: &Path, text: &str) -> anyhow::Result<()> {
-    let shown = || path.display().to_string();
-    let draft = path.with_extension("draft");
-    let mut file = File::create(&draft).with_context(shown)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(shown)?;
-    fs::rename(&draft, path).with_context(shown)
+/// Replaces a file atomically.
+pub(super) fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
+    let path_text = || path.display().to_string();
+    let temp = path.with_extension("draft");
+    let mut file = File::create(&temp).with_context(path_text)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(path_text)?;
+    fs::rename(&temp, path).with_context(path_text)
 }
 
-/// Removes a file that may not be there.
+/// Removes a file if it exists.
 pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error).with_context(|| path.display().to_string()),
@@ -207,52 +208,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_with_other_files_is_refused_and_left_as_it_is() {
+    fn rejects_a_directory_with_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "x").unwrap();
-        let error = Folder::open(dir.path()).unwrap_err().to_string();
+        let error = ClusterDir::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("thesis.txt") && error.contains("--dir"), "{error}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn only_one_uses_a_folder_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Folder::open(dir.path()).unwrap();
-        let error = Folder::open(dir.path()).unwrap_err().to_string();
+        let first = ClusterDir::open(dir.path()).unwrap();
+        let error = ClusterDir::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
         drop(first);
-        Folder::open(dir.path()).unwrap();
+        ClusterDir::open(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_cluster_is_started_again_as_it_was_and_never_as_another() {
+    fn restart_rejects_conflicting_options() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open(dir.path()).unwrap();
+        let cluster_dir = ClusterDir::open(dir.path()).unwrap();
         let settings = Some(vec!["net.lanes=2".to_owned()]);
-        let wanted = Wanted { nodes: Some(5), storage: Some(Storage::Redis), settings, ..Wanted::default() };
-        let spec = folder.settle(&wanted).unwrap();
-        folder.remember(&spec).unwrap();
-        drop(folder);
-        let folder = Folder::open(dir.path()).unwrap();
-        assert!(folder.is_restart());
-        assert_eq!(folder.settle(&Wanted::default()).unwrap(), spec);
+        let options = ClusterOptions { nodes: Some(5), storage: Some(Storage::Redis), settings, ..ClusterOptions::default() };
+        let spec = cluster_dir.resolve_spec(&options).unwrap();
+        cluster_dir.save_spec(&spec).unwrap();
+        drop(cluster_dir);
+        let cluster_dir = ClusterDir::open(dir.path()).unwrap();
+        assert!(cluster_dir.is_restart());
+        assert_eq!(cluster_dir.resolve_spec(&ClusterOptions::default()).unwrap(), spec);
         for other in [
-            Wanted { nodes: Some(3), ..Wanted::default() },
-            Wanted { storage: Some(Storage::Memory), ..Wanted::default() },
-            Wanted { zones: Some(2), ..Wanted::default() },
+            ClusterOptions { nodes: Some(3), ..ClusterOptions::default() },
+            ClusterOptions { storage: Some(Storage::Memory), ..ClusterOptions::default() },
+            ClusterOptions { zones: Some(2), ..ClusterOptions::default() },
         ] {
-            assert!(folder.settle(&other).unwrap_err().to_string().contains("remove this one"));
+            assert!(cluster_dir.resolve_spec(&other).unwrap_err().to_string().contains("delete the directory"));
         }
-        let changed = Wanted { settings: Some(Vec::new()), ..Wanted::default() };
-        assert_eq!(folder.settle(&changed).unwrap().settings, Vec::<String>::new());
+        let changed = ClusterOptions { settings: Some(Vec::new()), ..ClusterOptions::default() };
+        assert_eq!(cluster_dir.resolve_spec(&changed).unwrap().settings, Vec::<String>::new());
     }
 
     #[test]
-    fn there_are_no_more_zones_than_nodes() {
+    fn rejects_more_zones_than_nodes() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open(dir.path()).unwrap();
-        let wanted = Wanted { nodes: Some(2), zones: Some(3), ..Wanted::default() };
-        assert!(folder.settle(&wanted).unwrap_err().to_string().contains("--zones"));
+        let cluster_dir = ClusterDir::open(dir.path()).unwrap();
+        let options = ClusterOptions { nodes: Some(2), zones: Some(3), ..ClusterOptions::default() };
+        assert!(cluster_dir.resolve_spec(&options).unwrap_err().to_string().contains("--zones"));
     }
 }

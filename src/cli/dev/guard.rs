@@ -1,7 +1,7 @@
-//! A process between `dev` and a redis-server: it ends the server when `dev` is gone, however that ended, which a
-//! redis-server would not do by itself.
+//! A wrapper process that stops a redis-server when `dev` exits, even if `dev` was killed. A redis-server cannot watch
+//! its parent itself.
 //!
-//! On standard output it says `pid NUMBER`, and in the end `ended HOW`.
+//! The guard prints `pid NUMBER` to standard output when the server starts, and `ended STATUS` when it exits.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -16,61 +16,61 @@ use crate::cli::dev::signals::Signals;
 use crate::cli::dev::{process, redis};
 use crate::daemon::parent::Parent;
 
-/// How long the node, which is told to stop at the same time, may go on using the server.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(15);
-/// How long the server may take to end.
-const END_PATIENCE: Duration = Duration::from_secs(10);
+/// How long the node, which shuts down at the same time, may keep using the server.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the server may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Both together, for whoever waits for the guard.
-pub(super) const PATIENCE: Duration = CLIENT_PATIENCE.saturating_add(END_PATIENCE);
+/// The longest time that a guard takes to stop.
+pub(super) const STOP_TIMEOUT: Duration = CLIENT_TIMEOUT.saturating_add(EXIT_TIMEOUT);
 
-/// What to run.
+/// Arguments of the hidden `dev guard-redis` subcommand.
 #[derive(Debug, clap::Args)]
 pub(super) struct Guard {
-    /// The redis-server.
+    /// The redis-server executable.
     #[arg(long)]
     program: PathBuf,
-    /// Its configuration.
+    /// The server's configuration file.
     #[arg(long)]
     config: PathBuf,
-    /// Where it listens.
+    /// The server's Unix socket.
     #[arg(long)]
     socket: PathBuf,
 }
 
 impl Guard {
-    /// Runs the server until it ends, the parent is gone, or a signal comes.
+    /// Runs the server until it exits, the parent process exits, or a signal arrives.
     pub(super) async fn run(self, context: &Context) -> anyhow::Result<()> {
-        // Any of these would end the guard by default, and leave the server behind.
+        // By default these signals would kill the guard and orphan the server.
         let mut signals = Signals::listen()?;
         let mut parent = Parent::on_stdin()?;
         let mut command = Command::new(&self.program);
         command.arg(&self.config).stdin(Stdio::null()).stdout(Stdio::null());
         let mut server = command.spawn().with_context(|| self.program.display().to_string())?;
-        let pid = server.id().context("the redis-server ended at once")?;
+        let pid = server.id().context("redis-server exited immediately")?;
         context.output.line(&format!("pid {pid}"))?;
         tokio::select! {
             biased;
             status = server.wait() => {
-                let how = process::how(status?);
-                context.output.line(&format!("ended {how}"))?;
-                bail!("redis-server ended by itself: {how}");
+                let description = process::describe_exit(status?);
+                context.output.line(&format!("ended {description}"))?;
+                bail!("redis-server exited unexpectedly: {description}");
             }
             _ = signals.next() => {}
             () = parent.gone() => {}
         }
-        // The node closes its storage first; one that hangs must not keep the server for ever.
-        if timeout(CLIENT_PATIENCE, redis::idle(&self.socket)).await.is_err() {
-            tracing::warn!("ending a redis-server that is still in use");
+        // Let the node close its storage first, but do not wait forever for a node that hangs.
+        if timeout(CLIENT_TIMEOUT, redis::wait_until_idle(&self.socket)).await.is_err() {
+            tracing::warn!("stopping a redis-server that is still in use");
         }
         process::terminate(&server)?;
-        let status = match timeout(END_PATIENCE, server.wait()).await {
+        let status = match timeout(EXIT_TIMEOUT, server.wait()).await {
             Ok(status) => status?,
             Err(_) => {
                 server.start_kill()?;
                 server.wait().await?
             }
         };
-        context.output.line(&format!("ended {}", process::how(status)))
+        context.output.line(&format!("ended {}", process::describe_exit(status)))
     }
 }

@@ -1,36 +1,23 @@
-//! `dynamomini dev`: a whole cluster on this machine, each node a process of its own, certificates included.
+//! `dynamomini dev`: runs a cluster on this machine, with one process per node and generated certificates.
 //!
-//! One more node is added by `dev add`, which asks the running `dev` for it, so that all processes have one owner.
-//! It starts the processes, watches them, and ends them in order; a node that dies is reported and left alone, for that
-//! is what people want to see. It is for trying out and for tests: nothing here runs on the nodes of a real cluster.
+//! `dev` starts the processes, supervises them and shuts them down in order. A node that dies is reported but not
+//! restarted, so that users can experiment with failures. This module is for trials and tests, and is not used in
+//! production. Start reading at `cluster::run`.
 
 mod add;
-
 mod adopt;
-
-mod folder;
-
-mod ports;
-
-mod layout;
-
-mod settings;
-
-mod signals;
-
-mod files;
-
-mod redis;
-
-mod guard;
-
-mod process;
-
-mod ready;
-
-mod event;
-
 mod cluster;
+mod event;
+mod files;
+mod folder;
+mod guard;
+mod layout;
+mod ports;
+mod process;
+mod ready;
+mod redis;
+mod settings;
+mod signals;
 
 use std::path::PathBuf;
 
@@ -44,26 +31,26 @@ use crate::common::limits;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, after_help = HELP)]
 pub(crate) struct Args {
-    /// How many nodes. By default 3, or as many as the folder's cluster has.
+    /// The number of nodes. Defaults to 3, or to that of the existing cluster.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     nodes: Option<u16>,
-    /// Where each node keeps its records. By default embedded, or as the folder's cluster does.
+    /// The storage engine. Defaults to embedded, or to that of the existing cluster.
     #[arg(long, value_enum)]
     storage: Option<Storage>,
-    /// Failure zones, over which the nodes are dealt out in turn. By default 1, or as the folder's cluster has.
+    /// The number of failure zones, assigned round-robin. Defaults to 1, or to that of the existing cluster.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     zones: Option<u16>,
-    /// Where everything is kept. If it holds a cluster, that one is started again with its data.
-    #[arg(long, value_name = "FOLDER", default_value = ".dynamomini")]
+    /// The cluster directory. If it already contains a cluster, that cluster is restarted with its data.
+    #[arg(long, value_name = "DIR", default_value = ".dynamomini")]
     dir: PathBuf,
-    /// First port: each node takes three of the ten from here on. By default 7600, or the next hundred that is free.
+    /// The first port; each node gets a range of ten. Defaults to 7600, or the next free multiple of 100.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// Settings of all nodes, as `node` takes them, after `--`. By default those of the start before.
+    /// Flags for all nodes, after `--`, as accepted by `node`. Defaults to those of the previous run.
     #[arg(last = true, value_name = "NODE FLAGS")]
     settings: Vec<String>,
     #[command(subcommand)]
-    what: Option<What>,
+    command: Option<Command>,
 }
 
 const HELP: &str = "Examples:
@@ -72,19 +59,19 @@ const HELP: &str = "Examples:
   dynamomini dev add
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
-Once every node serves, a line that begins with \"ready\" is printed, and FOLDER/cluster.json says where everything is.
-A node that was ended is started again by hand:
-  dynamomini node --config FOLDER/n1/node.toml";
+Once all nodes are serving, a line starting with \"ready\" is printed, and DIR/cluster.json lists their addresses and files.
+A node that exits is not restarted automatically. To restart it:
+  dynamomini node --config DIR/n1/node.toml";
 
-/// Where the nodes keep their records.
+/// The storage engine of the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Storage {
-    /// In files below each node's folder.
+    /// Files in each node's directory.
     Embedded,
-    /// In a redis-server of each node's own, which is started too.
+    /// One redis-server per node, which `dev` starts too.
     Redis,
-    /// In memory: gone with the node.
+    /// Memory only. A node's data is lost when it exits.
     Memory,
 }
 
@@ -99,17 +86,17 @@ impl Storage {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
-    /// Add one more node to the cluster that runs in the folder.
+enum Command {
+    /// Add a node to the running cluster.
     Add(add::Args),
-    /// Run a redis-server that ends with the process that started this.
+    /// Run a redis-server that stops when the parent process exits.
     #[command(hide = true)]
     GuardRedis(guard::Guard),
 }
 
-/// What the arguments ask of the cluster; `None` leaves it to the folder, or to the default.
+/// The cluster parameters given on the command line. `None` selects the existing cluster's value or the default.
 #[derive(Debug, Default)]
-struct Wanted {
+struct ClusterOptions {
     nodes: Option<u16>,
     storage: Option<Storage>,
     zones: Option<u16>,
@@ -120,15 +107,15 @@ struct Wanted {
 impl Args {
     /// Runs the cluster until SIGINT, SIGTERM or SIGHUP.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        match self.what {
-            Some(What::GuardRedis(guard)) => return context.block_on(Some(1), guard.run(context)),
-            Some(What::Add(add)) => return add.run(context),
+        match self.command {
+            Some(Command::GuardRedis(guard)) => return context.block_on(Some(1), guard.run(context)),
+            Some(Command::Add(add)) => return add.run(context),
             None => {}
         }
         context.init_logging()?;
         let settings = if self.settings.is_empty() { None } else { Some(settings::parse(&self.settings)?) };
         let Self { nodes, storage, zones, base_port, .. } = self;
-        let wanted = Wanted { nodes, storage, zones, base_port, settings };
-        context.block_on(Some(1), cluster::run(context, self.dir, wanted))
+        let options = ClusterOptions { nodes, storage, zones, base_port, settings };
+        context.block_on(Some(1), cluster::run(context, self.dir, options))
     }
 }

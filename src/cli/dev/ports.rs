@@ -1,4 +1,4 @@
-//! The ports of a dev cluster: ten for each node, free, and claimed against another `dev` that starts at the same time.
+//! Allocates ten ports per node, and claims them with lock files so that concurrent `dev` processes do not collide.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,36 +12,36 @@ use anyhow::bail;
 use crate::cli::Usage;
 use crate::daemon::lock::{Lock, Locked};
 
-/// Where the search for free ports begins.
+/// The first port that the search tries.
 pub(super) const BASE: u16 = 7600;
-/// Where it ends: systems hand out the ports above for outgoing connections.
+/// The end of the search. Higher ports are in the system's ephemeral range.
 const LAST: u16 = 32_000;
-/// Ports from one node to the next.
+/// The number of ports per node.
 const STRIDE: u16 = 10;
-/// Ports that are claimed together.
+/// The number of ports that one lock file claims.
 const BLOCK: u16 = 100;
 
-/// Why ports were not had.
+/// An error from claiming ports.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unclaimed {
-    /// Somebody has one of them.
+pub(super) enum ClaimError {
+    /// A port is in use or already claimed.
     #[error("{0}")]
     Taken(String),
-    /// No ports can be claimed at all, whichever they are.
+    /// Lock files cannot be created, so no other range would work either.
     #[error(
-        "ports are claimed with files in the temporary folder {}, and none can be made there: {error}; make the folder or \
-         room in it, or set TMPDIR to one that you may write to",
-        .folder.display()
+        "failed to create a port lock file in the temporary directory {}: {error}; create the directory, free some \
+         space, or set TMPDIR to a writable directory",
+        .dir.display()
     )]
-    NoFolder {
-        /// The temporary folder.
-        folder: PathBuf,
-        /// What the system says.
+    TempDir {
+        /// The temporary directory.
+        dir: PathBuf,
+        /// The underlying error.
         error: io::Error,
     },
 }
 
-/// The addresses of one node, all on this machine.
+/// The ports of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NodePorts {
     pub(super) quic: u16,
@@ -50,25 +50,25 @@ pub(super) struct NodePorts {
     pub(super) redis: u16,
 }
 
-/// Ports that were free, and that no other `dev` will take while this lives.
+/// A range of ports that no other `dev` takes until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Ports {
     pub(super) base: u16,
-    /// Blocks of ports, by number.
+    /// The locks, by block number.
     claims: BTreeMap<u16, Lock>,
 }
 
 impl Ports {
-    /// The ports of the node with this number, from 0.
-    pub(super) fn of(&self, index: u16) -> NodePorts {
+    /// Returns the ports of the node with this zero-based index.
+    pub(super) fn node(&self, index: u16) -> NodePorts {
         ports(self.base, index)
     }
 
-    /// Takes those of one node more; otherwise says which is taken.
-    pub(super) fn extend(&mut self, index: u16) -> Result<(), Unclaimed> {
+    /// Claims the ports of an additional node.
+    pub(super) fn extend(&mut self, index: u16) -> Result<(), ClaimError> {
         let first = u32::from(self.base) + u32::from(index) * u32::from(STRIDE);
         let last = u16::try_from(first + u32::from(STRIDE) - 1)
-            .map_err(|_| Unclaimed::Taken("there are no higher ports".to_owned()))?;
+            .map_err(|_| ClaimError::Taken("the port range is exhausted".to_owned()))?;
         for block in (last - STRIDE + 1) / BLOCK..=last / BLOCK {
             if let Entry::Vacant(free) = self.claims.entry(block) {
                 free.insert(claim_block(block)?);
@@ -83,49 +83,49 @@ fn ports(base: u16, index: u16) -> NodePorts {
     NodePorts { quic, gossip: quic + 1, admin: quic + 2, redis: quic + 3 }
 }
 
-/// Takes the first free ones, with room for more nodes in the same block.
+/// Claims the first free block. The whole block must be free, so that nodes can be added later.
 ///
 /// # Errors
-/// When there are none.
+/// Fails if no block is free.
 pub(super) fn find(nodes: u16) -> anyhow::Result<Ports> {
     let mut last = String::new();
     for base in (BASE..LAST).step_by(usize::from(BLOCK)) {
-        let more = |ports| (nodes..BLOCK / STRIDE).try_for_each(|index| check_free(base, index)).map(|()| ports);
-        match claim(base, nodes).and_then(more) {
-            Err(Unclaimed::Taken(taken)) => last = taken,
-            done => return Ok(done?),
+        let check_rest = |ports| (nodes..BLOCK / STRIDE).try_for_each(|index| check_free(base, index)).map(|()| ports);
+        match claim(base, nodes).and_then(check_rest) {
+            Err(ClaimError::Taken(taken)) => last = taken,
+            result => return Ok(result?),
         }
     }
-    bail!("no {nodes} times ten free ports from {BASE} to {LAST} ({last}): give --base-port")
+    bail!("found no free ports for {nodes} nodes between {BASE} and {LAST} ({last}); use --base-port")
 }
 
-/// Takes those from `base` on; otherwise says which is taken.
-pub(super) fn claim(base: u16, nodes: u16) -> Result<Ports, Unclaimed> {
+/// Claims the ports of `nodes` nodes, starting at `base`.
+pub(super) fn claim(base: u16, nodes: u16) -> Result<Ports, ClaimError> {
     let blocks = base / BLOCK..=last(base, nodes) / BLOCK;
-    let claims = blocks.map(|block| Ok((block, claim_block(block)?))).collect::<Result<_, Unclaimed>>()?;
+    let claims = blocks.map(|block| Ok((block, claim_block(block)?))).collect::<Result<_, ClaimError>>()?;
     (0..nodes).try_for_each(|index| check_free(base, index))?;
     Ok(Ports { base, claims })
 }
 
-fn claim_block(block: u16) -> Result<Lock, Unclaimed> {
+fn claim_block(block: u16) -> Result<Lock, ClaimError> {
     let start = u32::from(block) * u32::from(BLOCK);
-    let folder = std::env::temp_dir();
-    let path = folder.join(format!("dynamomini-dev-{start}.lock"));
+    let dir = std::env::temp_dir();
+    let path = dir.join(format!("dynamomini-dev-{start}.lock"));
     Lock::take(&path).map_err(|locked| match locked {
-        Locked::Unusable(error) if !is_of_another(&error, &path) => Unclaimed::NoFolder { folder, error },
-        _ => Unclaimed::Taken(format!("ports {start} and on are claimed by another `dynamomini dev`")),
+        Locked::Unusable(error) if !belongs_to_other_user(&error, &path) => ClaimError::TempDir { dir, error },
+        _ => ClaimError::Taken(format!("the ports from {start} are claimed by another `dynamomini dev`")),
     })
 }
 
-/// Whether a lock is another user's, who has claimed the block or may do so at any time.
-fn is_of_another(error: &io::Error, lock: &Path) -> bool {
+/// Returns whether the lock file belongs to another user, who may claim the block at any time.
+fn belongs_to_other_user(error: &io::Error, lock: &Path) -> bool {
     error.kind() == ErrorKind::PermissionDenied && lock.exists()
 }
 
-fn check_free(base: u16, index: u16) -> Result<(), Unclaimed> {
+fn check_free(base: u16, index: u16) -> Result<(), ClaimError> {
     let NodePorts { quic, gossip, admin, redis } = ports(base, index);
     let local = |port| (Ipv4Addr::LOCALHOST, port);
-    let taken = |kind: &str, port: u16, error: &io::Error| Unclaimed::Taken(format!("{kind} port {port}: {error}"));
+    let taken = |kind: &str, port: u16, error: &io::Error| ClaimError::Taken(format!("{kind} port {port}: {error}"));
     for port in [quic, gossip] {
         UdpSocket::bind(local(port)).map_err(|error| taken("UDP", port, &error))?;
     }
@@ -139,14 +139,14 @@ fn last(base: u16, nodes: u16) -> u16 {
     base + nodes * STRIDE - 1
 }
 
-/// Refuses a base from which the ports would go beyond the last there is.
+/// Checks that the ports of all nodes fit into the valid range.
 ///
 /// # Errors
-/// [`Usage`] with the highest that will do.
+/// Returns [`Usage`] with the highest valid base port.
 pub(super) fn check(base: u16, nodes: u16) -> Result<(), Usage> {
     let highest = u16::MAX - nodes * STRIDE;
     if base == 0 || base > highest {
-        return Err(Usage(format!("--base-port {base}: give 1 to {highest} for {nodes} nodes")));
+        return Err(Usage(format!("--base-port {base} is out of range: use 1 to {highest} for {nodes} nodes")));
     }
     Ok(())
 }
@@ -164,18 +164,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_more_gets_ports_that_nobody_else_takes_then() {
+    fn extend_claims_the_next_block() {
         let mut first = find(10).unwrap();
         match first.extend(10) {
             Ok(()) => assert!(claim(first.base + 100, 1).unwrap_err().to_string().contains("claimed")),
             // Another test holds the next block.
-            Err(taken) => assert!(matches!(taken, Unclaimed::Taken(_)), "{taken}"),
+            Err(taken) => assert!(matches!(taken, ClaimError::Taken(_)), "{taken}"),
         }
         assert!(first.extend(u16::MAX / 8).is_err());
     }
 
     #[test]
-    fn a_cluster_begins_where_nodes_can_be_added() {
+    fn find_skips_partly_used_blocks() {
         let base = find(1).unwrap().base;
         let taken = UdpSocket::bind((Ipv4Addr::LOCALHOST, base + 90)).unwrap();
         assert_ne!(find(1).unwrap().base, base);
@@ -183,8 +183,8 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_named() {
-        // Claimed all the while, so that no other test takes them.
+    fn error_names_the_port_in_use() {
+        // Hold the claim, so that no other test takes these ports.
         let ports = find(2).unwrap();
         let _taken = UdpSocket::bind((Ipv4Addr::LOCALHOST, ports.base + 11)).unwrap();
         let error = check_free(ports.base, 1).unwrap_err().to_string();
@@ -192,17 +192,17 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_may_not_be_opened_is_anothers_and_one_that_cannot_be_made_is_not() {
+    fn recognizes_lock_files_of_other_users() {
         let dir = tempfile::tempdir().unwrap();
-        let (there, missing) = (dir.path().join("there"), dir.path().join("missing"));
-        std::fs::write(&there, "").unwrap();
+        let (existing, missing) = (dir.path().join("there"), dir.path().join("missing"));
+        std::fs::write(&existing, "").unwrap();
         let denied = io::Error::from(ErrorKind::PermissionDenied);
-        assert!(is_of_another(&denied, &there) && !is_of_another(&denied, &missing));
-        assert!(!is_of_another(&io::Error::from(ErrorKind::StorageFull), &there));
+        assert!(belongs_to_other_user(&denied, &existing) && !belongs_to_other_user(&denied, &missing));
+        assert!(!belongs_to_other_user(&io::Error::from(ErrorKind::StorageFull), &existing));
     }
 
     #[test]
-    fn a_base_that_leaves_no_room_is_refused() {
+    fn rejects_base_ports_out_of_range() {
         assert!(check(0, 1).is_err() && check(65_500, 32).is_err() && check(65_000, 32).is_ok());
     }
 }

@@ -1,7 +1,7 @@
-//! One process of a dev cluster, from its start to its end.
+//! The child processes of a dev cluster.
 //!
-//! Each has a process group of its own, so that ^C at a terminal reaches `dev` alone, which then ends all in order; and
-//! each reads a pipe that `dev` holds, whose end tells it that `dev` is gone.
+//! Each child has its own process group, so that Ctrl-C reaches only `dev`, which then stops the children in order.
+//! Each child's standard input is a pipe from `dev`, and its closing tells the child that `dev` has exited.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,161 +18,161 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::dev::layout::Layout;
+use crate::cli::dev::layout::ClusterPaths;
 use crate::cli::dev::settings;
 use crate::common::limits;
 use crate::model::types::NodeName;
 
-/// Lines of a log that are shown.
+/// The number of log lines shown for a process that exited.
 const TAIL_LINES: usize = 10;
 
-/// What a process is.
+/// The kind of a child process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ProcessKind {
     Node,
     Redis,
 }
 
-/// A process that was started.
+/// A running child process.
 pub(super) struct Process {
     pub(super) name: NodeName,
-    pub(super) kind: Kind,
-    /// The node's, or the redis-server's itself.
+    pub(super) kind: ProcessKind,
+    /// The process ID of the node, or of the redis-server itself rather than its guard.
     pub(super) pid: u32,
     child: Child,
-    /// What a guard says.
-    said: Option<Lines<BufReader<ChildStdout>>>,
+    /// The standard output of a guard.
+    guard_output: Option<Lines<BufReader<ChildStdout>>>,
     log: PathBuf,
-    /// Open as long as this process lives.
-    _leash: ChildStdin,
+    /// Held open while the child runs. The child exits when this pipe closes.
+    _stdin: ChildStdin,
 }
 
-/// How a process is told to end.
+/// The signals for stopping a process.
 #[derive(Debug, Clone)]
-pub(super) struct Stop {
-    /// Set when it is to end.
-    pub(super) asked: CancellationToken,
-    /// Set when patience is over for all.
-    pub(super) hurry: CancellationToken,
-    /// How long it may take.
-    pub(super) patience: Duration,
+pub(super) struct StopControl {
+    /// Requests a graceful shutdown.
+    pub(super) requested: CancellationToken,
+    /// Kills the process without waiting for the timeout.
+    pub(super) kill: CancellationToken,
+    /// How long a graceful shutdown may take.
+    pub(super) timeout: Duration,
 }
 
-/// A process that has ended.
+/// A process that has exited.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct Exited {
     pub(super) name: NodeName,
-    pub(super) kind: Kind,
+    pub(super) kind: ProcessKind,
     pub(super) pid: u32,
-    /// Exit status or signal, for people.
-    pub(super) how: String,
+    /// A description of the exit status or signal.
+    pub(super) exit_status: String,
     pub(super) log: PathBuf,
-    /// Whether this is a guard that has not seen its redis-server end, which therefore goes on.
-    pub(super) left_behind: bool,
+    /// Whether a guard exited without reporting its redis-server's exit, so that the server is still running.
+    pub(super) orphaned: bool,
 }
 
 impl Process {
     /// Starts a node.
-    pub(super) fn node(layout: &Layout, name: &NodeName) -> anyhow::Result<Self> {
+    pub(super) fn node(layout: &ClusterPaths, name: &NodeName) -> anyhow::Result<Self> {
         let log = layout.node_log(name);
-        let mut command = own()?;
+        let mut command = own_executable()?;
         command.arg("node").arg("--config").arg(layout.node_config(name)).arg("--stop-on-stdin-eof");
-        for variable in settings::own_variables() {
+        for variable in settings::managed_variables() {
             command.env_remove(variable);
         }
-        let (out, err) = appending(&log)?;
+        let (out, err) = open_log(&log)?;
         command.stdout(out).stderr(err);
-        let (child, pid, leash) = spawn(command)?;
-        Ok(Self { name: name.clone(), kind: Kind::Node, pid, child, said: None, log, _leash: leash })
+        let (child, pid, stdin) = spawn(command)?;
+        Ok(Self { name: name.clone(), kind: ProcessKind::Node, pid, child, guard_output: None, log, _stdin: stdin })
     }
 
-    /// Starts a redis-server, behind a guard.
-    pub(super) async fn redis(layout: &Layout, name: &NodeName, program: &str) -> anyhow::Result<Self> {
+    /// Starts a redis-server under a guard.
+    pub(super) async fn redis(layout: &ClusterPaths, name: &NodeName, program: &str) -> anyhow::Result<Self> {
         let log = layout.redis_log(name);
-        let mut command = own()?;
+        let mut command = own_executable()?;
         command.args(["dev", "guard-redis", "--program", program]);
         command.arg("--config").arg(layout.redis_config(name)).arg("--socket").arg(layout.redis_socket(name));
-        command.stdout(Stdio::piped()).stderr(appending(&log)?.1);
-        let (mut child, _, leash) = spawn(command)?;
+        command.stdout(Stdio::piped()).stderr(open_log(&log)?.1);
+        let (mut child, _, stdin) = spawn(command)?;
         let out = child.stdout.take().context("the guard has no output")?;
-        let mut said = BufReader::new(out).lines();
-        let first = said.next_line().await?;
+        let mut lines = BufReader::new(out).lines();
+        let first = lines.next_line().await?;
         let pid = first.as_deref().and_then(|line| line.strip_prefix("pid ")?.parse().ok());
         let pid = pid.ok_or_else(|| anyhow!("redis-server of {name} did not start\n{}", tail_text(&log)))?;
-        Ok(Self { name: name.clone(), kind: Kind::Redis, pid, child, said: Some(said), log, _leash: leash })
+        Ok(Self { name: name.clone(), kind: ProcessKind::Redis, pid, child, guard_output: Some(lines), log, _stdin: stdin })
     }
 
-    /// Waits for its end, which it brings about when `stop` says so.
-    pub(super) async fn watch(mut self, stop: Stop) -> Ended {
+    /// Waits for the process to exit. When `stop` requests it, sends SIGTERM, and SIGKILL after the timeout.
+    pub(super) async fn watch(mut self, stop: StopControl) -> Exited {
         let mut waited = tokio::select! {
             biased;
             status = self.child.wait() => Some(status),
-            () = stop.asked.cancelled() => None,
+            () = stop.requested.cancelled() => None,
         };
         if waited.is_none() {
             if let Err(error) = terminate(&self.child) {
-                tracing::warn!(name = %self.name, %error, "cannot be told to end");
+                tracing::warn!(name = %self.name, %error, "failed to send SIGTERM");
             }
             waited = tokio::select! {
                 biased;
                 status = self.child.wait() => Some(status),
-                () = stop.hurry.cancelled() => None,
-                () = sleep(stop.patience) => None,
+                () = stop.kill.cancelled() => None,
+                () = sleep(stop.timeout) => None,
             };
         }
         let status = match waited {
             Some(status) => status,
             None => self.child.kill().await.and(self.child.wait().await),
         };
-        let how = match status {
-            Ok(status) => how(status),
+        let exit_status = match status {
+            Ok(status) => describe_exit(status),
             Err(error) => format!("unknown ({error})"),
         };
-        let said = self.guard_said().await;
-        let left_behind = self.kind == Kind::Redis && said.is_none();
-        let how = match said {
-            Some(said) => said,
-            None if left_behind => format!("only its guard has: {how}; it goes on"),
-            None => how,
+        let guard_status = self.read_guard_status().await;
+        let orphaned = self.kind == ProcessKind::Redis && guard_status.is_none();
+        let exit_status = match guard_status {
+            Some(guard_status) => guard_status,
+            None if orphaned => format!("only its guard exited ({exit_status}), and the server is still running"),
+            None => exit_status,
         };
-        Ended { name: self.name, kind: self.kind, pid: self.pid, how, log: self.log, left_behind }
+        Exited { name: self.name, kind: self.kind, pid: self.pid, exit_status, log: self.log, orphaned }
     }
 
-    async fn guard_said(&mut self) -> Option<String> {
-        let line = self.said.as_mut()?.next_line().await.ok()??;
+    async fn read_guard_status(&mut self) -> Option<String> {
+        let line = self.guard_output.as_mut()?.next_line().await.ok()??;
         Some(line.strip_prefix("ended ")?.to_owned())
     }
 }
 
-/// This program; the very same, also when its file was replaced by another version or removed.
-fn own() -> anyhow::Result<Command> {
-    let path = std::env::current_exe().context("the path of this program")?;
+/// Returns a command for this executable, even if its file has since been replaced or removed.
+fn own_executable() -> anyhow::Result<Command> {
+    let path = std::env::current_exe().context("failed to find the path of this executable")?;
     let running = Path::new("/proc/self/exe");
     Ok(Command::new(if !path.exists() && running.exists() { running } else { &path }))
 }
 
 fn spawn(mut command: Command) -> anyhow::Result<(Child, u32, ChildStdin)> {
-    let mut child = command.stdin(Stdio::piped()).process_group(0).spawn().context("a process cannot be started")?;
-    let pid = child.id().context("a process that was just started has an id")?;
-    let leash = child.stdin.take().context("a process that was just started has a standard input")?;
-    Ok((child, pid, leash))
+    let mut child = command.stdin(Stdio::piped()).process_group(0).spawn().context("failed to start a process")?;
+    let pid = child.id().context("the new process has no ID")?;
+    let stdin = child.stdin.take().context("the new process has no standard input")?;
+    Ok((child, pid, stdin))
 }
 
-/// A log to write to, once for output and once for errors.
-fn appending(log: &Path) -> anyhow::Result<(Stdio, Stdio)> {
+/// Opens a log for appending, once for standard output and once for standard error.
+fn open_log(log: &Path) -> anyhow::Result<(Stdio, Stdio)> {
     let open = || OpenOptions::new().create(true).append(true).open(log).with_context(|| log.display().to_string());
     Ok((open()?.into(), open()?.into()))
 }
 
-/// Tells a child to end in order. One that has ended already, and was waited for, is left alone.
+/// Sends SIGTERM to a child, unless it has already been waited for.
 pub(super) fn terminate(child: &Child) -> io::Result<()> {
     let pid = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-    // As long as it was not waited for, its id is nobody else's.
+    // The system cannot reuse the ID until the child has been waited for.
     pid.map_or(Ok(()), |pid| rustix::process::kill_process(pid, Signal::TERM).map_err(io::Error::from))
 }
 
-/// Exit status or signal in words.
-pub(super) fn how(status: ExitStatus) -> String {
+/// Describes an exit status or signal.
+pub(super) fn describe_exit(status: ExitStatus) -> String {
     let name = |signal| match signal {
         1 => " (SIGHUP)",
         2 => " (SIGINT)",
@@ -189,7 +189,7 @@ pub(super) fn how(status: ExitStatus) -> String {
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log.
 pub(super) fn tail(log: &Path) -> Vec<String> {
     let read = || {
         let mut file = File::open(log)?;
@@ -204,11 +204,11 @@ pub(super) fn tail(log: &Path) -> Vec<String> {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(TAIL_LINES)..].iter().map(|line| (*line).to_owned()).collect()
         }
-        Err(error) => vec![format!("(cannot be read: {error})")],
+        Err(error) => vec![format!("(failed to read the log: {error})")],
     }
 }
 
-/// The last lines of a log with its name, for a message.
+/// Formats the name and last lines of a log for an error message.
 pub(super) fn tail_text(log: &Path) -> String {
     let lines = tail(log);
     let last = if lines.is_empty() { "    (empty)".to_owned() } else { format!("    {}", lines.join("\n    ")) };
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tail_of_a_log_is_its_last_lines_however_long_it_is() {
+    fn tail_returns_the_last_lines() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         std::fs::write(&log, "one\ntwo\n").unwrap();
@@ -229,12 +229,12 @@ mod tests {
         std::fs::write(&log, text).unwrap();
         let last = tail(&log);
         assert_eq!((last.len(), last[0].as_str(), last[9].as_str()), (10, "line 9990", "line 9999"));
-        assert!(tail(&dir.path().join("none"))[0].contains("cannot be read"));
+        assert!(tail(&dir.path().join("none"))[0].contains("failed to read"));
     }
 
     #[test]
-    fn an_end_is_told_by_its_status_or_signal() {
-        assert_eq!(how(ExitStatus::from_raw(9)), "signal 9 (SIGKILL)");
-        assert_eq!(how(ExitStatus::from_raw(2 << 8)), "exit status 2");
+    fn describes_exit_codes_and_signals() {
+        assert_eq!(describe_exit(ExitStatus::from_raw(9)), "signal 9 (SIGKILL)");
+        assert_eq!(describe_exit(ExitStatus::from_raw(2 << 8)), "exit status 2");
     }
 }

@@ -1,4 +1,4 @@
-//! Waiting until every node serves and sees every other one, by asking each as a client does.
+//! Polls the nodes as a client until each is serving and connected to all the others.
 
 use std::time::Duration;
 
@@ -11,51 +11,50 @@ use crate::net::link::LinkSettings;
 use crate::net::{TlsFiles, TlsMaterial};
 use crate::wire::status::NodeStatus;
 
-/// How long the nodes may take; a large storage that has to be walked after a crash takes its time.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
-/// Pause between questions.
-const PAUSE: Duration = Duration::from_millis(30);
+/// The startup timeout. It is long because a large store takes time to recover after a crash.
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// A client of these nodes.
+/// Connects a client to the given nodes.
 ///
 /// # Errors
-/// When its files cannot be used, or no node answers.
+/// Fails if the TLS files are unusable or no node responds.
 pub(super) async fn client<'a>(
     files: &TlsFiles,
     nodes: impl Iterator<Item = &'a str>,
-    patience: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<Client> {
-    // These nodes are near: another attempt soon is better than a patient one.
+    // The nodes are local, so retry quickly instead of waiting long for each attempt.
     let links = LinkSettings {
         connect_timeout: Duration::from_millis(500),
         backoff_min: Duration::from_millis(20),
         backoff_max: Duration::from_millis(100),
         ..LinkSettings::default()
     };
-    let builder = Client::builder(TlsMaterial::load(files)?).links(links).timeout(patience);
-    nodes.fold(builder, |builder, quic| builder.node(quic)).connect().await.context("no node of the cluster answers")
+    let builder = Client::builder(TlsMaterial::load(files)?).links(links).timeout(timeout);
+    nodes.fold(builder, |builder, quic| builder.node(quic)).connect().await.context("no node of the cluster responded")
 }
 
-/// Waits until all nodes serve.
+/// Waits until all nodes are ready.
 ///
 /// # Errors
-/// When the client's own files cannot be used.
+/// Fails if the client cannot connect.
 pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyhow::Result<()> {
-    let client = client(files, nodes.iter().map(|(_, quic)| quic.as_str()), PATIENCE).await?;
+    let client = client(files, nodes.iter().map(|(_, quic)| quic.as_str()), STARTUP_TIMEOUT).await?;
     for (name, _) in nodes {
-        while is_member(&client, name) && !client.status(name).await.is_ok_and(|status| is_joined(&status)) {
-            sleep(PAUSE).await;
+        while is_member(&client, name) && !client.status(name).await.is_ok_and(|status| is_connected_to_all(&status)) {
+            sleep(POLL_INTERVAL).await;
         }
     }
     client.close().await;
     Ok(())
 }
 
-/// Whether a node has a share of the data; one that left, or waits to be let in, is asked for nothing.
+/// Returns whether a node owns data. A node that has left or awaits approval is not waited for.
 fn is_member(client: &Client, name: &NodeName) -> bool {
     client.view().info().members.iter().any(|member| member.name == *name)
 }
 
-fn is_joined(status: &NodeStatus) -> bool {
+fn is_connected_to_all(status: &NodeStatus) -> bool {
     status.peers.iter().all(|peer| peer.state == "up")
 }

@@ -1,6 +1,6 @@
-//! The redis-servers of a dev cluster: finding the program, telling it what to do, asking it plain questions.
+//! Locates, configures and queries the redis-servers of a dev cluster.
 //!
-//! They listen on Unix sockets in the cluster's folder, so that no port is taken and nobody else reaches them.
+//! The servers listen on Unix sockets in the cluster directory, so they use no ports and other users cannot reach them.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,27 +16,26 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::dev::folder;
-use crate::cli::dev::layout::Layout;
+use crate::cli::dev::layout::ClusterPaths;
 use crate::common::limits;
 use crate::model::types::NodeName;
 
-/// The programs that will do, best first.
+/// The supported executables, in order of preference.
 const PROGRAMS: [&str; 2] = ["redis-server", "valkey-server"];
-/// The longest path that the address of a Unix socket holds.
+/// The maximum length of a Unix socket path.
 const SOCKET_PATH_MAX: usize = 100;
-/// How long one question may take.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
-/// Pause between questions.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The timeout for one command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The program to run.
+/// Returns the first supported executable that is installed.
 ///
 /// # Errors
-/// When none is installed, with how to install it.
+/// Fails with installation instructions if there is none.
 pub(super) async fn find() -> anyhow::Result<&'static str> {
     for program in PROGRAMS {
-        let asked = Command::new(program).arg("--version").stdin(Stdio::null()).output().await;
-        if asked.is_ok_and(|output| output.status.success()) {
+        let version = Command::new(program).arg("--version").stdin(Stdio::null()).output().await;
+        if version.is_ok_and(|output| output.status.success()) {
             return Ok(program);
         }
     }
@@ -46,20 +45,20 @@ pub(super) async fn find() -> anyhow::Result<&'static str> {
     ))
 }
 
-/// Writes what the server of a node is told; `durability` as in `storage.durability`.
+/// Writes the redis-server configuration of a node. `durability` is the value of `storage.durability`.
 ///
 /// # Errors
-/// When the folder's path is too long for a socket.
-pub(super) fn configure(layout: &Layout, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
+/// Fails if the socket path is too long.
+pub(super) fn configure(layout: &ClusterPaths, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
     let dir = layout.redis(name);
     let socket = layout.redis_socket(name);
     let length = OsStr::as_bytes(socket.as_os_str()).len();
     if length > SOCKET_PATH_MAX {
-        let shown = socket.display();
-        bail!("{shown}: {length} bytes are too long for a Unix socket's path: name a shorter folder with --dir");
+        let path_text = socket.display();
+        bail!("{path_text}: {length} bytes is too long for a Unix socket path; choose a shorter directory with --dir");
     }
     std::fs::create_dir_all(&dir)?;
-    // Its append-only file is written before each reply in either case, so that a killed server loses nothing.
+    // Both modes write the append-only file before each reply, so killing the server loses nothing.
     let sync = if matches!(durability, None | Some("every-batch")) { "always" } else { "everysec" };
     let text = format!(
         "# Written by `dynamomini dev` at each start.\nport 0\nunixsocket {socket}\nunixsocketperm 700\ndir {dir}\n\
@@ -68,7 +67,7 @@ pub(super) fn configure(layout: &Layout, name: &NodeName, durability: Option<&st
         dir = quoted(&dir),
         log = quoted(&layout.redis_log(name)),
     );
-    folder::write_whole(&layout.redis_config(name), &text)
+    folder::write_atomically(&layout.redis_config(name), &text)
 }
 
 fn quoted(path: &Path) -> String {
@@ -76,48 +75,48 @@ fn quoted(path: &Path) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// Whether a server is there: a second one on the same files would ruin them.
-pub(super) async fn listens(socket: &Path) -> bool {
+/// Returns whether a server is listening. A second server on the same files would corrupt them.
+pub(super) async fn is_listening(socket: &Path) -> bool {
     UnixStream::connect(socket).await.is_ok()
 }
 
-/// Waits until the server serves, which it does only once it has loaded its data.
-pub(super) async fn serving(socket: &Path) {
-    while !ask(socket, "PING").await.is_ok_and(|answer| answer.starts_with("+PONG")) {
-        sleep(PAUSE).await;
+/// Waits until the server responds to `PING`, which it does only after loading its data.
+pub(super) async fn wait_until_serving(socket: &Path) {
+    while !send(socket, "PING").await.is_ok_and(|reply| reply.starts_with("+PONG")) {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until nobody but the one who asks is connected, or the server is gone.
-pub(super) async fn idle(socket: &Path) {
-    while let Ok(answer) = ask(socket, "INFO clients").await {
+/// Waits until the server has no other clients, or has exited.
+pub(super) async fn wait_until_idle(socket: &Path) {
+    while let Ok(reply) = send(socket, "INFO clients").await {
         let clients =
-            answer.lines().find_map(|line| line.strip_prefix("connected_clients:")?.trim().parse::<u64>().ok());
+            reply.lines().find_map(|line| line.strip_prefix("connected_clients:")?.trim().parse::<u64>().ok());
         if clients.is_none_or(|clients| clients <= 1) {
             return;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Ends a server that has lost its guard, and waits until it is gone. By its socket, not by its process id, which might
-/// have become somebody else's.
+/// Stops a server that has lost its guard, and waits until it exits. This uses the socket, because the process ID may
+/// have been reused.
 pub(super) async fn shut_down(socket: &Path) {
-    while listens(socket).await {
-        // It answers by ending.
-        drop(ask(socket, "SHUTDOWN").await);
-        sleep(PAUSE).await;
+    while is_listening(socket).await {
+        // The server exits instead of replying, so an error is expected.
+        drop(send(socket, "SHUTDOWN").await);
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Sends a line and reads the answer.
-async fn ask(socket: &Path, line: &str) -> io::Result<String> {
-    let asked = async {
+/// Sends an inline command and returns the reply.
+async fn send(socket: &Path, line: &str) -> io::Result<String> {
+    let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{line}\r\nQUIT\r\n").as_bytes()).await?;
-        let mut answer = String::new();
-        stream.take(limits::DEV_REDIS_ANSWER_MAX).read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut reply = String::new();
+        stream.take(limits::DEV_REDIS_ANSWER_MAX).read_to_string(&mut reply).await?;
+        Ok(reply)
     };
-    timeout(ANSWER_PATIENCE, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(COMMAND_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -1,4 +1,4 @@
-//! Settings of the nodes that are not `dev`'s own: taken as `node` takes them, and kept as `KEY=VALUE`.
+//! User-supplied node settings. They are parsed like the flags of `node`, and stored as `KEY=VALUE`.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use crate::config::settle::{ENV_MEMBERS, Inputs, Settled};
 use crate::config::value::Value;
 use crate::config::{ConfigError, NodeFlags, Problem};
 
-/// Beginnings of the keys that `dev` sets itself, differently for each node.
-const OWN: [&str; 7] =
+/// The prefixes of the settings that `dev` manages itself.
+const MANAGED_PREFIXES: [&str; 7] =
     ["cluster.name", "node.", "listen.", "advertise.", "tls.", "storage.engine", "storage.redis.url"];
 
-/// Reads what was given after `--`.
+/// Parses the arguments after `--`.
 ///
 /// # Errors
-/// When it is not what `node` takes, or sets what `dev` sets itself.
-pub(super) fn parse(words: &[String]) -> anyhow::Result<Vec<String>> {
+/// Fails if `node` would reject them, or if they include a setting that `dev` manages.
+pub(super) fn parse(args: &[String]) -> anyhow::Result<Vec<String>> {
     let command = NodeFlags::augment_args(Command::new("dynamomini dev --").no_binary_name(true));
-    let matches = command.try_get_matches_from(words).map_err(|error| Usage(error.to_string()))?;
+    let matches = command.try_get_matches_from(args).map_err(|error| Usage(error.to_string()))?;
     let flags = NodeFlags::from_arg_matches(&matches).map_err(|error| Usage(error.to_string()))?;
     if flags.config.is_some() || !flags.members.is_empty() {
-        return Err(Usage("after -- go settings of all nodes; --config and --member are dev's own".to_owned()).into());
+        return Err(Usage("--config and --member are managed by dev and cannot be given after --".to_owned()).into());
     }
     let pairs = flags.flags.into_iter().map(|(key, value)| format!("{key}={value}"));
     let settings: Vec<String> = pairs.chain(flags.sets).collect();
@@ -32,18 +32,18 @@ pub(super) fn parse(words: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(settings)
 }
 
-/// The values of settings, by key.
+/// Returns the values of the settings, by key.
 ///
 /// # Errors
-/// When one is not allowed, or is `dev`'s own.
+/// Fails if a setting is invalid or is managed by `dev`.
 pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Value>> {
-    let own = settings.iter().filter(|setting| OWN.iter().any(|own| setting.starts_with(own)));
-    if let Some(own) = own.into_iter().next() {
-        return Err(Usage(format!("{own}: dev sets this itself for each node; leave it out")).into());
+    let managed = settings.iter().filter(|setting| MANAGED_PREFIXES.iter().any(|managed| setting.starts_with(managed)));
+    if let Some(managed) = managed.into_iter().next() {
+        return Err(Usage(format!("{managed}: this setting is managed by dev; omit it")).into());
     }
     let inputs = Inputs { sets: settings.to_vec(), ..Inputs::default() };
     let settled = Settled::new(&NODE, &inputs);
-    // What is missing here is what `dev` sets.
+    // Ignore missing required settings, which `dev` supplies.
     let problems: Vec<Problem> = settled.problems.into_iter().filter(|problem| !problem.place.is_empty()).collect();
     if !problems.is_empty() {
         return Err(ConfigError::Invalid { title: NODE.title, problems }.into());
@@ -52,23 +52,23 @@ pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Val
     Ok(given.map(|(key, sourced)| (key, sourced.value)).collect())
 }
 
-/// The variables of the environment that would go over what `dev` sets itself.
-pub(super) fn own_variables() -> impl Iterator<Item = String> {
-    let own = NODE.settings.iter().filter(|setting| OWN.iter().any(|own| setting.key.starts_with(own)));
-    own.map(|setting| NODE.env_name(setting.key)).chain([ENV_MEMBERS.to_owned()])
+/// Returns the environment variables that would override the settings that `dev` manages.
+pub(super) fn managed_variables() -> impl Iterator<Item = String> {
+    let managed = NODE.settings.iter().filter(|setting| MANAGED_PREFIXES.iter().any(|managed| setting.key.starts_with(managed)));
+    managed.map(|setting| NODE.env_name(setting.key)).chain([ENV_MEMBERS.to_owned()])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
+    fn args(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
-    fn settings_are_taken_as_node_takes_them() {
-        let settings = parse(&words("--net-lanes 2 --set namespaces.orders.w=3 --log-level debug")).unwrap();
+    fn parses_node_flags() {
+        let settings = parse(&args("--net-lanes 2 --set namespaces.orders.w=3 --log-level debug")).unwrap();
         let values = values(&settings).unwrap();
         assert_eq!(values["net.lanes"], Value::Integer(2));
         assert_eq!(values["namespaces.orders.w"].to_string(), "3");
@@ -77,17 +77,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_or_not_for_the_user_is_refused() {
-        for (given, says) in [
+    fn rejects_invalid_and_managed_settings() {
+        for (given, expected) in [
             ("--net-lanes many", "net.lanes"),
             ("--set net.lane=2", "did you mean net.lanes?"),
-            ("--set node.name=x", "dev sets this itself"),
-            ("--storage-engine redis", "dev sets this itself"),
-            ("--member name=a,quic=b:1", "dev's own"),
+            ("--set node.name=x", "managed by dev"),
+            ("--storage-engine redis", "managed by dev"),
+            ("--member name=a,quic=b:1", "--member are managed by dev"),
             ("--frob", "--frob"),
         ] {
-            let error = format!("{:#}", parse(&words(given)).unwrap_err());
-            assert!(error.contains(says), "{given}: {error}");
+            let error = format!("{:#}", parse(&args(given)).unwrap_err());
+            assert!(error.contains(expected), "{given}: {error}");
         }
     }
 }

@@ -1,25 +1,25 @@
-//! The signals that end `dev` and what it starts.
+//! The signals that stop `dev` and its guards.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::node::admin;
 
-/// Ways to be told to end.
+/// Listeners for the shutdown signals.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    /// `None` where whoever started this, such as `nohup`, wants it to outlive its terminal.
+    /// `None` if SIGHUP was ignored at startup, as under `nohup`.
     hangup: Option<Signal>,
 }
 
 impl Signals {
-    /// Listens from now on. Needs a runtime.
+    /// Starts listening. Must be called within a runtime.
     pub(super) fn listen() -> anyhow::Result<Self> {
         let hangup = if ignores_hangup() { None } else { Some(signal(SignalKind::hangup())?) };
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())?, hangup })
     }
 
-    /// Waits for the next, and says what it means.
+    /// Waits for the next signal and returns its description.
     pub(super) async fn next(&mut self) -> &'static str {
         let hangup = async {
             match &mut self.hangup {
@@ -29,14 +29,14 @@ impl Signals {
         };
         tokio::select! {
             biased;
-            _ = self.terminate.recv() => "told to terminate",
+            _ = self.terminate.recv() => "terminated",
             _ = self.interrupt.recv() => "interrupted",
-            _ = hangup => "the terminal is gone",
+            _ = hangup => "the terminal was closed",
         }
     }
 }
 
-/// Whether this process was started with SIGHUP ignored, as far as the system says.
+/// Returns whether this process was started with SIGHUP ignored. Returns false if the system does not report it.
 fn ignores_hangup() -> bool {
     let ignored = admin::said("/proc/self/status", "SigIgn:");
     ignored.is_some_and(|bits| u64::from_str_radix(&bits, 16).is_ok_and(|bits| bits & 1 != 0))
