@@ -15,10 +15,12 @@ use crate::net::grants::Grant;
 
 /// Arguments of `certs`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: create a CA, a node certificate, and a client certificate that can read and write one namespace
+#[command(
+    after_help = "Example: create a CA, a node certificate, and a client certificate that can read and write one namespace
   dynamomini certs init --name shop
   dynamomini certs node n1 --host db1.example.org --host 10.0.0.5
-  dynamomini certs client web --grant orders:get+put")]
+  dynamomini certs client web --grant orders:get+put"
+)]
 pub(crate) struct Args {
     /// The directory that holds the CA and receives the new files.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
@@ -253,7 +255,9 @@ impl CertDir {
 
 fn print_written(context: &Context, description: &str, files: &[&Path]) -> anyhow::Result<()> {
     let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-    context.output.print(&json!({"wrote": description, "files": paths}), |_| format!("wrote {description}: {}", paths.join(", ")))
+    context
+        .output
+        .print(&json!({"wrote": description, "files": paths}), |_| format!("wrote {description}: {}", paths.join(", ")))
 }
 
 fn show(context: &Context, files: &[PathBuf]) -> anyhow::Result<()> {
@@ -300,7 +304,11 @@ fn describe_text(block: &Described) -> String {
             )
         }
         Described::Request { names, public_key } => {
-            format!("signing request of {}\n{}  public key   SHA-256 {public_key}\n", identity_text(names), names_text(names))
+            format!(
+                "signing request of {}\n{}  public key   SHA-256 {public_key}\n",
+                identity_text(names),
+                names_text(names)
+            )
         }
         Described::Key { algorithm, public_key: Some(public_key) } => {
             format!("private key, {algorithm}\n  public key   SHA-256 {public_key}\n")

@@ -70,7 +70,9 @@ impl Args {
                 let config = checked.into_result()?;
                 print_ok(context, &format!("client of cluster {}", config.cluster), &warnings)
             }
-            Command::Show { flags } => print_settings(context, judge_node(&flags.inputs(), HostChecks::None, now_ms).settled),
+            Command::Show { flags } => {
+                print_settings(context, judge_node(&flags.inputs(), HostChecks::None, now_ms).settled)
+            }
             Command::ShowClient { flags } => {
                 print_settings(context, judge_client(&flags.inputs()?, HostChecks::None, now_ms).settled)
             }

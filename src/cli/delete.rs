@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::write::Detail;
-use crate::cli::{Context, AlreadyReported, Usage, batch, write};
+use crate::cli::{AlreadyReported, Context, Usage, batch, write};
 use crate::client::{BatchSet, CausalContext, PutOptions, SetOptions};
 use crate::model::types::Condition;
 
@@ -51,7 +51,8 @@ impl Args {
             if let ([name], [key]) = (&names[..], &keys[..]) {
                 let causal_context = causal_context.unwrap_or_default();
                 let condition = if_current.then_some(Condition::IfCurrent);
-                let options = PutOptions { context: causal_context, condition, w: config.w, sloppy, ..PutOptions::default() };
+                let options =
+                    PutOptions { context: causal_context, condition, w: config.w, sloppy, ..PutOptions::default() };
                 let written = client.delete(key.clone(), options).await?;
                 return write::print(context, detail, "deleted", name, &written, write::replicas(client, config));
             }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::cli::connect::Connect;
-use crate::cli::{Context, AlreadyReported};
+use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError};
 use crate::doctor;
 use crate::doctor::{Answer, Finding};
@@ -35,8 +35,9 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let reports =
-            self.connect.run(context, async |client, config| Ok(examine_all(context, client, config.timeout).await?))?;
+        let reports = self
+            .connect
+            .run(context, async |client, config| Ok(examine_all(context, client, config.timeout).await?))?;
         let findings = doctor::examine(&reports);
         context.output.print(&object(&reports, &findings), |_| text(&reports, &findings))?;
         if findings.is_empty() { Ok(()) } else { Err(AlreadyReported.into()) }

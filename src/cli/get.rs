@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::cli::connect::{Connect, KeyEncoding, escape, to_base64};
-use crate::cli::{Context, AlreadyReported, explain, out_file, program};
+use crate::cli::{AlreadyReported, Context, explain, out_file, program};
 use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
 use crate::common::meter::quantity;
 use crate::model::collection::Value;

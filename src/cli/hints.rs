@@ -14,7 +14,7 @@ use crate::cli::connect::Connect;
 use crate::cli::redraw::Report;
 use crate::cli::table::{row, table};
 use crate::cli::waiting::WaitFlags;
-use crate::cli::{Context, AlreadyReported, output, redraw};
+use crate::cli::{AlreadyReported, Context, output, redraw};
 use crate::common::meter::quantity::{bytes, span};
 use crate::node::admin;
 use crate::wire::status::NodeStatus;
@@ -61,7 +61,8 @@ impl Args {
                     return Ok((reports, pending));
                 }
                 if show_progress {
-                    let pending = pending.map_or_else(|| "not counted yet".to_owned(), |pending| format!("{pending} pending"));
+                    let pending =
+                        pending.map_or_else(|| "not counted yet".to_owned(), |pending| format!("{pending} pending"));
                     output::progress(&format!("hints: {pending}"));
                 }
                 sleep(POLL_INTERVAL).await;

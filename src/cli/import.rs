@@ -14,7 +14,7 @@ use crate::backup::rdb::{Crc, Dump, Fault, Found, Item};
 use crate::cli::batch::{Entries, Entry, Lines, Way};
 use crate::cli::connect::{Connect, escape};
 use crate::cli::patience::Patience;
-use crate::cli::{Context, AlreadyReported, batch, output};
+use crate::cli::{AlreadyReported, Context, batch, output};
 use crate::client::{Client, SetOptions};
 use crate::common::limits;
 use crate::config::ClientConfig;

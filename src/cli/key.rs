@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::connect::{Connect, KeyEncoding, escape};
 use crate::cli::table::{row, table};
-use crate::cli::{Context, AlreadyReported};
+use crate::cli::{AlreadyReported, Context};
 use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::{Namespace, NodeName};
@@ -222,7 +222,11 @@ mod tests {
         let version = HeldVersion { dot, stamp: Stamp::at(40_000), expires_at: None, bytes };
         let held = KeyContent::Record { digest, versions: vec![version] };
         let hints = hints.iter().map(|name| name.parse().unwrap()).collect();
-        NodeReport { node: node.parse().unwrap(), role: Some("owner"), result: Ok(KeyState { held, hints, wall_ms: 100_000 }) }
+        NodeReport {
+            node: node.parse().unwrap(),
+            role: Some("owner"),
+            result: Ok(KeyState { held, hints, wall_ms: 100_000 }),
+        }
     }
 
     #[test]

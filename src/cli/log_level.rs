@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::{Context, AlreadyReported, Usage};
+use crate::cli::{AlreadyReported, Context, Usage};
 use crate::config::settings;
 
 /// Arguments of `log-level`.

@@ -16,10 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `members`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Shows the view of one node, which --node selects.
+#[command(after_help = "Shows the view of one node, which --node selects.
 
-STATE   alive, suspect (missed probes, and has a short time to refute the suspicion), dead (\"failed\" in JSON),
+STATE   alive, suspect (missed probes, and has a short time to refute the suspicion), down (\"failed\" in JSON),
         or left (shut down gracefully)
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
 HEALTH  the health of the member's storage engine
@@ -29,8 +28,7 @@ CLOCK   how far the member's clock is ahead of the others
 Examples:
   dynamomini members
   dynamomini members --watch
-  dynamomini members --json | jq -r '.members[] | select(.state != \"alive\") | .id'"
-)]
+  dynamomini members --json | jq -r '.members[] | select(.state != \"alive\") | .id'")]
 pub(crate) struct Args {
     /// Keep running, and print the table again whenever a member's state, health or address changes.
     #[arg(long)]
@@ -76,9 +74,9 @@ fn differs(before: &[MemberStatus], now: &[MemberStatus]) -> bool {
     stable_fields(before) != stable_fields(now)
 }
 
-/// Returns the state's name for people. JSON output keeps the released name `failed` for a dead member.
+/// Returns the state's name for people. JSON output keeps the released name `failed` for a member that is down.
 fn state_label(state: MemberState) -> &'static str {
-if state == MemberState::Failed { "dead" } else { state.as_str() }
+    if state == MemberState::Failed { "down" } else { state.as_str() }
 }
 
 fn text(report: &MembersReport) -> String {
@@ -186,7 +184,7 @@ mod tests {
     fn formats_members_as_text_and_json() {
         let report = report();
         let text = text(&report);
-        assert!(text.contains("n2      dead   1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
+        assert!(text.contains("n2      down   1m 1s  active  ok      1.23 ms  -5 ms  z     0.1.0"), "{text}");
         let object = object(&report);
         assert_eq!(object["members"][1]["state"], "failed");
         assert_eq!(object["counters"]["probes"], 3);

@@ -54,7 +54,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-pub use failure::{Failure, AlreadyReported, Usage};
+pub use failure::{AlreadyReported, Failure, Usage};
 pub use output::Output;
 
 use crate::common::env::Env;

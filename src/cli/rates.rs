@@ -91,7 +91,8 @@ impl Rates {
 
 /// Returns the samples that were added to the named distribution.
 fn since(before: &[(String, Distribution)], after: &[(String, Distribution)], name: &str) -> Distribution {
-    let find = |all: &[(String, Distribution)]| all.iter().find(|(kind, _)| kind == name).map(|(_, samples)| samples.clone());
+    let find =
+        |all: &[(String, Distribution)]| all.iter().find(|(kind, _)| kind == name).map(|(_, samples)| samples.clone());
     find(after).unwrap_or_default().since(&find(before).unwrap_or_default())
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::cli::waiting::WaitFlags;
-use crate::cli::{Context, AlreadyReported, output};
+use crate::cli::{AlreadyReported, Context, output};
 use crate::client::{Client, ClientError};
 use crate::common::env::millis;
 use crate::common::meter::quantity::{bytes, span};
@@ -88,7 +88,8 @@ impl Job {
     /// Returns whether there is nothing left to wait for.
     fn has_ended(&self) -> bool {
         let trees = self.last.iter().flat_map(|progress| &progress.trees);
-        let remaining = trees.map(|tree| tree.peers.saturating_sub(tree.done).saturating_sub(tree.refused)).sum::<u32>();
+        let remaining =
+            trees.map(|tree| tree.peers.saturating_sub(tree.done).saturating_sub(tree.refused)).sum::<u32>();
         remaining == 0 && self.has_loaded_all_partitions()
     }
 
@@ -135,7 +136,9 @@ impl Args {
                  records; see the node logs for the partitions and causes",
                 jobs.iter().map(Job::rejected).sum::<u64>()
             ),
-            (0, true) => bail!("timed out before all comparisons completed; a node may be down, or there may be much to repair"),
+            (0, true) => {
+                bail!("timed out before all comparisons completed; a node may be down, or there may be much to repair")
+            }
             _ => bail!("{unreachable} of {} nodes did not respond", jobs.len()),
         }
     }
@@ -147,7 +150,8 @@ async fn wait_for(client: &Client, partition: Option<PartitionId>, jobs: &mut [J
         sleep(POLL_INTERVAL).await;
         join_all(jobs.iter_mut().filter(|job| !job.has_ended()).map(|job| job.poll(client, partition))).await;
         if show_progress {
-            let (done, total) = jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
+            let (done, total) =
+                jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
             output::progress(&format!("{done} of {total} comparisons completed"));
         }
     }
@@ -171,7 +175,8 @@ fn text(jobs: &[Job]) -> String {
         let (done, total) = job.counts();
         if job.rejected() > 0 {
             let rejected = job.rejected();
-            problems.push_str(&format!("{}: {rejected} comparisons found differences that cannot be repaired\n", job.name));
+            problems
+                .push_str(&format!("{}: {rejected} comparisons found differences that cannot be repaired\n", job.name));
         }
         if done < total {
             problems.push_str(&format!("{}: {done} of {total} comparisons completed since the request\n", job.name));

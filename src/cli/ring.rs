@@ -131,7 +131,9 @@ impl Owners {
         rows.extend(self.owners.iter().enumerate().map(|(index, node)| node.row(&format!("owner {}", index + 1))));
         let other = if self.reads_next { "former owner" } else { "next owner" };
         rows.extend(self.others.iter().enumerate().map(|(index, node)| node.row(&format!("{other} {}", index + 1))));
-        rows.extend(self.fallbacks.iter().enumerate().map(|(index, node)| node.row(&format!("fallback {}", index + 1))));
+        rows.extend(
+            self.fallbacks.iter().enumerate().map(|(index, node)| node.row(&format!("fallback {}", index + 1))),
+        );
         let down = self
             .owners
             .iter()
@@ -189,21 +191,21 @@ fn rings(view: &ClusterView) -> Vec<&Ring> {
 /// The summed load of a zone's nodes.
 #[derive(Default)]
 struct ZoneLoad {
-owned: u32,
-/// Partitions for which the zone has the first owner.
-first: u32,
-ideal: f64,
+    owned: u32,
+    /// Partitions for which the zone has the first owner.
+    first: u32,
+    ideal: f64,
 }
 
 fn zones(loads: &[(NodeName, Zone, NodeLoad)]) -> BTreeMap<Zone, ZoneLoad> {
-let mut zones: BTreeMap<Zone, ZoneLoad> = BTreeMap::new();
-for (_, zone, load) in loads {
-let sum = zones.entry(zone.clone()).or_default();
-sum.owned += load.owned;
-sum.first += load.first;
-sum.ideal += load.ideal;
-}
-zones
+    let mut zones: BTreeMap<Zone, ZoneLoad> = BTreeMap::new();
+    for (_, zone, load) in loads {
+        let sum = zones.entry(zone.clone()).or_default();
+        sum.owned += load.owned;
+        sum.first += load.first;
+        sum.ideal += load.ideal;
+    }
+    zones
 }
 
 fn ratio(owned: u32, ideal: f64) -> f64 {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cli::connect::Connect;
 use crate::cli::redraw::{Frame, Report};
 use crate::cli::table::{row, table};
-use crate::cli::{Context, AlreadyReported, redraw};
+use crate::cli::{AlreadyReported, Context, redraw};
 use crate::common::meter::quantity::{bytes, span};
 use crate::node::admin;
 use crate::wire::sync::SyncStatus;

@@ -16,10 +16,7 @@ const SUGGESTIONS: &[(&[&str], &str)] = &[
     (&["keys", "list", "find", "dir"], "`scan [PREFIX]` lists keys"),
     (&["mset", "load"], "`set --batch FILE` writes many keys"),
     (&["dump"], "`export FILE` writes keys and values to a file, and `import FILE` reads them back"),
-    (
-        &["snapshot", "restore"],
-        "`backup create DIR` backs up a cluster, and `backup restore DIR` restores the backup",
-    ),
+    (&["snapshot", "restore"], "`backup create DIR` backs up a cluster, and `backup restore DIR` restores the backup"),
     (&["expire", "ttl", "persist"], "`set KEY VALUE --ttl 30s` writes a value that expires"),
     (&["incr", "decr", "cas", "txn"], "`put KEY VALUE --if-current --context ...` writes only if the key is unchanged"),
     (&["lock"], "`put KEY VALUE --if-absent --ttl 30s` writes only if the key has no value"),

@@ -163,7 +163,8 @@ fn text(lines: &[NodeSample]) -> String {
 
 fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
     let number = |field: fn(&Rates) -> f64| rates.map_or_else(|| "-".to_owned(), |rates| rate(field(rates)));
-    let latency = |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
+    let latency =
+        |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
     let cores = rates.and_then(|rates| rates.cores);
     row([
         name,

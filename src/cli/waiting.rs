@@ -18,9 +18,7 @@ pub(crate) struct WaitFlags {
 /// Parses a non-zero timeout.
 pub(crate) fn within(text: &str) -> Result<Duration, Invalid> {
     match parse_span(text)? {
-        Duration::ZERO => {
-            Err(Invalid::new("maximum wait", text, "more than 0; omit it to wait without a limit"))
-        }
+        Duration::ZERO => Err(Invalid::new("maximum wait", text, "more than 0; omit it to wait without a limit")),
         span => Ok(span),
     }
 }

@@ -81,7 +81,9 @@ fn load(file: &Path) -> anyhow::Result<Option<Resume>> {
         text => text.with_context(|| format!("failed to read {}", file.display()))?,
     };
     let resume = text.trim().parse();
-    resume.map(Some).map_err(|error| Usage(format!("{}: {error}; delete the file to start a new watch", file.display())).into())
+    resume
+        .map(Some)
+        .map_err(|error| Usage(format!("{}: {error}; delete the file to start a new watch", file.display())).into())
 }
 
 /// Prints changes and saves the resume token.
@@ -123,9 +125,7 @@ impl Printer<'_> {
                 }
             };
             if watch.lacks_deletes() && !std::mem::replace(&mut warned, true) {
-                output::note(
-                    "the resume token is old, so some deletes may be missing; use scan to resynchronize",
-                );
+                output::note("the resume token is old, so some deletes may be missing; use scan to resynchronize");
             }
             let change = match change {
                 Ok(Some(change)) => change,

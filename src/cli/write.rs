@@ -150,7 +150,9 @@ fn read_value(value: Option<OsString>, file: Option<PathBuf>) -> anyhow::Result<
     match (value, file) {
         (Some(dash), None) if dash == "-" => read_limited(std::io::stdin().lock(), Path::new("standard input")),
         (Some(value), None) => Ok(value.into_vec().into()),
-        (None, Some(dash)) if dash == Path::new("-") => read_limited(std::io::stdin().lock(), Path::new("standard input")),
+        (None, Some(dash)) if dash == Path::new("-") => {
+            read_limited(std::io::stdin().lock(), Path::new("standard input"))
+        }
         (None, Some(file)) => {
             let open = File::open(&file).with_context(|| format!("failed to read {}", file.display()))?;
             read_limited(open, &file)
@@ -165,11 +167,7 @@ fn read_limited(reader: impl Read, name: &Path) -> anyhow::Result<Bytes> {
     let limit = u64::try_from(limits::VALUE_MAX).unwrap_or(u64::MAX);
     reader.take(limit + 1).read_to_end(&mut value).with_context(|| format!("failed to read {}", name.display()))?;
     if value.len() > limits::VALUE_MAX {
-        bail!(
-            "{} is larger than the maximum value size of {} bytes",
-            name.display(),
-            limits::VALUE_MAX
-        );
+        bail!("{} is larger than the maximum value size of {} bytes", name.display(), limits::VALUE_MAX);
     }
     Ok(value.into())
 }

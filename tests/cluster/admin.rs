@@ -319,5 +319,5 @@ async fn status_is_shown_again_and_again_and_top_shows_rates() {
     assert_eq!((node("n3")["state"].as_str(), node("n3")["reachable"].as_bool()), (Some("unreachable"), Some(false)));
     let plain = run(&["top", "--config", &config, "--interval", "100ms", "--count", "1"]).await;
     let plain = String::from_utf8(plain.stdout).unwrap();
-    assert!(plain.starts_with("NODE") && plain.contains("unreachable") && plain.contains("PUT/S"), "{plain}");
+    assert!(plain.starts_with("NODE") && plain.contains(" down") && plain.contains("PUT/S"), "{plain}");
 }

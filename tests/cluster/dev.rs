@@ -64,11 +64,11 @@ async fn what_people_read_begins_its_last_part_with_ready_and_says_what_to_type(
     let mut dev = command.arg(dir.path().join("c%41#?")).stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap();
     let said = || std::fs::read_to_string(&out).unwrap();
     eventually("dev is ready", async || said().lines().any(|line| line.starts_with("ready"))).await;
-    eventually("all is said", async || said().contains("again with their data")).await;
+    eventually("all is said", async || said().contains("restarts it with its data")).await;
     let text = said();
     // As it was called: a shell finds that.
     let commands = ["set", "get", "node"].map(|verb| format!("{PROGRAM} {verb} --config"));
-    for part in commands.iter().map(String::as_str).chain(["kill -9", "^C stops"]) {
+    for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
     }
     send(dev.id(), Signal::INT);
@@ -82,7 +82,7 @@ fn a_folder_that_no_configuration_can_name_is_refused() {
     let folder = dir.path().join(std::ffi::OsStr::from_bytes(b"c\xff"));
     let refused = program(&["dev", "--dir"]).arg(folder).output().unwrap();
     assert!(!refused.status.success());
-    assert!(complaint(&refused).contains("not UTF-8"), "{}", complaint(&refused));
+    assert!(complaint(&refused).contains("must be UTF-8"), "{}", complaint(&refused));
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn a_node_that_dies_is_reported_and_started_again_by_hand_alone() {
     let again = run(&["dev", "--dir", cluster.dir().to_str().unwrap()]).await;
     assert_eq!(again.status.code(), Some(1), "{}", complaint(&again));
     assert!(
-        complaint(&again).contains("node n2 (pid ") && complaint(&again).contains("runs already"),
+        complaint(&again).contains("node n2 (pid ") && complaint(&again).contains("is already running"),
         "{}",
         complaint(&again)
     );
@@ -195,7 +195,8 @@ async fn a_redis_server_ends_with_the_cluster_whatever_becomes_of_its_guard() {
     send(guards[0], Signal::INT);
     eventually("a guard that is interrupted ends its server", async || !is_there(servers[0])).await;
     send(guards[1], Signal::KILL);
-    let is_said = async || cluster.said().contains("only its guard has: signal 9 (SIGKILL); it goes on");
+    let is_said =
+        async || cluster.said().contains("only its guard exited (signal 9 (SIGKILL)), and the server is still running");
     eventually("dev says that the guard is gone", is_said).await;
     assert!(is_there(servers[1]));
     send(cluster.dev_pid(), Signal::TERM);
@@ -214,7 +215,7 @@ async fn a_second_dev_in_the_folder_and_another_cluster_in_it_are_refused() {
     assert!(cluster.terminate().await.success());
     let other = run(&["dev", "--dir", &dir, "--nodes", "3"]).await;
     assert_eq!(other.status.code(), Some(1));
-    assert!(complaint(&other).contains("holds a cluster with --nodes 1, not 3"), "{}", complaint(&other));
+    assert!(complaint(&other).contains("contains a cluster with --nodes 1, not 3"), "{}", complaint(&other));
 }
 
 #[tokio::test]
@@ -226,7 +227,7 @@ async fn a_wrong_call_is_refused_before_anything_is_made() {
     let port = taken.local_addr().unwrap().port().to_string();
     for (arguments, status, says) in [
         (vec!["--", "--set", "net.lanes=many"], 2, "net.lanes"),
-        (vec!["--", "--set", "node.name=x"], 2, "dev sets this itself"),
+        (vec!["--", "--set", "node.name=x"], 2, "this setting is managed by dev"),
         (vec!["--nodes", "0"], 2, "0 is not in 1..=32"),
         (vec!["--base-port", "65510"], 2, "--base-port 65510"),
         (vec!["--base-port", &port], 1, "in use"),
@@ -266,7 +267,7 @@ async fn a_full_temporary_folder_is_named() {
     let Some(mut inside) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
     inside.args([PROGRAM, "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
     let text = complaint(&output(inside).await);
-    assert!(text.contains("No space left") && text.contains("room in it, or set TMPDIR"), "{text}");
+    assert!(text.contains("No space left") && text.contains("free some space, or set TMPDIR"), "{text}");
 }
 
 #[tokio::test]
@@ -290,7 +291,7 @@ async fn a_start_that_fails_shows_the_log_of_that_node_and_stops_the_others() {
     let output = run(&["dev", "--dir", cluster.dir().to_str().unwrap()]).await;
     let text = complaint(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("node of n2 ended") && text.contains("endpoint.keys"), "{text}");
+    assert!(text.contains("node of n2 exited") && text.contains("endpoint.keys"), "{text}");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(said.contains("stopped the node of n1") && !said.contains("ready:"), "{said}");
 }

@@ -108,7 +108,7 @@ async fn look_at_a_key(cluster: &Cluster) {
     assert!(asked.iter().any(|peer| peer["answered_us"].is_u64() && peer["error"].is_null()), "{told}");
     let read = run(&["get", "--config", &config, "k", "--explain"]).await;
     assert_eq!(read.stdout, b"v");
-    assert!(complaint(&read).contains("coordinated it in"), "{}", complaint(&read));
+    assert!(complaint(&read).contains("coordinated by"), "{}", complaint(&read));
 
     eventually("two hold it, and one of them knows that the third lacks it", async || {
         let shown = run(&["key", "inspect", "--config", &config, "k", "--json"]).await;

@@ -242,7 +242,7 @@ async fn a_node_that_may_open_few_files_warns_and_serves() {
     let mut node = Alone::new("");
     node.issue(&Env::real(), 30);
     node.start_behind(command("sh", &["-c", "ulimit -n 256 && exec \"$0\" \"$@\""]));
-    node.logs("this process may open 256 files at once").await;
+    node.logs("the open file limit of 256 is too low").await;
     serves(&node.admin).await;
 }
 

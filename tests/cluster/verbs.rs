@@ -37,7 +37,7 @@ fn values(cluster: &Cluster, key: &str) -> Vec<String> {
 async fn a_set_replaces_and_a_script_never_takes_a_list_for_a_value() {
     let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory"]).await;
     for value in ["one", "two"] {
-        assert_eq!(said(&cluster, &["set", "k", value], ""), "written on 1 replica, all there are\n");
+        assert_eq!(said(&cluster, &["set", "k", value], ""), "written on the only replica\n");
     }
     assert_eq!(said(&cluster, &["get", "k"], ""), "two");
 
@@ -118,7 +118,7 @@ fn a_result_that_cannot_be_written_is_a_failure() {
         let output = program(words).stdout(full).output().unwrap();
         let text = complaint(&output);
         assert_eq!(output.status.code(), Some(1), "{words:?}: {text}");
-        assert!(text.contains("standard output cannot be written: No space left"), "{words:?}: {text}");
+        assert!(text.contains("failed to write to standard output: No space left"), "{words:?}: {text}");
 
         let (reader, gone) = std::io::pipe().unwrap();
         drop(reader);

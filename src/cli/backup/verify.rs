@@ -10,7 +10,7 @@ use crate::backup::{Done, End, Kind, Position, entries};
 use crate::cli::backup::Source;
 use crate::cli::backup::folder::{Run, runs};
 use crate::cli::backup::read::{Blocks, Damage};
-use crate::cli::{Context, AlreadyReported};
+use crate::cli::{AlreadyReported, Context};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 

@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use crate::cli::bench::data::{DataArgs, DataSet, Fault};
 use crate::cli::bench::tally::{Failures, walk};
-use crate::cli::connect::{Connector, Connect, escape};
-use crate::cli::{Context, AlreadyReported};
+use crate::cli::connect::{Connect, Connector, escape};
+use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError, Found, GetOptions};
 use crate::model::types::NodeName;
 
@@ -82,7 +82,11 @@ impl Args {
         if report.passes.iter().all(|pass| pass.right == keys) {
             return Ok(());
         }
-        if context.output.is_json() { Err(AlreadyReported.into()) } else { bail!("the data set is not what it should be") }
+        if context.output.is_json() {
+            Err(AlreadyReported.into())
+        } else {
+            bail!("the data set is not what it should be")
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::cli::bench::draw;
 use crate::cli::bench::tally::{Failures, walk};
 use crate::cli::connect::Connect;
 use crate::cli::patience::Patience;
-use crate::cli::{Context, AlreadyReported};
+use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;
 use crate::config::ClientConfig;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use serde_json::json;
 
+use crate::cli::cluster::command::{ApplyFlags, ApplyOptions, ChangeCommand, ChangeRequest, PlanFlags};
 use crate::cli::cluster::snapshot::ClusterSnapshot;
 use crate::cli::cluster::wait::WaitOutcome;
-use crate::cli::cluster::command::{ChangeRequest, ApplyFlags, PlanFlags, ApplyOptions, ChangeCommand};
 use crate::cli::cluster::{plan_output, wait};
 use crate::cli::waiting::WaitFlags;
-use crate::cli::{Context, AlreadyReported, confirm};
+use crate::cli::{AlreadyReported, Context, confirm};
 use crate::client::{Client, ClientError};
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::Plan;
@@ -37,7 +37,11 @@ pub(super) fn plan(context: &Context, command: ChangeCommand<PlanFlags>) -> anyh
 /// Applies a change.
 pub(super) fn run(context: &Context, command: ChangeCommand<ApplyFlags>) -> anyhow::Result<()> {
     let (request, ApplyFlags { options: flags, connect }) = command.split();
-    confirm::check(context, flags.yes, "this command changes data ownership (preview it with `dynamomini cluster plan`)")?;
+    confirm::check(
+        context,
+        flags.yes,
+        "this command changes data ownership (preview it with `dynamomini cluster plan`)",
+    )?;
     let mut connector = connect.prepare(context)?;
     connector.config.timeout = connector.config.timeout.max(CONSENSUS_TIMEOUT);
     context.block_on(None, async {
@@ -48,7 +52,12 @@ pub(super) fn run(context: &Context, command: ChangeCommand<ApplyFlags>) -> anyh
     })
 }
 
-async fn apply(context: &Context, client: &Client, request: &ChangeRequest, flags: &ApplyOptions) -> anyhow::Result<()> {
+async fn apply(
+    context: &Context,
+    client: &Client,
+    request: &ChangeRequest,
+    flags: &ApplyOptions,
+) -> anyhow::Result<()> {
     let (snapshot, change, plan) = build_plan(client, STATUS_TIMEOUT, request).await?;
     let json = context.output.is_json();
     if !json {
@@ -110,7 +119,11 @@ async fn submit(client: &Client, change: &Change, despite: Despite) -> anyhow::R
     }
 }
 
-async fn build_plan(client: &Client, timeout: Duration, request: &ChangeRequest) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
+async fn build_plan(
+    client: &Client,
+    timeout: Duration,
+    request: &ChangeRequest,
+) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
     let snapshot = ClusterSnapshot::fetch(client, timeout).await?;
     let change = snapshot.change(request)?;
     let plan = Plan::of(&snapshot.view, &change, &snapshot.facts)?;

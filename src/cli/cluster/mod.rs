@@ -3,12 +3,12 @@
 //! [`crate::placement::plan`] computes the effect of a change, and the nodes carry it out. Start reading at `change`.
 
 mod change;
-mod snapshot;
-mod keys;
-mod show;
-mod plan_output;
-mod wait;
 mod command;
+mod keys;
+mod plan_output;
+mod show;
+mod snapshot;
+mod wait;
 
 use clap::Subcommand;
 pub(crate) use wait::wait;

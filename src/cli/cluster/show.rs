@@ -68,7 +68,11 @@ fn text(survey: &LayoutSurvey) -> String {
     match &survey.layout.next {
         None => text.push_str("\nno ownership change in progress\n"),
         Some(next) => {
-            text.push_str(&format!("\nownership change layout-{} in progress ({}):\n", next.since, next.stage.as_str()));
+            text.push_str(&format!(
+                "\nownership change layout-{} in progress ({}):\n",
+                next.since,
+                next.stage.as_str()
+            ));
             let changes = survey.layout.differences();
             changes.iter().for_each(|change| text.push_str(&format!("  {}\n", change.describe())));
             survey.obstacles.iter().for_each(|obstacle| text.push_str(&format!("waiting: {obstacle}\n")));

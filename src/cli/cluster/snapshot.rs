@@ -47,7 +47,9 @@ impl ClusterSnapshot {
         }
         let non_owners =
             members.iter().filter(|member| view.layout().members().keys().all(|name| **name != member.name));
-        facts.alive.extend(non_owners.filter(|member| member.state == MemberState::Alive).map(|member| member.name.clone()));
+        facts
+            .alive
+            .extend(non_owners.filter(|member| member.state == MemberState::Alive).map(|member| member.name.clone()));
         let tasks = client.tasks(TaskOrder::List).await?.tasks;
         let measured = rate(&tasks);
         facts.rate = measured.unwrap_or(ASSUMED_RATE);
@@ -79,14 +81,18 @@ impl ClusterSnapshot {
 
     fn member(&self, name: &NodeName) -> anyhow::Result<&MemberStatus> {
         self.members.iter().find(|member| member.name == *name).ok_or_else(|| {
-            anyhow!("unknown node {name}: start it with cluster.seeds set, and check that `dynamomini members` lists it")
+            anyhow!(
+                "unknown node {name}: start it with cluster.seeds set, and check that `dynamomini members` lists it"
+            )
         })
     }
 }
 
 /// Returns the rate of the most recent sizeable transfer, in bytes per second.
 fn rate(tasks: &[Task]) -> Option<u64> {
-    let copies = tasks.iter().filter(|task| task.kind == TaskKind::Copy && task.bytes >= MIN_MEASURED_BYTES && task.active_ms > 0);
+    let copies = tasks
+        .iter()
+        .filter(|task| task.kind == TaskKind::Copy && task.bytes >= MIN_MEASURED_BYTES && task.active_ms > 0);
     let last = copies.max_by_key(|task| task.began_ms)?;
     Some((u128::from(last.bytes) * 1000 / u128::from(last.active_ms)).try_into().unwrap_or(u64::MAX).max(1))
 }

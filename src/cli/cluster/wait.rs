@@ -54,9 +54,13 @@ impl WaitOutcome {
     pub(crate) fn text(&self) -> anyhow::Result<String> {
         match self {
             Self::Done(elapsed) => Ok(format!("completed in {}", span(*elapsed))),
-            Self::Cancelled => bail!("the ownership change was cancelled before it completed; see `dynamomini tasks list`"),
+            Self::Cancelled => {
+                bail!("the ownership change was cancelled before it completed; see `dynamomini tasks list`")
+            }
             Self::TimedOut(waits_for) if waits_for.is_empty() => bail!("timed out; the change is still in progress"),
-            Self::TimedOut(waits_for) => bail!("timed out; the change is still in progress and waiting: {}", waits_for.join("; ")),
+            Self::TimedOut(waits_for) => {
+                bail!("timed out; the change is still in progress and waiting: {}", waits_for.join("; "))
+            }
         }
     }
 }
@@ -106,7 +110,11 @@ pub(crate) async fn wait(
     let outcome = loop {
         let survey = survey_layout(client).await?;
         if survey.layout.version >= version && survey.layout.next.is_none() && survey.confirmed {
-            break if is_applied(change, &survey.layout) { WaitOutcome::Done(started.elapsed()) } else { WaitOutcome::Cancelled };
+            break if is_applied(change, &survey.layout) {
+                WaitOutcome::Done(started.elapsed())
+            } else {
+                WaitOutcome::Cancelled
+            };
         }
         if within.is_some_and(|within| started.elapsed() >= within) {
             break WaitOutcome::TimedOut(survey.obstacles);

@@ -76,7 +76,8 @@ impl Args {
         let text = fs::read_to_string(layout.cluster_json()).context("cluster.json")?;
         let file: ClusterFile = serde_json::from_str(&text).context("cluster.json")?;
         let identity = files::admin(layout);
-        let client = ready::client(&identity, file.nodes.iter().map(|node| node.quic.as_str()), REQUEST_TIMEOUT).await?;
+        let client =
+            ready::client(&identity, file.nodes.iter().map(|node| node.quic.as_str()), REQUEST_TIMEOUT).await?;
         let owns = self.wait(&client, &entry).await;
         client.close().await;
         let owns = owns?;
@@ -86,7 +87,9 @@ impl Args {
     /// Asks the running `dev` to start the node.
     async fn request_node(&self, layout: &ClusterPaths) -> anyhow::Result<NodeEntry> {
         let _lock = Lock::take(&layout.add_lock()).map_err(|locked| match locked {
-            Locked::By(pid) => anyhow!("another `dynamomini dev add` is in progress (pid {pid}); wait for it to finish"),
+            Locked::By(pid) => {
+                anyhow!("another `dynamomini dev add` is in progress (pid {pid}); wait for it to finish")
+            }
             Locked::Unusable(error) => anyhow!("failed to lock the cluster directory: {error}"),
         })?;
         folder::remove(&layout.add_response())?;
@@ -155,8 +158,11 @@ impl Args {
     fn text(&self, entry: &NodeEntry, layout: &ClusterPaths, owns: bool) -> String {
         let NodeEntry { id, pid, quic, config, .. } = entry;
         let is_default = Some(self.dir.as_path()) == Path::new(DEV_CLIENT_FILE).parent();
-        let client =
-            if is_default { String::new() } else { format!(" --config {}", program::shell_quote(layout.client_config())) };
+        let client = if is_default {
+            String::new()
+        } else {
+            format!(" --config {}", program::shell_quote(layout.client_config()))
+        };
         let program = program::name();
         let pid = pid.unwrap_or_default();
         let mut text = format!("added {id}: pid {pid}, {quic}, {}\n", config.display());
@@ -167,9 +173,7 @@ impl Args {
         });
         if self.approve {
             text.push_str(&format!("  {program} cluster join {id}{client}           # give it a share of the data\n"));
-            text.push_str(&format!(
-                "  {program} cluster replace OLD {id}{client}    # replace a node that is down\n"
-            ));
+            text.push_str(&format!("  {program} cluster replace OLD {id}{client}    # replace a node that is down\n"));
         } else {
             text.push_str(&format!("  {program} ring{client}                # show the new distribution\n"));
             text.push_str(&format!("  {program} tasks list{client}          # show background tasks\n"));

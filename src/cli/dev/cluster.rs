@@ -16,10 +16,10 @@ use crate::cli::dev::event::{Event, EventPrinter};
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
 use crate::cli::dev::folder::{AddedNode, ClusterDir, Spec};
 use crate::cli::dev::layout::{ClusterPaths, node_name};
-use crate::cli::dev::ports::{Ports, ClaimError};
-use crate::cli::dev::process::{Exited, ProcessKind, Process, StopControl};
+use crate::cli::dev::ports::{ClaimError, Ports};
+use crate::cli::dev::process::{Exited, Process, ProcessKind, StopControl};
 use crate::cli::dev::signals::Signals;
-use crate::cli::dev::{Storage, ClusterOptions, adopt, files, folder, guard, ports, process, ready, redis, settings};
+use crate::cli::dev::{ClusterOptions, Storage, adopt, files, folder, guard, ports, process, ready, redis, settings};
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
@@ -84,8 +84,8 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
 }
 
 /// Claims the requested ports, or else those of the previous run if they are free, or else the first free range.
-fn take_ports(spec: &Spec, options: Option<u16>) -> anyhow::Result<Ports> {
-    if let Some(base) = options {
+fn take_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
+    if let Some(base) = base_port {
         ports::check(base, spec.total())?;
         let fix = "stop the process that uses it, or omit --base-port";
         return ports::claim(base, spec.total()).map_err(|unclaimed| match unclaimed {
@@ -171,7 +171,11 @@ struct Cluster {
 
 impl Cluster {
     fn new(layout: ClusterPaths, events: EventPrinter, shutdown_timeout: Duration, redis_cli: String) -> Self {
-        let stop = |shutdown_timeout| StopControl { requested: CancellationToken::new(), kill: CancellationToken::new(), timeout: shutdown_timeout };
+        let stop = |shutdown_timeout| StopControl {
+            requested: CancellationToken::new(),
+            kill: CancellationToken::new(),
+            timeout: shutdown_timeout,
+        };
         Self {
             layout,
             events,
@@ -247,7 +251,9 @@ impl Cluster {
             if entry.redis_pid.is_some() {
                 redis::shut_down(&self.layout.redis_socket(&entry.id)).await;
             }
-            adder.commit(before).with_context(|| format!("{error:#}; the next run will try to start the node again"))?;
+            adder
+                .commit(before)
+                .with_context(|| format!("{error:#}; the next run will try to start the node again"))?;
             return Err(error);
         }
 
@@ -360,9 +366,15 @@ impl Cluster {
         self.forget(&exited);
         let restart = match exited.kind {
             ProcessKind::Node => {
-                format!("{} node --config {}", program::name(), program::shell_quote(self.layout.node_config(&exited.name)))
+                format!(
+                    "{} node --config {}",
+                    program::name(),
+                    program::shell_quote(self.layout.node_config(&exited.name))
+                )
             }
-            ProcessKind::Redis => format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&exited.name))),
+            ProcessKind::Redis => {
+                format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&exited.name)))
+            }
         };
         let Exited { name, kind, pid, exit_status: how, log, .. } = exited;
         let log_tail = process::tail(&log);

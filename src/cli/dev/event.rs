@@ -64,8 +64,11 @@ impl fmt::Display for Event {
             Self::Waiting { what } => write!(f, "waiting for {what}"),
             Self::Ready { nodes, client_config, redis_cli, dir, default_dir } => {
                 write_ready(f, nodes)?;
-                let config =
-                    if *default_dir { String::new() } else { format!(" --config {}", program::shell_quote(client_config)) };
+                let config = if *default_dir {
+                    String::new()
+                } else {
+                    format!(" --config {}", program::shell_quote(client_config))
+                };
                 write_next_steps(f, nodes, &config, redis_cli)?;
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
                 write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())

@@ -140,7 +140,13 @@ pub(super) fn write_client_config(layout: &ClusterPaths, spec: &Spec, ports: &Po
     folder::write_atomically(&layout.client_config(), &toml::to_string(&table)?)
 }
 
-fn node_table(layout: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
+fn node_table(
+    layout: &ClusterPaths,
+    spec: &Spec,
+    ports: &Ports,
+    index: u16,
+    values: &BTreeMap<String, Value>,
+) -> Table {
     let name = node_name(index);
     let NodePorts { quic, gossip, admin, redis } = ports.node(index);
     let mut table = Table::new();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::dev::{Storage, ClusterOptions};
+use crate::cli::dev::{ClusterOptions, Storage};
 use crate::daemon::lock::{Lock, Locked};
 
 /// The spec file, which also marks the directory as a dev cluster.
@@ -82,7 +82,10 @@ impl ClusterDir {
             .with_context(|| format!("failed to create directory {path_text}; choose another with --dir"))?;
         let root = fs::canonicalize(dir).with_context(|| path_text.to_string())?;
         if root.to_str().is_none() {
-            bail!("{}: the path must be UTF-8, because it appears in configuration files; choose another directory", root.display());
+            bail!(
+                "{}: the path must be UTF-8, because it appears in configuration files; choose another directory",
+                root.display()
+            );
         }
         reject_unrelated_files(&root)?;
         let lock = lock(&root)?;
@@ -124,7 +127,12 @@ impl ClusterDir {
         Ok(spec)
     }
 
-    fn ensure_same<T: PartialEq + std::fmt::Display>(&self, flag: &str, requested: Option<T>, existing: T) -> anyhow::Result<()> {
+    fn ensure_same<T: PartialEq + std::fmt::Display>(
+        &self,
+        flag: &str,
+        requested: Option<T>,
+        existing: T,
+    ) -> anyhow::Result<()> {
         match requested {
             Some(requested) if requested != existing => Err(anyhow!(
                 "{} contains a cluster with --{flag} {existing}, not {requested}; omit --{flag} to start that cluster, \
@@ -165,7 +173,9 @@ fn lock(root: &Path) -> anyhow::Result<Lock> {
     let path_text = root.display();
     Lock::take(&root.join(LOCK)).map_err(|locked| match locked {
         Locked::By(pid) => {
-            anyhow!("another `dynamomini dev` is running in {path_text} (pid {pid}); stop it, or choose another directory")
+            anyhow!(
+                "another `dynamomini dev` is running in {path_text} (pid {pid}); stop it, or choose another directory"
+            )
         }
         Locked::Unusable(error) => anyhow!("failed to lock {path_text}: {error}"),
     })
@@ -231,7 +241,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cluster_dir = ClusterDir::open(dir.path()).unwrap();
         let settings = Some(vec!["net.lanes=2".to_owned()]);
-        let options = ClusterOptions { nodes: Some(5), storage: Some(Storage::Redis), settings, ..ClusterOptions::default() };
+        let options =
+            ClusterOptions { nodes: Some(5), storage: Some(Storage::Redis), settings, ..ClusterOptions::default() };
         let spec = cluster_dir.resolve_spec(&options).unwrap();
         cluster_dir.save_spec(&spec).unwrap();
         drop(cluster_dir);

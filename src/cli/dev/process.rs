@@ -99,7 +99,15 @@ impl Process {
         let first = lines.next_line().await?;
         let pid = first.as_deref().and_then(|line| line.strip_prefix("pid ")?.parse().ok());
         let pid = pid.ok_or_else(|| anyhow!("redis-server of {name} did not start\n{}", tail_text(&log)))?;
-        Ok(Self { name: name.clone(), kind: ProcessKind::Redis, pid, child, guard_output: Some(lines), log, _stdin: stdin })
+        Ok(Self {
+            name: name.clone(),
+            kind: ProcessKind::Redis,
+            pid,
+            child,
+            guard_output: Some(lines),
+            log,
+            _stdin: stdin,
+        })
     }
 
     /// Waits for the process to exit. When `stop` requests it, sends SIGTERM, and SIGKILL after the timeout.

@@ -54,7 +54,8 @@ pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Val
 
 /// Returns the environment variables that would override the settings that `dev` manages.
 pub(super) fn managed_variables() -> impl Iterator<Item = String> {
-    let managed = NODE.settings.iter().filter(|setting| MANAGED_PREFIXES.iter().any(|managed| setting.key.starts_with(managed)));
+    let managed =
+        NODE.settings.iter().filter(|setting| MANAGED_PREFIXES.iter().any(|managed| setting.key.starts_with(managed)));
     managed.map(|setting| NODE.env_name(setting.key)).chain([ENV_MEMBERS.to_owned()])
 }
 

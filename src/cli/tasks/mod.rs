@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
-use crate::cli::{Context, AlreadyReported, confirm, output, waiting};
+use crate::cli::{AlreadyReported, Context, confirm, output, waiting};
 use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::NodeName;
@@ -152,8 +152,19 @@ impl TaskList {
     }
 
     fn text(&self, now_ms: u64) -> String {
-        let mut rows =
-            vec![row(["ID", "KIND", "STATE", "PERCENT", "DONE", "RECORDS", "BYTES", "RATE", "LEFT", "STARTED", "DESCRIPTION"])];
+        let mut rows = vec![row([
+            "ID",
+            "KIND",
+            "STATE",
+            "PERCENT",
+            "DONE",
+            "RECORDS",
+            "BYTES",
+            "RATE",
+            "LEFT",
+            "STARTED",
+            "DESCRIPTION",
+        ])];
         rows.extend(self.tasks.iter().map(|task| {
             let ago = |ms: u64| {
                 if ms == 0 {
@@ -180,7 +191,8 @@ impl TaskList {
         let waiting = self.tasks.iter().filter(|task| !task.state.has_ended() && !task.waits_for.is_empty());
         let waiting: String =
             waiting.map(|task| format!("{} is waiting: {}\n", task.id, task.waits_for.join("; "))).collect();
-        let unreachable: String = self.unreachable.iter().map(|(name, error)| format!("{name} did not respond: {error}\n")).collect();
+        let unreachable: String =
+            self.unreachable.iter().map(|(name, error)| format!("{name} did not respond: {error}\n")).collect();
         if !(waiting.is_empty() && unreachable.is_empty()) {
             text.push_str(&format!("\n{waiting}{unreachable}"));
         }
