@@ -71,7 +71,7 @@ pub(crate) async fn accept(
     proposals: Vec<(TraceId, Accept)>,
     scope: RequestScope<'_>,
 ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
-    let _spans = spans(asker.label, &proposals);
+    let _spans = spans(asker.label, proposals.iter().map(|(trace, _)| *trace));
     // A proposer that skips phase 1 builds on its own record. If its disk is rolled back, this shows what it has lost.
     let stored = proposals.iter().rev().find(|(_, one)| one.unprepared.is_some() && one.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (stored, asker.identity) {
@@ -84,11 +84,11 @@ pub(crate) async fn accept(
 }
 
 /// Records that belong to several requests are each told of in the traces of its own, for as long as these spans live.
-pub(crate) fn spans<T>(from: &str, writes: &[(TraceId, T)]) -> Option<Vec<[Span; 2]>> {
-    let spans = |(trace, _): &(TraceId, _)| {
+pub(crate) fn spans(from: &str, traces: impl IntoIterator<Item = TraceId>) -> Option<Vec<[Span; 2]>> {
+    let spans = |trace: TraceId| {
         let request = tracing::debug_span!(parent: None, "request", request = %trace, verb = "apply", %from);
         let write = tracing::debug_span!(parent: &request, "storage_write", op = "apply_all");
         [request, write]
     };
-    tracing::enabled!(tracing::Level::DEBUG).then(|| writes.iter().map(spans).collect())
+    tracing::enabled!(tracing::Level::DEBUG).then(|| traces.into_iter().map(spans).collect())
 }

@@ -7,7 +7,7 @@ use crate::net::{Identity, Permission};
 use crate::replication::base::Base;
 use crate::wire::about::Askers;
 use crate::wire::consensus::Submission;
-use crate::wire::rpc::{PutRequest, Request, RetryRequest, ServeError, UntilRequest};
+use crate::wire::rpc::{Request, ServeError};
 
 /// Refuses what the certificate does not allow.
 pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(), ServeError> {
@@ -40,21 +40,14 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
     };
     let refused = |what: &str| Err(ServeError::Forbidden(format!("{name} is not {what}")));
 
+    if let Some(put) = request.as_write() {
+        return put.items.iter().try_for_each(|item| {
+            let verb = if item.value.is_some() { Permission::Put } else { Permission::Delete };
+            allow(verb, &put.namespace, &item.key)
+        });
+    }
     match (request.about().askers, request) {
         (Askers::All, _) => Ok(()),
-        (
-            Askers::Granted,
-            Request::Put(put)
-            | Request::Set(put)
-            | Request::Until(UntilRequest { put, .. })
-            | Request::Retry(RetryRequest { put, .. }),
-        ) => {
-            let PutRequest { namespace, items, .. } = put;
-            items.iter().try_for_each(|item| {
-                let verb = if item.value.is_some() { Permission::Put } else { Permission::Delete };
-                allow(verb, namespace, &item.key)
-            })
-        }
         (Askers::Granted, Request::Get(get)) => {
             get.keys.iter().try_for_each(|key| allow(Permission::Get, &get.namespace, key))
         }

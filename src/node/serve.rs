@@ -1,7 +1,6 @@
 //! The door for requests: decode, check who asks, dispatch, encode.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -23,9 +22,10 @@ use crate::replication::repair::{reap, recovery, sync};
 use crate::wire::about::Kind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
+use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::rpc::{
-    Fetched, GetRequest, PageRequest, PutRequest, Reply, Request, RetryRequest, ScanRequest, ServeError, StorageKeyRef,
-    Traced, UntilRequest, WriteMode,
+    Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef,
+    Traced,
 };
 
 /// Serves every connection of a node.
@@ -81,16 +81,13 @@ impl Serve {
             responder.send_with(room_for(&reply), |frame| encode(&reply, frame));
         };
 
-        let replaces = matches!(traced.request, Request::Set(_));
-        match traced.request {
-            Request::Put(request) | Request::Set(request) => {
-                let mode = WriteMode { replaces, until: None };
-                let put =
-                    Put { request, mode, is_forwarded: false, age: None, resolves_duplicates, reader: Reader::Native };
+        match traced.request.normalize() {
+            Normalized::Write(ClientWrite { put: request, mode, age }) => {
+                let put = Put { request, mode, is_forwarded: false, age, resolves_duplicates, reader: Reader::Native };
                 let answer = move |outcomes: Outcomes, stages: &Stages| answer(outcomes.map(Reply::Put), stages);
                 coordinate::begin_put(&self.0.puts, put, scope, Box::new(answer));
             }
-            Request::Get(get) => {
+            Normalized::Other(Request::Get(get)) => {
                 let answer = move |outcomes: Result<_, _>, stages: &Stages| answer(outcomes.map(Reply::Get), stages);
                 coordinate::begin_get(&self.0.coordinator, get, scope, answer);
             }
@@ -161,18 +158,23 @@ impl Serve {
     async fn reply(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
         let from = asker.identity;
-        let merge = |writes| Box::pin(merge::merge(&core.coordinator, from, writes));
-        let plain = |outcome: Result<_, _>| outcome.map(drop);
+        let request = match request.normalize() {
+            Normalized::Write(write) => return self.put(asker, write, scope).await,
+            Normalized::Merge { writes, traces, reports_uncovered } => {
+                let _spans = merge::spans(asker.label, traces);
+                let outcomes = Box::pin(merge::merge(&core.coordinator, from, writes)).await;
+                return Ok(match reports_uncovered {
+                    true => Reply::Replaced(outcomes),
+                    false => Reply::Apply(outcomes.into_iter().map(|outcome| outcome.map(drop)).collect()),
+                });
+            }
+            Normalized::Fetch { keys, digest_only, confirmed } => {
+                return self.fetch(keys, Fetch { digest_only, confirmed }, scope.deadline).await;
+            }
+            Normalized::Other(request) => request,
+        };
 
         match request {
-            Request::Put(put) => self.put(asker, put, WriteMode::default(), None, scope).await,
-            Request::Set(put) => self.put(asker, put, WriteMode { replaces: true, until: None }, None, scope).await,
-            Request::Until(UntilRequest { put, replaces, expires_at }) => {
-                self.put(asker, put, WriteMode { replaces, until: Some(expires_at) }, None, scope).await
-            }
-            Request::Retry(RetryRequest { put, replaces, until, age_ms }) => {
-                self.put(asker, put, WriteMode { replaces, until }, Some(Duration::from_millis(age_ms)), scope).await
-            }
             Request::Get(get) => self.get(get, asker.reader(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::View => Ok(Reply::View(core.view().info().clone())),
@@ -182,23 +184,6 @@ impl Serve {
             },
             Request::Changes(changes) => Box::pin(self.changes(asker, changes, scope)).await,
             Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
-            Request::Apply(writes) => Ok(Reply::Apply(merge(writes).await.into_iter().map(plain).collect())),
-            Request::Replace(writes) => Ok(Reply::Replaced(merge(writes).await)),
-            Request::Together(writes) => {
-                let _spans = merge::spans(asker.label, &writes);
-                Ok(Reply::Replaced(merge(writes.into_iter().map(|(_, write)| write).collect()).await))
-            }
-            Request::Fetch { slots, digest_only } => {
-                self.fetch(slots.into_iter(), Fetch { digest_only, confirmed: false }, scope.deadline).await
-            }
-            Request::Digests(keys) => {
-                let wanted = Fetch { digest_only: true, confirmed: false };
-                self.fetch(keys.into_iter().map(|(_, key)| key), wanted, scope.deadline).await
-            }
-            Request::Confirm { keys, digest_only } => {
-                let wanted = Fetch { digest_only, confirmed: true };
-                self.fetch(keys.into_iter().map(|(_, key)| key), wanted, scope.deadline).await
-            }
             Request::WasReplaced { slot: storage_key, request } => {
                 core.replica.was_replaced(&core.places.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
@@ -243,26 +228,19 @@ impl Serve {
             Request::Examine(request) => Box::pin(examine::answer(core, request)).await.map(Reply::Examined),
             Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
+            other => Err(ServeError::Internal(format!("no handler for a {} request", other.verb()))),
         }
     }
 
     // The next three are boxed, so that the many small requests of other coordinators need not have room for all their
     // state.
 
-    async fn put(
-        &self,
-        asker: Asker<'_>,
-        request: PutRequest,
-        mode: WriteMode,
-        age: Option<Duration>,
-        scope: RequestScope<'_>,
-    ) -> Result<Reply, ServeError> {
-        let is_forwarded = matches!(asker.identity, Identity::Node(_));
+    async fn put(&self, asker: Asker<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let put = Put {
-            request,
-            mode,
-            is_forwarded,
-            age,
+            request: write.put,
+            mode: write.mode,
+            is_forwarded: matches!(asker.identity, Identity::Node(_)),
+            age: write.age,
             resolves_duplicates: asker.resolves_duplicates(),
             reader: asker.reader(),
         };
@@ -294,7 +272,7 @@ impl Serve {
 
     async fn fetch(
         &self,
-        storage_keys: impl ExactSizeIterator<Item = StorageKeyRef>,
+        storage_keys: Vec<StorageKeyRef>,
         wanted: Fetch,
         until: Instant,
     ) -> Result<Reply, ServeError> {
@@ -304,7 +282,7 @@ impl Serve {
         }
 
         let storage_keys =
-            storage_keys.map(|storage_key| core.places.storage_key_of(storage_key)).collect::<Result<Vec<_>, _>>()?;
+            storage_keys.into_iter().map(|storage_key| core.places.storage_key_of(storage_key)).collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
         let fetched = coordinate::fetch(&core.coordinator, storage_keys, wanted, until).await;
         core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))

@@ -154,13 +154,11 @@ impl Request {
     /// Returns the namespace of the request's keys, if the request names one.
     pub fn namespace(&self) -> Option<&Namespace> {
         match self {
-            Self::Put(put) | Self::Set(put) | Self::Until(UntilRequest { put, .. }) => Some(&put.namespace),
-            Self::Retry(retry) => Some(&retry.put.namespace),
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
-            _ => None,
+            _ => self.as_write().map(|put| &put.namespace),
         }
     }
 }

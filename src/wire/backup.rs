@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{Fetched, ScanCursor};
+use crate::wire::data::ScanCursor;
+use crate::wire::replica::Fetched;
 
 /// A backup or restore request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

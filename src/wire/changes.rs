@@ -10,7 +10,7 @@ use crate::common::limits;
 use crate::model::types::{Epoch, Namespace, NodeId};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{GetDone, ScanCursor};
+use crate::wire::data::{GetDone, ScanCursor};
 
 /// A watermark in the sequence of writes that one node has coordinated. Writes are ordered by storage epoch, then by
 /// process start, then by timestamp, so new writes sort after the watermark even if the clock is set back while the

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Condition, Namespace};
 use crate::model::version::{Ballot, RequestId};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{KeyContext, StorageKeyRef};
+use crate::wire::data::KeyContext;
+use crate::wire::replica::StorageKeyRef;
 
 /// The first protocol version whose nodes take part in consensus.
 pub const PROTOCOL: u8 = 3;

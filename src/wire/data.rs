@@ -8,7 +8,6 @@ use crate::common::limits;
 use crate::model::types::{Bucket, Condition, Consistency, Namespace};
 use crate::model::version::{Context, Dot, RequestId, Stamp, names};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::Request;
 
 /// A write of one or more keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -42,7 +41,7 @@ pub struct UntilRequest {
 pub struct RetryRequest {
     /// The write.
     pub put: PutRequest,
-    /// Whether it is a [`Request::Set`] rather than a [`Request::Put`].
+    /// Whether it is a `Request::Set` rather than a `Request::Put`.
     pub replaces: bool,
     /// The expiry as in [`WriteMode::until`].
     pub until: Option<Option<u64>>,
@@ -51,38 +50,13 @@ pub struct RetryRequest {
 }
 
 /// The semantics of a write, which select among `Request::Put`, `Request::Set` and `Request::Until`.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteMode {
     /// Whether the write overwrites all versions that a quorum of the owners holds.
     pub replaces: bool,
     /// The absolute expiry: `Some(Some(t))` in milliseconds since the Unix epoch, `Some(None)` for no expiry, or `None`
     /// to use the TTL.
     pub until: Option<Option<u64>>,
-}
-
-impl WriteMode {
-    /// Wraps `put` in the request variant for this mode.
-    pub fn request(self, put: PutRequest) -> Request {
-        match self {
-            Self { replaces, until: Some(expires_at) } => Request::Until(UntilRequest { put, replaces, expires_at }),
-            Self { replaces: true, until: None } => Request::Set(put),
-            Self { replaces: false, until: None } => Request::Put(put),
-        }
-    }
-}
-
-impl Request {
-    /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.
-    #[must_use]
-    pub fn into_retry(self, age_ms: u64) -> Self {
-        let (put, replaces, until) = match self {
-            Self::Put(put) => (put, false, None),
-            Self::Set(put) => (put, true, None),
-            Self::Until(UntilRequest { put, replaces, expires_at }) => (put, replaces, Some(expires_at)),
-            other => return other,
-        };
-        Self::Retry(RetryRequest { put, replaces, until, age_ms })
-    }
 }
 
 /// The write of one key.

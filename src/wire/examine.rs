@@ -11,7 +11,8 @@ use crate::model::types::{Namespace, NodeName};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::gossip::MemberState;
-use crate::wire::rpc::{GetDone, GetRequest, PutDone, PutRequest, Reply, Request, ServeError};
+use crate::wire::data::{GetDone, GetRequest, PutDone, PutRequest};
+use crate::wire::error::ServeError;
 use crate::wire::tasks::Task;
 
 /// A request for diagnostics.
@@ -34,22 +35,12 @@ pub enum ExamineRequest {
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Work {
-    /// As [`Request::Get`].
+    /// As `Request::Get`.
     Get(GetRequest),
-    /// As [`Request::Put`].
+    /// As `Request::Put`.
     Put(PutRequest),
-    /// As [`Request::Set`].
+    /// As `Request::Set`.
     Set(PutRequest),
-}
-
-impl From<Work> for Request {
-    fn from(work: Work) -> Self {
-        match work {
-            Work::Get(get) => Self::Get(get),
-            Work::Put(put) => Self::Put(put),
-            Work::Set(put) => Self::Set(put),
-        }
-    }
 }
 
 /// The replies, in the same order as the variants of `ExamineRequest`.
@@ -260,23 +251,12 @@ pub struct HeldVersion {
 /// The outcome of an explained request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// As [`Reply::Get`].
+    /// As `Reply::Get`.
     Get(Vec<Result<GetDone, ServeError>>),
-    /// As [`Reply::Put`].
+    /// As `Reply::Put`.
     Put(Vec<Result<PutDone, ServeError>>),
     /// The request as a whole was rejected or failed.
     Failed(ServeError),
-}
-
-impl From<Reply> for Outcome {
-    fn from(reply: Reply) -> Self {
-        match reply {
-            Reply::Get(outcomes) => Self::Get(outcomes),
-            Reply::Put(outcomes) => Self::Put(outcomes),
-            Reply::Error(error) => Self::Failed(error),
-            _ => Self::Failed(ServeError::Internal("a reply of the wrong kind".to_owned())),
-        }
-    }
 }
 
 /// A report on the execution of a request.
@@ -314,6 +294,7 @@ mod tests {
     use crate::model::types::{Epoch, NodeId};
     use crate::model::version::Actor;
     use crate::wire::golden::hex;
+    use crate::wire::rpc::{Reply, Request};
 
     fn name(name: &str) -> NodeName {
         name.parse().unwrap()

@@ -1,4 +1,7 @@
 //! The messages that nodes and clients exchange, and their encoding.
+//!
+//! Start with [`rpc`], which lists every request and reply. The other modules define the payloads of one subsystem each
+//! and do not import `rpc`. [`normalize`] maps the request variants of all protocol versions to one form.
 
 pub mod about;
 pub mod backup;
@@ -6,14 +9,18 @@ pub mod blob;
 pub mod changes;
 pub mod command;
 pub mod consensus;
+mod data;
+mod error;
 pub mod examine;
 #[cfg(test)]
 mod golden;
 pub mod gossip;
 pub mod hints;
 pub mod layout;
+pub mod normalize;
 pub mod reap;
 pub mod recovery;
+mod replica;
 pub mod rpc;
 pub mod status;
 pub mod sync;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Epoch, NodeId};
 use crate::model::version::Context;
 use crate::wire::recovery::Checkpoint;
-use crate::wire::rpc::StorageKeyRef;
+use crate::wire::replica::StorageKeyRef;
 
 /// A request for one phase of reaping.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Copies, PartitionId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::StorageKeyRef;
+use crate::wire::replica::StorageKeyRef;
 
 /// The progress of a node's store. Checkpoints only advance, so a store that is behind a checkpoint observed by a peer
 /// has been rolled back.

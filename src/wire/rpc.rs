@@ -4,16 +4,12 @@
 //! golden-byte tests enforce that. Deadlines are carried by the lanes, not by the messages. Payloads that belong to one
 //! subsystem are defined in the sibling module named after it.
 
-mod data;
-mod error;
-mod replica;
-
-pub use data::{
+pub use crate::wire::data::{
     GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, RetryRequest, ScanCursor, ScanDone, ScanRequest,
     SiblingInfo, UntilRequest, WriteMode,
 };
-pub use error::{QuorumError, ServeError, Verb, check_key, check_value};
-pub use replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
+pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
+pub use crate::wire::replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
 use serde::{Deserialize, Serialize};
 
 use crate::model::types::TraceId;
@@ -23,7 +19,7 @@ use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesDone, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
-use crate::wire::examine::{ExamineRequest, Examined};
+use crate::wire::examine::{ExamineRequest, Examined, Outcome, Work};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
@@ -247,6 +243,27 @@ pub enum Reply {
     Applied(Applied),
     /// The fence is in place.
     Fenced(Fenced),
+}
+
+impl From<Work> for Request {
+    fn from(work: Work) -> Self {
+        match work {
+            Work::Get(get) => Self::Get(get),
+            Work::Put(put) => Self::Put(put),
+            Work::Set(put) => Self::Set(put),
+        }
+    }
+}
+
+impl From<Reply> for Outcome {
+    fn from(reply: Reply) -> Self {
+        match reply {
+            Reply::Get(outcomes) => Self::Get(outcomes),
+            Reply::Put(outcomes) => Self::Put(outcomes),
+            Reply::Error(error) => Self::Failed(error),
+            _ => Self::Failed(ServeError::Internal("unexpected reply type".to_owned())),
+        }
+    }
 }
 
 #[cfg(test)]

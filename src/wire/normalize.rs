@@ -1,0 +1,132 @@
+//! Maps the request variants of all protocol versions to one form per operation.
+//!
+//! Each protocol version added variants for client writes, replica writes and replica reads, and nodes must still decode
+//! the older ones. Handlers only see the forms defined here.
+
+use std::time::Duration;
+
+use crate::model::types::TraceId;
+use crate::wire::data::{PutRequest, RetryRequest, UntilRequest, WriteMode};
+use crate::wire::replica::{ReplicaWrite, StorageKeyRef};
+use crate::wire::rpc::Request;
+
+/// A request without the differences between protocol versions.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Normalized {
+    /// `Put`, `Set`, `Until` or `Retry`.
+    Write(ClientWrite),
+    /// `Apply`, `Replace` or `Together`.
+    Merge {
+        /// The records to merge into the replica.
+        writes: Vec<ReplicaWrite>,
+        /// The trace IDs of the client requests, if the message batches several.
+        traces: Vec<TraceId>,
+        /// Whether the sender expects `Reply::Replaced` rather than `Reply::Apply`.
+        reports_uncovered: bool,
+    },
+    /// `Fetch`, `Digests` or `Confirm`.
+    Fetch {
+        /// The keys to read from the replica.
+        keys: Vec<StorageKeyRef>,
+        /// Whether to return digests instead of records.
+        digest_only: bool,
+        /// Whether to withhold records that the replica does not confirm.
+        confirmed: bool,
+    },
+    /// A request that has only one form.
+    Other(Request),
+}
+
+/// A client's write.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ClientWrite {
+    /// The keys and values.
+    pub put: PutRequest,
+    /// The semantics of the write.
+    pub mode: WriteMode,
+    /// The time since the first attempt, if this is a retry that reports it.
+    pub age: Option<Duration>,
+}
+
+impl Request {
+    /// Converts this request to its normal form.
+    pub fn normalize(self) -> Normalized {
+        let write = |put, replaces, until, age| Normalized::Write(ClientWrite { put, mode: WriteMode { replaces, until }, age });
+        let without_traces = |keys: Vec<(TraceId, StorageKeyRef)>| keys.into_iter().map(|(_, key)| key).collect();
+        match self {
+            Self::Put(put) => write(put, false, None, None),
+            Self::Set(put) => write(put, true, None, None),
+            Self::Until(UntilRequest { put, replaces, expires_at }) => write(put, replaces, Some(expires_at), None),
+            Self::Retry(RetryRequest { put, replaces, until, age_ms }) => {
+                write(put, replaces, until, Some(Duration::from_millis(age_ms)))
+            }
+            Self::Apply(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: false },
+            Self::Replace(writes) => Normalized::Merge { writes, traces: Vec::new(), reports_uncovered: true },
+            Self::Together(writes) => {
+                let (traces, writes) = writes.into_iter().unzip();
+                Normalized::Merge { writes, traces, reports_uncovered: true }
+            }
+            Self::Fetch { slots, digest_only } => Normalized::Fetch { keys: slots, digest_only, confirmed: false },
+            Self::Digests(keys) => Normalized::Fetch { keys: without_traces(keys), digest_only: true, confirmed: false },
+            Self::Confirm { keys, digest_only } => {
+                Normalized::Fetch { keys: without_traces(keys), digest_only, confirmed: true }
+            }
+            other => Normalized::Other(other),
+        }
+    }
+
+    /// Returns the keys and values of a client's write in any of its forms.
+    pub fn as_write(&self) -> Option<&PutRequest> {
+        match self {
+            Self::Put(put)
+            | Self::Set(put)
+            | Self::Until(UntilRequest { put, .. })
+            | Self::Retry(RetryRequest { put, .. }) => Some(put),
+            _ => None,
+        }
+    }
+
+    /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.
+    #[must_use]
+    pub fn into_retry(self, age_ms: u64) -> Self {
+        let (put, replaces, until) = match self {
+            Self::Put(put) => (put, false, None),
+            Self::Set(put) => (put, true, None),
+            Self::Until(UntilRequest { put, replaces, expires_at }) => (put, replaces, Some(expires_at)),
+            other => return other,
+        };
+        Self::Retry(RetryRequest { put, replaces, until, age_ms })
+    }
+}
+
+impl WriteMode {
+    /// Wraps `put` in the request variant for this mode.
+    pub fn request(self, put: PutRequest) -> Request {
+        match self {
+            Self { replaces, until: Some(expires_at) } => Request::Until(UntilRequest { put, replaces, expires_at }),
+            Self { replaces: true, until: None } => Request::Set(put),
+            Self { replaces: false, until: None } => Request::Put(put),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::Namespace;
+
+    #[test]
+    fn every_write_mode_survives_encoding_as_a_request() {
+        let put = PutRequest { namespace: Namespace::default(), items: Vec::new(), w: None, sloppy: None, retry: false };
+        for replaces in [false, true] {
+            for until in [None, Some(None), Some(Some(7))] {
+                let mode = WriteMode { replaces, until };
+                let write = |age| Normalized::Write(ClientWrite { put: put.clone(), mode, age });
+                let request = mode.request(put.clone());
+                assert_eq!(request.as_write(), Some(&put));
+                assert_eq!(request.clone().normalize(), write(None));
+                assert_eq!(request.into_retry(5).normalize(), write(Some(Duration::from_millis(5))));
+            }
+        }
+    }
+}
