@@ -13,7 +13,7 @@ use crate::doctor;
 use crate::doctor::{Answer, Finding};
 use crate::model::types::NodeName;
 use crate::node::admin;
-use crate::wire::examine::{Checkup, ExamineRequest, Examined};
+use crate::wire::examine::{NodeReport, ExamineRequest, ExamineReply};
 use crate::wire::rpc::ServeError;
 
 /// Arguments of `doctor`.
@@ -65,9 +65,9 @@ async fn examine_all(context: &Context, client: &Client, node_timeout: Duration)
     join_all(requests).await.into_iter().collect()
 }
 
-async fn examine_node(client: &Client, node: &NodeName) -> Result<Checkup, ClientError> {
+async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, ClientError> {
     match client.examine(node, ExamineRequest::Node).await? {
-        Examined::Node(checkup) => Ok(*checkup),
+        ExamineReply::Node(checkup) => Ok(*checkup),
         _ => Err(ClientError::Protocol("unexpected response type".to_owned())),
     }
 }

@@ -6,7 +6,7 @@ use crate::cli::table::{row, table};
 use crate::cli::{Context, output};
 use crate::client::{ClientError, Told};
 use crate::common::meter::quantity::latency;
-use crate::wire::examine::{AskedPeer, Explained};
+use crate::wire::examine::{PeerCall, Explained};
 
 /// Prints the trace to standard error, even if the request failed, and returns the request's result.
 pub(crate) fn print<T>(context: &Context, traced: Told<T>) -> Result<T, ClientError> {
@@ -35,7 +35,7 @@ fn text(explained: &Explained) -> String {
 }
 
 fn object(explained: &Explained) -> Value {
-    let peer = |peer: &AskedPeer| {
+    let peer = |peer: &PeerCall| {
         json!({
             "id": peer.node.as_str(), "verb": peer.verb, "asked_us": peer.asked_us, "answered_us": peer.answered_us,
             "error": peer.error,
@@ -52,11 +52,11 @@ fn object(explained: &Explained) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::examine::Outcome;
+    use crate::wire::examine::ExplainedOutcome;
 
     #[test]
     fn shows_pending_responses() {
-        let peer = |name: &str, answered_us| AskedPeer {
+        let peer = |name: &str, answered_us| PeerCall {
             node: name.parse().unwrap(),
             verb: "fetch".to_owned(),
             asked_us: 120,
@@ -64,7 +64,7 @@ mod tests {
             error: None,
         };
         let explained = Explained {
-            outcome: Outcome::Get(Vec::new()),
+            outcome: ExplainedOutcome::Get(Vec::new()),
             coordinator: "n1".parse().unwrap(),
             took_us: 1_340,
             stages: "get_quorum 1.2 ms".to_owned(),

@@ -16,7 +16,7 @@ use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::{Namespace, NodeName};
 use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::examine::{ExamineRequest, Examined, HeldVersion, KeyContent, KeyState};
+use crate::wire::examine::{ExamineRequest, ExamineReply, StoredVersion, KeyContent, KeyState};
 
 /// Arguments of `key`.
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,7 @@ async fn inspect_all(client: &Client, namespace: &Namespace, key: Blob) -> anyho
     let requests = view.info().members.iter().map(async |member| {
         let request = ExamineRequest::Key { namespace: namespace.clone(), key: key.clone() };
         let result = match client.examine(&member.name, request).await {
-            Ok(Examined::Key(state)) => Ok(state),
+            Ok(ExamineReply::Key(state)) => Ok(state),
             Ok(_) => Err("unexpected response type".to_owned()),
             Err(error) => Err(error.to_string()),
         };
@@ -110,11 +110,11 @@ fn roles(
 }
 
 /// Returns the state of a version, judging expiry by the clock of the node that stores it.
-fn state(version: &HeldVersion, wall_ms: u64) -> &'static str {
+fn state(version: &StoredVersion, wall_ms: u64) -> &'static str {
     match version {
-        HeldVersion { bytes: None, .. } => "tombstone",
-        HeldVersion { expires_at: Some(at), .. } if *at <= wall_ms => "expired",
-        HeldVersion { .. } => "value",
+        StoredVersion { bytes: None, .. } => "tombstone",
+        StoredVersion { expires_at: Some(at), .. } if *at <= wall_ms => "expired",
+        StoredVersion { .. } => "value",
     }
 }
 
@@ -154,7 +154,7 @@ fn text(key: &str, reports: &[NodeReport]) -> String {
     format!("key {}: {}\n\n{}{gap}{problems}", escape(key.as_bytes()), summary(reports), table(&rows))
 }
 
-fn version_row(name: &str, role: &str, version: &HeldVersion, wall_ms: u64, hints: &str) -> Vec<String> {
+fn version_row(name: &str, role: &str, version: &StoredVersion, wall_ms: u64, hints: &str) -> Vec<String> {
     let format_gap = |later: u64, earlier: u64| span(Duration::from_millis(later.saturating_sub(earlier)));
     let expires = match version.expires_at {
         None => "never".to_owned(),
@@ -188,7 +188,7 @@ fn digest(held: &KeyContent) -> Option<u64> {
 }
 
 fn object(key: &str, reports: &[NodeReport]) -> Value {
-    let version = |version: &HeldVersion, wall_ms: u64| {
+    let version = |version: &StoredVersion, wall_ms: u64| {
         json!({
             "dot": version.dot.to_string(), "hlc": version.stamp.to_string(), "state": state(version, wall_ms),
             "expires_at": version.expires_at, "bytes": version.bytes,
@@ -219,7 +219,7 @@ mod tests {
 
     fn report(node: &str, digest: u64, bytes: Option<u64>, hints: &[&str]) -> NodeReport {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: digest };
-        let version = HeldVersion { dot, stamp: Stamp::at(40_000), expires_at: None, bytes };
+        let version = StoredVersion { dot, stamp: Stamp::at(40_000), expires_at: None, bytes };
         let held = KeyContent::Record { digest, versions: vec![version] };
         let hints = hints.iter().map(|name| name.parse().unwrap()).collect();
         NodeReport {

@@ -8,9 +8,9 @@ use crate::client::order::{Order, Targets};
 use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
-use crate::wire::examine::{ExamineRequest, Examined};
+use crate::wire::examine::{ExamineRequest, ExamineReply};
 use crate::wire::gossip::{KeyOrder, KeysReport, MembersReport};
-use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest, Shown};
+use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{RepairProgress, RepairRequest};
@@ -34,7 +34,7 @@ impl Client {
     /// # Errors
     /// Fails if the node is unknown, does not respond, or is too old to support the request.
     #[doc(hidden)]
-    pub async fn examine(&self, node: &NodeName, request: ExamineRequest) -> Result<Examined, ClientError> {
+    pub async fn examine(&self, node: &NodeName, request: ExamineRequest) -> Result<ExamineReply, ClientError> {
         match self.ask_node(node, Request::Examine(request)).await? {
             Reply::Examined(examined) => Ok(examined),
             _ => Err(unexpected()),
@@ -98,7 +98,7 @@ impl Client {
     /// Fails if the change is impossible or unsafe, the certificate does not permit it, or no majority agreed. If the
     /// response is lost, the change may still start.
     pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
-        let order = Request::Layout(LayoutRequest::Change(ChangeOrder { change, despite }));
+        let order = Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite }));
         match self.ask_node(&self.one_that_answers().await?, order).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => {

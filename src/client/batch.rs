@@ -106,7 +106,7 @@ impl Batch for Puts {
 
     /// The responding node may not know about the retry, if it got the first attempt and another node got the second.
     fn sent_twice(item: &PutItem, done: &mut Written) {
-        done.context.0.note(item.request.sent_twice());
+        done.context.0.record_write(item.request.sent_twice());
     }
 }
 
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
     use crate::model::types::{Epoch, NodeId};
     use crate::model::version::{Actor, Dot, RequestId};
-    use crate::wire::rpc::{KeyContext, PutDone, QuorumError, Verb};
+    use crate::wire::rpc::{KeyContext, PutAck, QuorumError, Verb};
 
     fn name(sequence: u64) -> RequestId {
         RequestId { client: 1, sequence }
@@ -382,9 +382,9 @@ mod tests {
         BatchOperation::new(puts, (1..=count).map(item))
     }
 
-    fn done(counter: u64) -> Result<PutDone, ServeError> {
+    fn done(counter: u64) -> Result<PutAck, ServeError> {
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(1) }, counter };
-        Ok(PutDone { context: KeyContext::default(), dot, acks: 2 })
+        Ok(PutAck { context: KeyContext::default(), dot, acks: 2 })
     }
 
     fn sent(operation: &BatchOperation<Puts>) -> (Vec<u64>, bool) {
@@ -392,7 +392,7 @@ mod tests {
         (put.items.iter().map(|item| item.request.sequence).collect(), put.retry)
     }
 
-    fn quorum(may_appear: bool) -> Result<PutDone, ServeError> {
+    fn quorum(may_appear: bool) -> Result<PutAck, ServeError> {
         let error = QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear, trace: None };
         Err(ServeError::Quorum(Box::new(error)))
     }

@@ -575,7 +575,7 @@ impl Operation for Whole {
     }
 
     fn about(&self) -> (&'static str, Option<&Namespace>) {
-        (self.request.verb(), self.request.namespace())
+        (self.request.label(), self.request.namespace())
     }
 
     fn request(&self) -> (Request, Sent) {

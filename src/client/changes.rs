@@ -35,7 +35,7 @@ use crate::model::version::Dot;
 use crate::net::NetError;
 use crate::placement::view::ClusterView;
 use crate::wire::blob::{self, Blob};
-use crate::wire::changes::{ChangesDone, ChangesRequest, Moment, NodeCursor, Onward, Reading};
+use crate::wire::changes::{ChangesReply, ChangesRequest, WatchPosition, NodeCursor, Continuation, RecordScan};
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// Time allowed for a response beyond the long-poll duration.
@@ -75,7 +75,7 @@ pub struct Resume(Arc<Known>);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Known {
     cluster: ClusterName,
-    moment: Moment,
+    moment: WatchPosition,
 }
 
 impl fmt::Display for Resume {
@@ -130,7 +130,7 @@ pub struct Watch {
     returned: Option<Arc<Known>>,
     beginning: Option<ReusableBoxFuture<'static, Result<Known, ClientError>>>,
     /// The position after everything in `ready`. Requests to nodes carry this position.
-    heard: Moment,
+    heard: WatchPosition,
     ready: VecDeque<Step>,
     last: Last,
     view: Option<Arc<ClusterView>>,
@@ -161,14 +161,14 @@ enum Step {
 struct Followed {
     target: Arc<Target>,
     /// The progress of the node's record scan, if the node is scanning instead of using its journal.
-    reading: Option<Reading>,
+    reading: Option<RecordScan>,
     /// The backoff after a failed poll. `why` holds the last error.
     backoff: Backoff,
     why: String,
 }
 
 /// A node and the result of polling it.
-type Answer = (NodeId, Result<ChangesDone, Failed>);
+type Answer = (NodeId, Result<ChangesReply, Failed>);
 /// A poll in flight. Unlike `BoxFuture`, this type is `Sync`, which keeps `Watch` `Sync`.
 type Question = ReusableBoxFuture<'static, Answer>;
 
@@ -191,7 +191,7 @@ impl Asker {
         &self,
         node: NodeId,
         target: &Arc<Target>,
-        known: Option<(Moment, Option<Reading>)>,
+        known: Option<(WatchPosition, Option<RecordScan>)>,
         patience: Duration,
     ) -> impl Future<Output = Answer> + Send + use<> {
         let (known, reading) = known.unzip();
@@ -225,7 +225,7 @@ impl Asker {
         let mut refusing = Vec::new();
         for (node, answer) in join_all(asked).await {
             match answer {
-                Ok(ChangesDone { onward: Onward::Told(node_cursor), .. }) => {
+                Ok(ChangesReply { onward: Continuation::Told(node_cursor), .. }) => {
                     node_cursors.push(NodeCursor { node, ..node_cursor })
                 }
                 Ok(_) => return Err(unexpected()),
@@ -244,7 +244,7 @@ impl Asker {
         else {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
-        let moment = Moment::new(earliest, node_cursors);
+        let moment = WatchPosition::new(earliest, node_cursors);
         Ok(Known { cluster: view.info().cluster.clone(), moment })
     }
 
@@ -356,7 +356,7 @@ impl Watch {
                 // Cursor updates up to the following change are included in this change's resume token.
                 Step::NodeCursor(node_cursor) => {
                     if let Some(known) = &mut self.returned {
-                        Arc::make_mut(known).moment.note(node_cursor);
+                        Arc::make_mut(known).moment.update(node_cursor);
                     }
                 }
             }
@@ -403,7 +403,7 @@ impl Watch {
     }
 
     /// Handles the result of a poll and schedules the node's next poll.
-    fn on_answer(&mut self, node: NodeId, answer: Result<ChangesDone, Failed>) -> Result<(), ClientError> {
+    fn on_answer(&mut self, node: NodeId, answer: Result<ChangesReply, Failed>) -> Result<(), ClientError> {
         let Some(followed) = self.nodes.get_mut(&node) else { return Ok(()) };
         match answer {
             Ok(done) => {
@@ -419,19 +419,19 @@ impl Watch {
                 }
 
                 let node_cursor = match done.onward {
-                    Onward::Told(node_cursor) => {
+                    Continuation::Told(node_cursor) => {
                         followed.reading = None;
                         NodeCursor { node, ..node_cursor }
                     }
-                    Onward::Read(reading) => {
-                        let reach = self.heard.of(node).and_then(|node_cursor| node_cursor.reach);
+                    Continuation::Read(reading) => {
+                        let reach = self.heard.cursor(node).and_then(|node_cursor| node_cursor.reach);
                         let place = reading.then.place;
                         followed.reading = Some(reading);
                         NodeCursor { node, reach, place, unread: true }
                     }
                 };
 
-                self.heard.note(node_cursor);
+                self.heard.update(node_cursor);
                 self.ready.push_back(Step::NodeCursor(node_cursor));
                 self.ask(node, Duration::ZERO);
                 Ok(())
@@ -496,7 +496,7 @@ impl Stream for Watch {
 }
 
 /// Decodes a node's response and classifies failures.
-fn read(target: &Target, answer: Result<Bytes, NetError>) -> Result<ChangesDone, Failed> {
+fn read(target: &Target, answer: Result<Bytes, NetError>) -> Result<ChangesReply, Failed> {
     let bytes = match answer {
         Ok(bytes) => bytes,
         Err(NetError::Refused { reason, .. }) => {
@@ -554,7 +554,7 @@ mod tests {
     use super::*;
     use crate::model::types::Epoch;
     use crate::model::version::{Actor, Context as Seen, Stamp};
-    use crate::wire::changes::{JournalOffset, Reach};
+    use crate::wire::changes::{JournalOffset, Watermark};
     use crate::wire::rpc::KeyContext;
 
     fn seen(counts: &[(u64, u64)]) -> Found {
@@ -582,11 +582,11 @@ mod tests {
     fn a_place_to_resume_from_has_a_text_form_that_is_short() {
         let node_cursor = |node: u64| NodeCursor {
             node: NodeId(node << 50),
-            reach: Some(Reach { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
+            reach: Some(Watermark { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
             place: JournalOffset { journal_id: u64::MAX, number: 1_000 },
             unread: false,
         };
-        let moment = Moment::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
+        let moment = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
         let resume = Resume(Arc::new(Known { cluster: "demo".parse().unwrap(), moment }));
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());

@@ -8,7 +8,7 @@ use crate::client::choose::Pick;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
 use crate::model::types::Namespace;
 use crate::wire::blob::Blob;
-use crate::wire::examine::{ExamineRequest, Examined, Explained, Outcome, Work};
+use crate::wire::examine::{ExamineRequest, ExamineReply, Explained, ExplainedOutcome, ExplainableRequest};
 use crate::wire::rpc::{self, Reply, Request, ServeError};
 
 /// Wraps a batch in an explain request. An explained failure is returned to the caller instead of being retried.
@@ -35,9 +35,9 @@ impl<B: Batch> Batch for Telling<B> {
 
     fn request(&self, items: Vec<B::Item>, retry: bool) -> Request {
         let work = match self.0.request(items, retry) {
-            Request::Get(get) => Work::Get(get),
-            Request::Put(put) => Work::Put(put),
-            Request::Set(put) => Work::Set(put),
+            Request::Get(get) => ExplainableRequest::Get(get),
+            Request::Put(put) => ExplainableRequest::Put(put),
+            Request::Set(put) => ExplainableRequest::Set(put),
             other => return other,
         };
         Request::Examine(ExamineRequest::Explain(work))
@@ -53,11 +53,11 @@ impl<B: Batch> Batch for Telling<B> {
     }
 
     fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Done, ServeError>>> {
-        let Reply::Examined(Examined::Explained(explained)) = reply else { return None };
+        let Reply::Examined(ExamineReply::Explained(explained)) = reply else { return None };
         let outcomes = match explained.outcome.clone() {
-            Outcome::Get(outcomes) => B::outcomes(Reply::Get(outcomes))?,
-            Outcome::Put(outcomes) => B::outcomes(Reply::Put(outcomes))?,
-            Outcome::Failed(error) => vec![Err(error)],
+            ExplainedOutcome::Get(outcomes) => B::outcomes(Reply::Get(outcomes))?,
+            ExplainedOutcome::Put(outcomes) => B::outcomes(Reply::Put(outcomes))?,
+            ExplainedOutcome::Failed(error) => vec![Err(error)],
         };
 
         let told = |outcome: Result<B::Done, ServeError>| {

@@ -15,7 +15,7 @@ use crate::client::{Client, ClientError, Found, resolve};
 use crate::common::limits;
 use crate::model::types::Consistency;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{Reply, Request, ScanCursor, ScanDone, ScanRequest};
+use crate::wire::rpc::{Reply, Request, ScanCursor, ScanReply, ScanRequest};
 
 /// Options for a scan. Unset options default to the settings of the client or the namespace.
 #[derive(Debug, Clone, Default)]
@@ -62,7 +62,7 @@ pub struct Scan {
 }
 
 /// A pending page request. Unlike `BoxFuture`, this type is `Sync`, which keeps `Scan` `Sync`.
-type Page = ReusableBoxFuture<'static, Result<ScanDone, ClientError>>;
+type Page = ReusableBoxFuture<'static, Result<ScanReply, ClientError>>;
 
 impl Scan {
     pub(crate) fn new(client: Client, prefix: Bytes, options: ScanOptions) -> Self {
@@ -110,7 +110,7 @@ impl Scan {
         })
     }
 
-    fn on_page(&mut self, done: ScanDone) {
+    fn on_page(&mut self, done: ScanReply) {
         self.started = true;
         self.cursor = done.next;
         for (key, found) in done.items {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::model::types::{Condition, Consistency, Invalid};
 use crate::model::version::{Dot, Stamp};
-use crate::wire::rpc::{GetDone, KeyContext, PutDone, SiblingInfo};
+use crate::wire::rpc::{KeyRead, KeyContext, PutAck, SiblingInfo};
 
 /// The versions of one key that a client has seen. A write that carries the context replaces exactly those versions.
 /// The context is opaque; use `Display` and `FromStr` to store it or pass it on the command line.
@@ -34,7 +34,7 @@ impl CausalContext {
     pub(crate) fn merge(&mut self, later: Self) {
         self.0.position = later.0.position;
         self.0.context.merge(&later.0.context);
-        later.0.wrote.into_iter().for_each(|write| self.0.note(write));
+        later.0.wrote.into_iter().for_each(|write| self.0.record_write(write));
     }
 }
 
@@ -120,8 +120,8 @@ impl Found {
     }
 }
 
-impl From<GetDone> for Found {
-    fn from(done: GetDone) -> Self {
+impl From<KeyRead> for Found {
+    fn from(done: KeyRead) -> Self {
         let siblings = done.siblings.into_iter().map(Sibling::from).collect();
         Self { siblings, context: CausalContext(done.context) }
     }
@@ -150,8 +150,8 @@ pub struct Written {
     pub acks: u8,
 }
 
-impl From<PutDone> for Written {
-    fn from(done: PutDone) -> Self {
+impl From<PutAck> for Written {
+    fn from(done: PutAck) -> Self {
         Self { context: CausalContext(done.context), dot: done.dot, acks: done.acks }
     }
 }

@@ -214,7 +214,7 @@ impl Client {
         let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
         let mut context = put.context.0;
         if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().meets_old_nodes() {
-            context = context.in_plain_names();
+            context = context.without_retry_flags();
         }
 
         PutItem {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, clocks, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::CertificateEnd;
+use crate::wire::examine::CertificateExpiry;
 
 /// The earliest that an upcoming expiry is reported, in seconds before it.
 const ENDS_SOON_S: i64 = 14 * 86_400;
@@ -24,7 +24,7 @@ pub fn renewed_by(begins_s: i64, ends_s: i64) -> i64 {
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
     // The caller's clock may be wrong, so correct it by the median offset of the nodes.
     let middle = clocks::median(&clocks::offsets(answers));
-    let mut ending: BTreeMap<&CertificateEnd, (Vec<&NodeName>, i64)> = BTreeMap::new();
+    let mut ending: BTreeMap<&CertificateExpiry, (Vec<&NodeName>, i64)> = BTreeMap::new();
     for (answer, checkup) in well(answers) {
         let now_s = i64::try_from(answer.at_ms).unwrap_or(i64::MAX).saturating_add(middle) / 1_000;
         for certificate in &checkup.certificates {
@@ -38,8 +38,8 @@ pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
     ending.into_iter().map(|(certificate, (nodes, left_s))| finding(certificate, &nodes, left_s)).collect()
 }
 
-fn finding(certificate: &CertificateEnd, nodes: &[&NodeName], left_s: i64) -> Finding {
-    let CertificateEnd { subject, own, .. } = certificate;
+fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], left_s: i64) -> Finding {
+    let CertificateExpiry { subject, own, .. } = certificate;
     // Certificates from cert-manager have an empty subject and only alternative names.
     let subject = if subject.is_empty() { "it" } else { subject };
     let of = names(nodes.iter().copied());

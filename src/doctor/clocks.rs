@@ -22,7 +22,7 @@ fn distance(offset_ms: i64) -> String {
 /// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
 pub(super) fn offsets(answers: &[Answer]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    let offset = |(answer, said): (&'_ Answer, &'_ crate::wire::examine::Checkup)| {
+    let offset = |(answer, said): (&'_ Answer, &'_ crate::wire::examine::NodeReport)| {
         signed(said.wall_ms).saturating_sub(signed(answer.at_ms))
     };
     well(answers).map(|both| (&both.0.node, offset(both), signed(both.0.within_ms))).collect()

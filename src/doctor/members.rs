@@ -3,7 +3,7 @@
 use crate::doctor::words::{names, span, verb};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::{Checkup, PeerSight, Unreached};
+use crate::wire::examine::{NodeReport, PeerReport, ConnectFailure};
 use crate::wire::gossip::MemberState;
 
 /// The number of recent losses at which a member counts as flapping.
@@ -16,31 +16,31 @@ struct Sights<'a> {
     /// The number of other members that responded.
     others: usize,
     /// The observers that report something unusual about the member, with their observations.
-    of: Vec<(&'a NodeName, &'a PeerSight)>,
+    of: Vec<(&'a NodeName, &'a PeerReport)>,
 }
 
 impl<'a> Sights<'a> {
     fn new(node: &NodeName, answers: &'a [Answer]) -> Self {
         let others = || well(answers).filter(|(answer, _)| answer.node != *node);
-        let sight = |(answer, checkup): (&'a Answer, &'a Checkup)| {
+        let sight = |(answer, checkup): (&'a Answer, &'a NodeReport)| {
             Some((&answer.node, checkup.peers.iter().find(|peer| peer.name == *node)?))
         };
         Self { others: others().count(), of: others().filter_map(sight).collect() }
     }
 
-    fn gone(&self) -> Vec<(&'a NodeName, &'a PeerSight)> {
-        let gone = |sight: &PeerSight| matches!(sight.state, MemberState::Failed | MemberState::Left);
+    fn gone(&self) -> Vec<(&'a NodeName, &'a PeerReport)> {
+        let gone = |sight: &PeerReport| matches!(sight.state, MemberState::Failed | MemberState::Left);
         self.of.iter().copied().filter(|(_, sight)| gone(sight)).collect()
     }
 
-    fn unreached(&self) -> Vec<(&'a NodeName, &'a Unreached)> {
+    fn unreached(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
         self.of.iter().filter_map(|(by, sight)| Some((*by, sight.unreached.as_ref()?))).collect()
     }
 
     /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
     fn is_cut_off(&self) -> bool {
         let is_late =
-            |sight: &PeerSight| sight.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHED_MS);
+            |sight: &PeerReport| sight.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHED_MS);
         let missed = self.of.iter().filter(|(_, sight)| sight.state == MemberState::Alive && is_late(sight));
         self.others > 0 && missed.count() == self.others
     }
@@ -81,7 +81,7 @@ fn lost(answer: &Answer, answers: &[Answer]) -> Option<Finding> {
     })
 }
 
-fn down(node: &NodeName, gone: &[(&NodeName, &PeerSight)], unreached: &[(&NodeName, &Unreached)]) -> Finding {
+fn down(node: &NodeName, gone: &[(&NodeName, &PeerReport)], unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
     let since = span(gone.iter().map(|(_, sight)| sight.since_ms).max().unwrap_or(0));
     let by = names(gone.iter().map(|(by, _)| *by));
     let in_order = gone.iter().all(|(_, sight)| sight.state == MemberState::Left);
@@ -104,7 +104,7 @@ fn down(node: &NodeName, gone: &[(&NodeName, &PeerSight)], unreached: &[(&NodeNa
     }
 }
 
-fn silent(node: &NodeName, unreached: &[(&NodeName, &Unreached)]) -> Finding {
+fn silent(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
     let (_, first) = unreached[0];
     let by = names(unreached.iter().map(|(by, _)| *by));
     let longest = unreached.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
@@ -148,7 +148,7 @@ pub(super) fn flapping(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
 pub(super) fn not_ready(answers: &[Answer], explained: &[NodeName]) -> Vec<Finding> {
     let waits =
         well(answers).filter(|(answer, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&answer.node));
-    let finding = |(answer, checkup): (&Answer, &Checkup)| Finding {
+    let finding = |(answer, checkup): (&Answer, &NodeReport)| Finding {
         kind: Kind::NotReady,
         severity: Severity::Critical,
         nodes: vec![answer.node.clone()],

@@ -20,7 +20,7 @@ pub use clocks::wrong_clock;
 pub use finding::{Finding, Kind, Severity};
 
 use crate::model::types::NodeName;
-use crate::wire::examine::Checkup;
+use crate::wire::examine::NodeReport;
 
 /// The result of requesting a health report from one node.
 #[derive(Debug, Clone, PartialEq)]
@@ -28,7 +28,7 @@ pub struct Answer {
     /// The node that was queried.
     pub node: NodeName,
     /// The node's report, or the reason why the request failed.
-    pub said: Result<Checkup, String>,
+    pub said: Result<NodeReport, String>,
     /// The caller's wall-clock time when the report was made, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The uncertainty of `at_ms`, in milliseconds.
@@ -58,6 +58,6 @@ fn critical(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 }
 
 /// Iterates over the nodes that responded, with their reports.
-fn well(answers: &[Answer]) -> impl Iterator<Item = (&Answer, &Checkup)> {
+fn well(answers: &[Answer]) -> impl Iterator<Item = (&Answer, &NodeReport)> {
     answers.iter().filter_map(|answer| Some((answer, answer.said.as_ref().ok()?)))
 }

@@ -4,7 +4,7 @@ use crate::doctor::members::UNREACHED_MS;
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::{Checkup, PeerSight, Unreached};
+use crate::wire::examine::{NodeReport, PeerReport, ConnectFailure};
 use crate::wire::gossip::MemberState;
 
 /// Gossip is reported as blocked once `DETOURS` consecutive probes have only succeeded indirectly and no datagram has
@@ -14,13 +14,13 @@ const SILENT_MS: u64 = 30_000;
 
 /// Finds blocked paths. Members in `lost` are skipped because they already have a finding.
 pub(super) fn find(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
-    let usable: Vec<(&NodeName, &Checkup)> = well(answers)
+    let usable: Vec<(&NodeName, &NodeReport)> = well(answers)
         .map(|(answer, checkup)| (&answer.node, checkup))
         .filter(|(node, _)| !lost.contains(node))
         .collect();
     let mut findings = Vec::new();
     for (node, checkup) in &usable {
-        let missed: Vec<(&PeerSight, &Unreached)> =
+        let missed: Vec<(&PeerReport, &ConnectFailure)> =
             checkup.peers.iter().filter(|peer| !lost.contains(&peer.name)).filter_map(unreached).collect();
         let reached = |peer: &NodeName| {
             let theirs = usable.iter().find(|(name, _)| *name == peer);
@@ -38,13 +38,13 @@ pub(super) fn find(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
     findings
 }
 
-fn unreached(peer: &PeerSight) -> Option<(&PeerSight, &Unreached)> {
+fn unreached(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
     let unreached = peer.unreached.as_ref().filter(|unreached| unreached.for_ms >= UNREACHED_MS)?;
     let lives = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
     lives.then_some((peer, unreached))
 }
 
-fn blocked(node: &NodeName, missed: &[(&PeerSight, &Unreached)], one_way: bool) -> Option<Finding> {
+fn blocked(node: &NodeName, missed: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {
     let (_, first) = missed.first()?;
     let peers = names(missed.iter().map(|(peer, _)| &peer.name));
     let longest = missed.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
@@ -68,12 +68,12 @@ fn blocked(node: &NodeName, missed: &[(&PeerSight, &Unreached)], one_way: bool) 
 }
 
 /// Reports the members whose gossip datagrams do not reach `node`.
-fn deaf(node: &NodeName, checkup: &Checkup, lost: &[NodeName]) -> Option<Finding> {
-    let unheard = |peer: &&PeerSight| {
+fn deaf(node: &NodeName, checkup: &NodeReport, lost: &[NodeName]) -> Option<Finding> {
+    let unheard = |peer: &&PeerReport| {
         let alive = peer.state == MemberState::Alive && !lost.contains(&peer.name);
         alive && peer.detours >= DETOURS && peer.silent_ms >= SILENT_MS
     };
-    let unheard: Vec<&PeerSight> = checkup.peers.iter().filter(unheard).collect();
+    let unheard: Vec<&PeerReport> = checkup.peers.iter().filter(unheard).collect();
     let longest = unheard.iter().map(|peer| peer.silent_ms).max()?;
     let peers = names(unheard.iter().map(|peer| &peer.name));
     Some(Finding {

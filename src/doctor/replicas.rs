@@ -4,7 +4,7 @@ use crate::common::limits;
 use crate::doctor::words::{list, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::{Checkup, Crowd};
+use crate::wire::examine::{NodeReport, SiblingWarning};
 
 pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -20,7 +20,7 @@ fn partitions(with: &[(NodeName, u64)]) -> String {
     list(with.iter().map(|(peer, count)| format!("{count} with {peer}")))
 }
 
-fn differ(checkup: &Checkup, with: &[(NodeName, u64)], evidence: String, remedy: &str) -> Option<Finding> {
+fn differ(checkup: &NodeReport, with: &[(NodeName, u64)], evidence: String, remedy: &str) -> Option<Finding> {
     let node = &checkup.node;
     let peers = with.iter().map(|(peer, _)| peer);
     (!with.is_empty()).then(|| Finding {
@@ -33,7 +33,7 @@ fn differ(checkup: &Checkup, with: &[(NodeName, u64)], evidence: String, remedy:
     })
 }
 
-fn refused(checkup: &Checkup) -> Option<Finding> {
+fn refused(checkup: &NodeReport) -> Option<Finding> {
     let with = &checkup.repair.refused;
     let evidence =
         format!("partitions in which one side does not take over records of the other: {}", partitions(with));
@@ -42,7 +42,7 @@ fn refused(checkup: &Checkup) -> Option<Finding> {
     differ(checkup, with, evidence, remedy)
 }
 
-fn stuck(checkup: &Checkup) -> Option<Finding> {
+fn stuck(checkup: &NodeReport) -> Option<Finding> {
     // Skip peers with rejected records: `refused` already reports them with a more specific cause.
     let refused = &checkup.repair.refused;
     let is_new = |(peer, _): &&(NodeName, u64)| !refused.iter().any(|(told, _)| told == peer);
@@ -52,8 +52,8 @@ fn stuck(checkup: &Checkup) -> Option<Finding> {
     differ(checkup, &with, evidence, remedy)
 }
 
-fn crowded(node: &NodeName, crowd: &Crowd) -> Finding {
-    let Crowd { namespace, siblings, ago_ms } = crowd;
+fn crowded(node: &NodeName, crowd: &SiblingWarning) -> Finding {
+    let SiblingWarning { namespace, siblings, ago_ms } = crowd;
     Finding {
         kind: Kind::SiblingsPileUp,
         severity: Severity::Warning,

@@ -3,7 +3,7 @@
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::wire::examine::{Checkup, DiskSpace, OpenFiles, StorageState};
+use crate::wire::examine::{NodeReport, DiskSpace, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
 const FREE_LOW: u64 = 10;
@@ -15,7 +15,7 @@ pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
     well(answers).flat_map(|(_, checkup)| of_node(checkup)).collect()
 }
 
-fn of_node(checkup: &Checkup) -> Vec<Finding> {
+fn of_node(checkup: &NodeReport) -> Vec<Finding> {
     let node = &checkup.node;
     let finding = |kind, severity, what: String, evidence: String, remedy: String| Finding {
         kind,

@@ -3,7 +3,7 @@
 use crate::doctor::{Answer, Finding, Kind, Severity, examine};
 use crate::model::types::NodeName;
 use crate::wire::examine::{
-    CertificateEnd, Checkup, Crowd, DiskSpace, OpenFiles, PeerSight, RepairState, StorageState, Unreached,
+    CertificateExpiry, NodeReport, SiblingWarning, DiskSpace, OpenFiles, PeerReport, RepairState, StorageState, ConnectFailure,
 };
 use crate::wire::gossip::MemberState;
 
@@ -14,14 +14,14 @@ fn name(name: &str) -> NodeName {
     name.parse().unwrap()
 }
 
-fn certificate(subject: &str, own: bool, days: i64) -> CertificateEnd {
+fn certificate(subject: &str, own: bool, days: i64) -> CertificateExpiry {
     let ends_s = i64::try_from(NOW_MS / 1_000).unwrap() + days * DAY_S;
-    CertificateEnd { subject: subject.to_owned(), own, ends_s }
+    CertificateExpiry { subject: subject.to_owned(), own, ends_s }
 }
 
 fn well(node: &str) -> Answer {
     let storage = StorageState { engine: "embedded".to_owned(), health: "ok".to_owned(), ..StorageState::default() };
-    let checkup = Checkup {
+    let checkup = NodeReport {
         node: name(node),
         version: "0.1.0".to_owned(),
         quic: format!("{node}:7400"),
@@ -52,11 +52,11 @@ fn ward(change: impl FnOnce(&mut [Answer])) -> Vec<Finding> {
 }
 
 /// Like `ward`, but changes only the first node's report and expects exactly one finding.
-fn ill(change: impl FnOnce(&mut Checkup)) -> Finding {
+fn ill(change: impl FnOnce(&mut NodeReport)) -> Finding {
     only(ward(|answers| change(checkup(&mut answers[0]))))
 }
 
-fn checkup(answer: &mut Answer) -> &mut Checkup {
+fn checkup(answer: &mut Answer) -> &mut NodeReport {
     answer.said.as_mut().unwrap()
 }
 
@@ -65,8 +65,8 @@ fn only(mut findings: Vec<Finding>) -> Finding {
     findings.remove(0)
 }
 
-fn sight(node: &str) -> PeerSight {
-    PeerSight {
+fn sight(node: &str) -> PeerReport {
+    PeerReport {
         name: name(node),
         state: MemberState::Alive,
         since_ms: 60_000,
@@ -77,13 +77,13 @@ fn sight(node: &str) -> PeerSight {
     }
 }
 
-fn unreached(node: &str, state: MemberState) -> PeerSight {
-    let unreached = Unreached { address: format!("{node}:7400"), why: "timed out".to_owned(), for_ms: 180_000 };
-    PeerSight { state, unreached: Some(unreached), ..sight(node) }
+fn unreached(node: &str, state: MemberState) -> PeerReport {
+    let unreached = ConnectFailure { address: format!("{node}:7400"), why: "timed out".to_owned(), for_ms: 180_000 };
+    PeerReport { state, unreached: Some(unreached), ..sight(node) }
 }
 
 /// Makes the peer unreachable for only the last two seconds.
-fn fresh(mut peer: PeerSight) -> PeerSight {
+fn fresh(mut peer: PeerReport) -> PeerReport {
     peer.unreached.iter_mut().for_each(|unreached| unreached.for_ms = 2_000);
     peer
 }
@@ -162,10 +162,10 @@ fn a_member_that_only_the_asker_misses_is_not_held_dead() {
 
 #[test]
 fn a_member_that_comes_and_goes_is_told_unless_it_is_gone_now() {
-    let often = |node| PeerSight { losses: 4, ..sight(node) };
+    let often = |node| PeerReport { losses: 4, ..sight(node) };
     let found = ill(|checkup| checkup.peers.push(often("n2")));
     expect(&found, Kind::MemberFlaps, Severity::Warning, &["n2"], &["n1 lost it 4 times", "has run for 1h 23m"]);
-    assert_eq!(ward(|answers| checkup(&mut answers[0]).peers.push(PeerSight { losses: 2, ..sight("n2") })), []);
+    assert_eq!(ward(|answers| checkup(&mut answers[0]).peers.push(PeerReport { losses: 2, ..sight("n2") })), []);
 }
 
 #[test]
@@ -188,10 +188,10 @@ fn packets_that_are_blocked_one_way_are_told_from_a_wrong_address() {
 
 #[test]
 fn gossip_that_comes_by_detours_only_is_blocked() {
-    let found = ill(|checkup| checkup.peers.push(PeerSight { detours: 5, silent_ms: 90_000, ..sight("n2") }));
+    let found = ill(|checkup| checkup.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..sight("n2") }));
     expect(&found, Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["gossip of n2 does not reach n1", "n1:7401"]);
     // Some datagrams arrived recently, so the network is merely slow or the machine is busy.
-    assert_eq!(ward(|answers| checkup(&mut answers[0]).peers.push(PeerSight { detours: 5, ..sight("n2") })), []);
+    assert_eq!(ward(|answers| checkup(&mut answers[0]).peers.push(PeerReport { detours: 5, ..sight("n2") })), []);
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_certificate_that_ends_is_told_wherever_it_stands_in_the_chain() {
 #[test]
 fn storages_that_fail_fill_or_lose_data_are_told() {
     let state = |health: &'static str, why: &'static str| {
-        move |checkup: &mut Checkup| {
+        move |checkup: &mut NodeReport| {
             (checkup.storage.health, checkup.storage.why) = (health.to_owned(), why.to_owned());
             // The node is not ready as a consequence, which must not produce a second finding.
             checkup.not_ready.push(format!("storage takes no writes: {why}"));
@@ -287,7 +287,7 @@ fn replicas_that_never_become_equal_are_told_once() {
 
 #[test]
 fn siblings_that_pile_up_are_told_without_the_key() {
-    let crowd = Crowd { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
+    let crowd = SiblingWarning { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
     let found = ill(|checkup| checkup.siblings = Some(crowd));
     expect(&found, Kind::SiblingsPileUp, Severity::Warning, &["n1"], &["namespace carts", "20 of them", "at 32"]);
 }

@@ -20,10 +20,10 @@ use crate::node::served::Asker;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
-use crate::wire::command::{Change, CommandRequest, Effect, Entry, Expiry, Inputs, Interpreter};
+use crate::wire::command::{KeyChange, CommandRequest, Effect, LiveValue, Expiry, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
 use crate::wire::rpc::{
-    GetDone, GetRequest, PutDone, PutItem, PutRequest, Reply, Request, ScanDone, ScanRequest, ServeError, Traced,
+    KeyRead, GetRequest, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
     WriteMode,
 };
 
@@ -86,7 +86,7 @@ impl Local {
         party: &Party,
         request: GetRequest,
         deadline: Instant,
-    ) -> Result<Vec<Result<GetDone, ServeError>>, ServeError> {
+    ) -> Result<Vec<Result<KeyRead, ServeError>>, ServeError> {
         match self.serve(party, Request::Get(request), 0, deadline).await {
             Reply::Get(outcomes) => Ok(outcomes),
             other => Err(refused(other)),
@@ -104,7 +104,7 @@ impl Local {
         mode: WriteMode,
         first_sent: Instant,
         deadline: Instant,
-    ) -> Result<Vec<Result<PutDone, ServeError>>, ServeError> {
+    ) -> Result<Vec<Result<PutAck, ServeError>>, ServeError> {
         let size = put.items.iter().map(|item| item.key.len() + item.value.as_ref().map_or(0, |value| value.len()));
         let bytes = size.sum();
         let request =
@@ -158,25 +158,25 @@ impl Local {
         let r = Some(Consistency::Quorum);
         let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
         let found = self.get(party, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
-        let GetDone { siblings, context } = found.map_err(|error| match error {
+        let KeyRead { siblings, context } = found.map_err(|error| match error {
             // Nothing has been written yet.
             ServeError::Deadline(reason) => ServeError::Unavailable(reason),
             error => error,
         })?;
 
         let newest = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-        let current = newest.map(|sibling| Entry { value: sibling.value.0, expires_at: sibling.expires_at });
+        let current = newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at });
         let env = &self.core().env;
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
         let Effect { change, reply } =
             interpret(Inputs { command: &command.0, current: current.as_ref(), now_ms, seed });
 
         let (value, until) = match change {
-            Change::Keep => return Ok(reply),
-            Change::Delete => (None, None),
-            Change::Put { value, expiry: Expiry::NamespaceDefault } => (Some(Blob(value)), None),
-            Change::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
-            Change::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
+            KeyChange::Keep => return Ok(reply),
+            KeyChange::Delete => (None, None),
+            KeyChange::Put { value, expiry: Expiry::NamespaceDefault } => (Some(Blob(value)), None),
+            KeyChange::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
+            KeyChange::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
         };
         let ttl = until.flatten().map(|at| std::time::Duration::from_millis(at.saturating_sub(now_ms)));
         let condition = Some(Condition::IfCurrent);
@@ -195,7 +195,7 @@ impl Local {
     ///
     /// # Errors
     /// As [`Local::get`].
-    pub async fn scan(&self, party: &Party, request: ScanRequest, deadline: Instant) -> Result<ScanDone, ServeError> {
+    pub async fn scan(&self, party: &Party, request: ScanRequest, deadline: Instant) -> Result<ScanReply, ServeError> {
         match self.serve(party, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
             other => Err(refused(other)),

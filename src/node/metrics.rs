@@ -20,7 +20,7 @@ use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
 use crate::replication::stats::{Call, Meters, Outcome, Stage};
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 use crate::wire::gossip::MemberState;
 use crate::wire::status::ProcessUsage;
 
@@ -98,7 +98,7 @@ fn requests(meters: &Meters) -> Vec<Family> {
     let help = "Time of each stage of requests, at the coordinator and in the replica's queues.";
     let mut stages = Family::new("dynamomini_stage_duration_seconds", help);
 
-    for kind in Kind::ALL {
+    for kind in RequestKind::ALL {
         for outcome in Outcome::ALL {
             let labels = [("kind", kind.label()), ("outcome", outcome.label())];
             answered = answered.with(labels, Value::Counter(meters.outcomes(kind, outcome) as f64));

@@ -5,7 +5,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
 use crate::replication::base::Base;
-use crate::wire::about::Askers;
+use crate::wire::properties::Callers;
 use crate::wire::consensus::Submission;
 use crate::wire::rpc::{Request, ServeError};
 
@@ -46,16 +46,16 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
             allow(verb, &put.namespace, &item.key)
         });
     }
-    match (request.about().askers, request) {
-        (Askers::All, _) => Ok(()),
-        (Askers::Granted, Request::Get(get)) => {
+    match (request.properties().callers, request) {
+        (Callers::All, _) => Ok(()),
+        (Callers::Granted, Request::Get(get)) => {
             get.keys.iter().try_for_each(|key| allow(Permission::Get, &get.namespace, key))
         }
-        (Askers::Granted, Request::Scan(scan)) => allow_scan(&scan.namespace, &scan.prefix),
-        (Askers::Granted, Request::Changes(changes)) => allow_scan(&changes.namespace, &changes.prefix),
-        (Askers::Granted | Askers::Admins, _) if grants.is_none() => Ok(()),
-        (Askers::Granted | Askers::Admins, _) => refused("an administrator"),
-        (Askers::Members, _) => refused("a node of the cluster"),
+        (Callers::Granted, Request::Scan(scan)) => allow_scan(&scan.namespace, &scan.prefix),
+        (Callers::Granted, Request::Changes(changes)) => allow_scan(&changes.namespace, &changes.prefix),
+        (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
+        (Callers::Granted | Callers::Admins, _) => refused("an administrator"),
+        (Callers::Members, _) => refused("a node of the cluster"),
     }
 }
 

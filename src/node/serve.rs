@@ -19,7 +19,7 @@ use crate::node::{backup, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, Stages};
 use crate::replication::coordinate::{self, Fetch, Outcomes, Put, Reader, consensus};
 use crate::replication::repair::{reap, recovery, sync};
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
@@ -63,7 +63,7 @@ impl Serve {
         }
 
         rights::check(core, from, &traced.request).ok()?;
-        core.clients.try_enter(traced.request.about().work, incoming.body.len())
+        core.clients.try_enter(traced.request.properties().cost, incoming.body.len())
     }
 
     /// Hands such a request to the coordinator, with what is to be done when it ends.
@@ -131,18 +131,18 @@ impl Serve {
     /// Answers a request once it has its turn.
     async fn admit(&self, asker: Asker<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let core = &self.0;
-        let about = request.about();
+        let about = request.properties();
         let door = match asker.identity {
             Identity::Node(_) => &core.nodes,
             Identity::Client { .. } | Identity::Admin(_) => {
-                if matches!(about.kind, Kind::Put | Kind::Get | Kind::Scan) {
+                if matches!(about.kind, RequestKind::Put | RequestKind::Get | RequestKind::Scan) {
                     core.gate.pass().await;
                 }
                 &core.clients
             }
         };
 
-        let _admitted = match about.work {
+        let _admitted = match about.cost {
             0 => None,
             work => Some(door.enter(work, asker.bytes, scope.deadline).await?),
         };
@@ -228,7 +228,7 @@ impl Serve {
             Request::Examine(request) => Box::pin(examine::answer(core, request)).await.map(Reply::Examined),
             Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
-            other => Err(ServeError::Internal(format!("no handler for a {} request", other.verb()))),
+            other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
         }
     }
 

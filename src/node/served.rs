@@ -15,7 +15,7 @@ use crate::replication::coordinate::Reader;
 use crate::replication::coordinate::scope::{Numbers, OwnedScope, Stages};
 use crate::replication::replica::in_flight::{InFlight, Work};
 use crate::replication::stats::Outcome;
-use crate::wire::about::{Awaited, Kind};
+use crate::wire::properties::{AwaitedBy, RequestKind};
 use crate::wire::rpc::{Reply, Traced};
 
 /// Most time before the asker's deadline at which a coordinator stops waiting for replicas.
@@ -70,7 +70,7 @@ impl<'a> Asker<'a> {
     /// The root of a request's trace at this node.
     pub(super) fn span(&self, Traced { trace, request, .. }: &Traced) -> Span {
         tracing::debug_span!(
-            "request", request = %trace, verb = request.verb(), namespace = request.namespace().map(display),
+            "request", request = %trace, label = request.label(), namespace = request.namespace().map(display),
             from = %self.label
         )
     }
@@ -79,7 +79,7 @@ impl<'a> Asker<'a> {
 /// A request that is not answered yet.
 pub(super) struct Served {
     core: Arc<Core>,
-    kind: Kind,
+    kind: RequestKind,
     numbers: Numbers,
     arrived: Instant,
     /// Whether it is meant to wait.
@@ -91,19 +91,19 @@ pub(super) struct Served {
 impl Served {
     /// Of a request, if it could be read.
     pub(super) fn begin(core: &Arc<Core>, asker: &Asker<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
-        let kind = traced.map_or(Kind::Unreadable, Traced::kind);
+        let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
         // To wait for news is no work.
-        if kind != Kind::Watch {
+        if kind != RequestKind::Watch {
             core.meters.requests_open.hold().keep();
         }
 
         // These go to and fro in a cluster at rest, too.
-        if !matches!(kind, Kind::Watch | Kind::Gossip | Kind::Layout | Kind::SyncRoots | Kind::Checkpoint) {
+        if !matches!(kind, RequestKind::Watch | RequestKind::Gossip | RequestKind::Layout | RequestKind::SyncRoots | RequestKind::Checkpoint) {
             core.env.stir();
         }
 
-        let awaited = traced.map_or(Awaited::ByReaping, |traced| traced.request.about().awaited);
-        let waits = awaited == Awaited::ByNobody;
+        let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
+        let waits = awaited == AwaitedBy::Nobody;
         let work = if waits { InFlight::default().begin() } else { core.in_flight.begin() };
         let served = Self {
             core: core.clone(),
@@ -111,7 +111,7 @@ impl Served {
             numbers: traced.map_or(Numbers::NONE, Numbers::of),
             arrived: asker.arrived,
             waits,
-            _by_layout: (awaited == Awaited::ByChanges).then(|| core.by_layout.begin()),
+            _by_layout: (awaited == AwaitedBy::OwnershipChanges).then(|| core.by_layout.begin()),
         };
 
         let scope = OwnedScope {
@@ -138,7 +138,7 @@ impl Served {
         );
 
         // What is asked for a backup rests as long as others need.
-        let is_timed = !self.waits && *kind != Kind::Backup;
+        let is_timed = !self.waits && *kind != RequestKind::Backup;
         if !is_timed || core.process.slow.is_none_or(|slow| took <= slow) {
             return;
         }
@@ -156,7 +156,7 @@ impl Served {
 
 impl Drop for Served {
     fn drop(&mut self) {
-        if self.kind != Kind::Watch {
+        if self.kind != RequestKind::Watch {
             self.core.meters.requests_open.release(1);
         }
     }

@@ -12,7 +12,7 @@ use crate::replication::replica::grade;
 use crate::replication::stats::Call;
 use crate::replication::transfer::tasks;
 use crate::storage::Health;
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 use crate::wire::gossip::MembersReport;
 use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
@@ -39,7 +39,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
         connections: u64::try_from(core.peers.endpoint().open_connections()).unwrap_or(u64::MAX),
         in_flight: core.meters.requests_open.get() as u64,
         not_ready: readiness::obstacles(core),
-        requests: used(Kind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
+        requests: used(RequestKind::ALL.map(|kind| (kind.label(), core.meters.requests(counted_as(kind)).read()))),
         gossip: core.gossip.summary().await,
         storage: used(Call::ALL.map(|call| (call.label(), core.meters.storage(call).read()))),
         sync: sync::status(&core.repairer),
@@ -68,8 +68,8 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
 
 /// Returns the kind whose figures are reported for a kind of request. Scripts may read `reserve`, which counted a
 /// replica's part in conditional writes. Those are `apply` requests now, so `reserve` is a deprecated alias.
-fn counted_as(kind: Kind) -> Kind {
-    if kind == Kind::Reserve { Kind::Apply } else { kind }
+fn counted_as(kind: RequestKind) -> RequestKind {
+    if kind == RequestKind::Reserve { RequestKind::Apply } else { kind }
 }
 
 /// Those that hold anything.

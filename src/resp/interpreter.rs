@@ -6,7 +6,7 @@ use crate::resp::envelope::Caller;
 use crate::resp::reply::{Refusal, Reply};
 use crate::resp::update::{KeyState, UpdateContext, Write};
 use crate::resp::{envelope, table};
-use crate::wire::command::{Change, Effect, Inputs};
+use crate::wire::command::{KeyChange, Effect, Inputs};
 use crate::wire::rpc::check_value;
 
 const UNSUPPORTED: Refusal =
@@ -18,14 +18,14 @@ pub fn interpret(inputs: Inputs<'_>) -> Effect {
     let decoded = envelope::decode(inputs.command);
     let resp3 = decoded.as_ref().is_some_and(|(caller, _)| caller.resp3);
     let outcome = decoded.ok_or(UNSUPPORTED).and_then(|(caller, arguments)| run(caller, &arguments, inputs));
-    let (change, reply) = outcome.unwrap_or_else(|refusal| (Change::Keep, Reply::Refusal(refusal)));
+    let (change, reply) = outcome.unwrap_or_else(|refusal| (KeyChange::Keep, Reply::Refusal(refusal)));
 
     let mut encoded = Vec::new();
     reply.write(&mut encoded, resp3);
     Effect { change, reply: encoded.into() }
 }
 
-fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(Change, Reply), Refusal> {
+fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyChange, Reply), Refusal> {
     let command = arguments.first().and_then(|name| table::find(name));
     let command = command.filter(|command| command.takes(arguments.len()));
     let parse = command.and_then(|command| command.run.update()).ok_or(UNSUPPORTED)?;
@@ -36,20 +36,20 @@ fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(Chang
     let (write, reply) = update(UpdateContext { now_ms: inputs.now_ms, seed: inputs.seed }, current)?;
 
     let change = match write {
-        Write::Nothing => Change::Keep,
-        Write::Delete => Change::Delete,
-        Write::Value(value) | Write::Replace(value, _) if value.is_empty() => Change::Delete,
-        Write::Value(value) => Change::Put { value: value.encode()?, expiry },
-        Write::Replace(value, expiry) => Change::Put { value: value.encode()?, expiry },
-        Write::Expiry(expiry) => Change::Put { value: stored, expiry },
+        Write::Nothing => KeyChange::Keep,
+        Write::Delete => KeyChange::Delete,
+        Write::Value(value) | Write::Replace(value, _) if value.is_empty() => KeyChange::Delete,
+        Write::Value(value) => KeyChange::Put { value: value.encode()?, expiry },
+        Write::Replace(value, expiry) => KeyChange::Put { value: value.encode()?, expiry },
+        Write::Expiry(expiry) => KeyChange::Put { value: stored, expiry },
     };
 
     // The required grant depends on the effect: `LPOP` needs `delete` only when it removes the last element.
     match &change {
-        Change::Delete if !caller.may_delete => return Err(envelope::DELETE_DENIED),
-        Change::Put { .. } if !caller.may_put => return Err(envelope::PUT_DENIED),
-        Change::Put { value, .. } => check_value(value.len()).map_err(Refusal::err)?,
-        Change::Keep | Change::Delete => {}
+        KeyChange::Delete if !caller.may_delete => return Err(envelope::DELETE_DENIED),
+        KeyChange::Put { .. } if !caller.may_put => return Err(envelope::PUT_DENIED),
+        KeyChange::Put { value, .. } => check_value(value.len()).map_err(Refusal::err)?,
+        KeyChange::Keep | KeyChange::Delete => {}
     }
     Ok((change, reply))
 }
@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
     use crate::common::limits;
-    use crate::wire::command::{Entry, Expiry};
+    use crate::wire::command::{LiveValue, Expiry};
 
     const NOW_MS: u64 = 1_000_000;
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
@@ -70,32 +70,32 @@ mod tests {
         envelope::encode(caller, &arguments).unwrap()
     }
 
-    fn effect(caller: Caller, line: &str, current: Option<&Entry>) -> Effect {
+    fn effect(caller: Caller, line: &str, current: Option<&LiveValue>) -> Effect {
         interpret(Inputs { command: &encode(caller, line), current, now_ms: NOW_MS, seed: 0 })
     }
 
     /// Returns the entry that a command creates.
-    fn created_by(line: &str) -> Entry {
-        let Change::Put { value, .. } = effect(ADMIN, line, None).change else { panic!("{line} wrote nothing") };
-        Entry { value, expires_at: None }
+    fn created_by(line: &str) -> LiveValue {
+        let KeyChange::Put { value, .. } = effect(ADMIN, line, None).change else { panic!("{line} wrote nothing") };
+        LiveValue { value, expires_at: None }
     }
 
     fn put(value: &'static str, expiry: Expiry, reply: &'static str) -> Effect {
-        Effect { change: Change::Put { value: value.into(), expiry }, reply: reply.into() }
+        Effect { change: KeyChange::Put { value: value.into(), expiry }, reply: reply.into() }
     }
 
     fn keep(reply: &'static str) -> Effect {
-        Effect { change: Change::Keep, reply: reply.into() }
+        Effect { change: KeyChange::Keep, reply: reply.into() }
     }
 
     #[test]
     fn expiry_follows_the_inputs() {
-        let entry = Entry { value: "1".into(), expires_at: Some(NOW_MS + 5) };
+        let entry = LiveValue { value: "1".into(), expires_at: Some(NOW_MS + 5) };
         assert_eq!(effect(ADMIN, "incr k", None), put("1", Expiry::NamespaceDefault, ":1\r\n"));
         assert_eq!(effect(ADMIN, "incr k", Some(&entry)), put("2", Expiry::At(NOW_MS + 5), ":2\r\n"));
         assert_eq!(effect(ADMIN, "expire k 2", Some(&entry)), put("1", Expiry::At(NOW_MS + 2_000), ":1\r\n"));
         assert_eq!(effect(ADMIN, "persist k", Some(&entry)), put("1", Expiry::Never, ":1\r\n"));
-        assert_eq!(effect(ADMIN, "pexpireat k 1000000", Some(&entry)).change, Change::Delete);
+        assert_eq!(effect(ADMIN, "pexpireat k 1000000", Some(&entry)).change, KeyChange::Delete);
     }
 
     #[test]
@@ -108,13 +108,13 @@ mod tests {
 
         let no_put = Caller { may_put: false, ..ADMIN };
         assert_eq!(effect(no_put, "lpop k", Some(&list)), keep("-NOPERM put\r\n"));
-        assert_eq!(effect(no_put, "lpop k 2", Some(&list)).change, Change::Delete);
+        assert_eq!(effect(no_put, "lpop k 2", Some(&list)).change, KeyChange::Delete);
     }
 
     #[test]
     fn oversized_value_is_rejected() {
         let effect = effect(ADMIN, &format!("getset k {}", "x".repeat(limits::VALUE_MAX + 1)), None);
-        assert!(effect.change == Change::Keep && effect.reply.starts_with(b"-ERR the value has"));
+        assert!(effect.change == KeyChange::Keep && effect.reply.starts_with(b"-ERR the value has"));
     }
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
 
         for command in &commands {
             let effect = interpret(Inputs { command, current: None, now_ms: NOW_MS, seed: 0 });
-            assert!(effect.change == Change::Keep && effect.reply.starts_with(b"-ERR "), "{command:?}: {effect:?}");
+            assert!(effect.change == KeyChange::Keep && effect.reply.starts_with(b"-ERR "), "{command:?}: {effect:?}");
         }
     }
 }

@@ -27,9 +27,9 @@ use crate::resp::server::Server;
 use crate::resp::standing::Standing;
 use crate::resp::update::KeyState;
 use crate::wire::blob::Blob;
-use crate::wire::command::{CommandRequest, Entry, Expiry};
+use crate::wire::command::{CommandRequest, LiveValue, Expiry};
 use crate::wire::rpc::{
-    GetDone, GetRequest, KeyContext, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
+    KeyRead, GetRequest, KeyContext, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
 };
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
@@ -160,7 +160,7 @@ impl CommandScope {
         Ok(states)
     }
 
-    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<GetDone, ServeError>>, Refusal> {
+    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<KeyRead, ServeError>>, Refusal> {
         let request = GetRequest { namespace: namespace.clone(), keys, r: self.standing.r, strict: false };
         let outcomes = self.server.local.get(self.party()?, request, self.deadline).await;
         outcomes.map_err(|error| Refusal::from_read(&error))
@@ -336,10 +336,10 @@ impl CommandScope {
 }
 
 /// Converts the outcome of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
-fn key_state(outcome: Result<GetDone, ServeError>) -> Result<KeyState, Refusal> {
+fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, Refusal> {
     let found = outcome.map_err(|error| Refusal::from_read(&error))?;
     let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    KeyState::new(newest.map(|sibling| Entry { value: sibling.value.0, expires_at: sibling.expires_at }))
+    KeyState::new(newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at }))
 }
 
 fn total_size(states: &[KeyState]) -> usize {

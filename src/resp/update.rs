@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 
 use crate::model::collection::{Stored, Value};
 use crate::resp::reply::{Refusal, Reply};
-use crate::wire::command::{Entry, Expiry};
+use crate::wire::command::{LiveValue, Expiry};
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
@@ -57,8 +57,8 @@ pub(super) struct KeyState {
 
 impl KeyState {
     /// Decodes an entry. Fails if a later version wrote the value in a format that this version does not know.
-    pub(super) fn new(entry: Option<Entry>) -> Result<Self, Refusal> {
-        let Some(Entry { value, expires_at }) = entry else { return Ok(Self::default()) };
+    pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, Refusal> {
+        let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
         Ok(Self { value: Some(Stored::new(&value)?), expires_at, stored: value })
     }
 

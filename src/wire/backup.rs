@@ -55,7 +55,7 @@ pub struct MergeRequest {
     pub items: Vec<(Blob, Blob)>,
     /// The number of replicas that must store each record. Defaults to the namespace's W.
     pub w: Option<Consistency>,
-    /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and reaped
+    /// Whether the backup was taken from this cluster. If so, versions that the cluster has since deleted and collected
     /// are skipped.
     pub returns: bool,
 }
@@ -88,7 +88,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         let namespace = Namespace::new("n").unwrap();
         assert_eq!(hex(&BackupRequest::Lineage(Some(300))), "0001ac02");
         let cursor = Some(ScanCursor { bucket: Bucket(5), after: Some(Blob::copy(b"k")) });

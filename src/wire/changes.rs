@@ -1,6 +1,6 @@
 //! Watch messages. A client long-polls every node for changes, and includes its current position in each request.
 //!
-//! The position is a [`Moment`]: for each node, a watermark up to which all writes coordinated by that node have been
+//! The position is a [`WatchPosition`]: for each node, a watermark up to which all writes coordinated by that node have been
 //! delivered. That is enough to decide whether any record is new to the client, regardless of which replica holds the
 //! record, when it arrived there, or how old the position is.
 
@@ -10,13 +10,13 @@ use crate::common::limits;
 use crate::model::types::{Epoch, Namespace, NodeId};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
-use crate::wire::data::{GetDone, ScanCursor};
+use crate::wire::data::{KeyRead, ScanCursor};
 
 /// A watermark in the sequence of writes that one node has coordinated. Writes are ordered by storage epoch, then by
 /// process start, then by timestamp, so new writes sort after the watermark even if the clock is set back while the
 /// node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Reach {
+pub struct Watermark {
     pub epoch: Epoch,
     /// The number of the process start, as stored in the high bits of dot counters.
     pub start: u64,
@@ -24,9 +24,9 @@ pub struct Reach {
     pub stamp: Stamp,
 }
 
-impl Reach {
+impl Watermark {
     /// Returns the position of the write with this dot and timestamp.
-    pub fn of(dot: Dot, stamp: Stamp) -> Self {
+    pub fn new(dot: Dot, stamp: Stamp) -> Self {
         Self { epoch: dot.actor.epoch, start: dot.counter >> limits::COUNTS_PER_START_BITS, stamp }
     }
 }
@@ -46,7 +46,7 @@ pub struct NodeCursor {
     pub node: NodeId,
     /// All writes that the node coordinated up to this watermark, or their replacements, have been delivered. `None`
     /// until the node has reported a watermark.
-    pub reach: Option<Reach>,
+    pub reach: Option<Watermark>,
     /// The offset at which to continue, if the node's journal still contains it.
     pub place: JournalOffset,
     /// Whether the node must scan its records first, because its journal did not go back far enough and the scan has
@@ -60,18 +60,18 @@ const SLACK_MS: u64 = 10_000;
 
 /// The position of a watch: its start time and a cursor for each node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct WatchPosition {
     /// The start time of the watch. Writes coordinated earlier are not reported.
     pub since: Stamp,
     /// Sorted by node.
     node_cursors: Vec<NodeCursor>,
 }
 
-impl Moment {
+impl WatchPosition {
     /// Creates the starting position from the nodes' current cursors.
     pub fn new(since: Stamp, node_cursors: impl IntoIterator<Item = NodeCursor>) -> Self {
         let mut moment = Self { since, node_cursors: Vec::new() };
-        node_cursors.into_iter().for_each(|node_cursor| moment.note(node_cursor));
+        node_cursors.into_iter().for_each(|node_cursor| moment.update(node_cursor));
         moment
     }
 
@@ -82,11 +82,11 @@ impl Moment {
     }
 
     /// Returns the cursor of a node.
-    pub fn of(&self, node: NodeId) -> Option<&NodeCursor> {
+    pub fn cursor(&self, node: NodeId) -> Option<&NodeCursor> {
         self.node_cursors
             .binary_search_by_key(&node, |node_cursor| node_cursor.node)
             .ok()
-            .map(|at| &self.node_cursors[at])
+            .map(|index| &self.node_cursors[index])
     }
 
     pub fn node_cursors(&self) -> &[NodeCursor] {
@@ -95,14 +95,14 @@ impl Moment {
 
     /// Updates a node's cursor; its watermark never moves backwards. Once the limit on cursors is reached, further
     /// nodes are treated as having no cursor.
-    pub fn note(&mut self, node_cursor: NodeCursor) {
+    pub fn update(&mut self, node_cursor: NodeCursor) {
         match self.node_cursors.binary_search_by_key(&node_cursor.node, |node_cursor| node_cursor.node) {
-            Ok(at) => {
-                self.node_cursors[at] =
-                    NodeCursor { reach: node_cursor.reach.max(self.node_cursors[at].reach), ..node_cursor }
+            Ok(index) => {
+                self.node_cursors[index] =
+                    NodeCursor { reach: node_cursor.reach.max(self.node_cursors[index].reach), ..node_cursor }
             }
-            Err(at) if self.node_cursors.len() < limits::MEMBERS_REMEMBERED_MAX => {
-                self.node_cursors.insert(at, node_cursor)
+            Err(index) if self.node_cursors.len() < limits::MEMBERS_REMEMBERED_MAX => {
+                self.node_cursors.insert(index, node_cursor)
             }
             Err(_) => {}
         }
@@ -110,8 +110,8 @@ impl Moment {
 
     /// Returns whether a write, or its replacement, has already been delivered.
     pub fn includes(&self, dot: Dot, stamp: Stamp) -> bool {
-        match self.of(dot.actor.node).and_then(|node_cursor| node_cursor.reach) {
-            Some(reach) => Reach::of(dot, stamp) <= reach,
+        match self.cursor(dot.actor.node).and_then(|node_cursor| node_cursor.reach) {
+            Some(reach) => Watermark::new(dot, stamp) <= reach,
             None => stamp.wall_ms().saturating_add(SLACK_MS) <= self.since.wall_ms(),
         }
     }
@@ -125,9 +125,9 @@ pub struct ChangesRequest {
     /// The prefix that keys must have.
     pub prefix: Blob,
     /// The caller's position. With `None`, the node immediately returns its current cursor.
-    pub known: Option<Moment>,
+    pub known: Option<WatchPosition>,
     /// The state of the node's record scan, if one is in progress.
-    pub reading: Option<Reading>,
+    pub reading: Option<RecordScan>,
     /// Whether to omit values.
     pub keys_only: bool,
 }
@@ -135,7 +135,7 @@ pub struct ChangesRequest {
 /// The state of a record scan, which a node falls back to when its journal does not reach back to the caller's
 /// position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reading {
+pub struct RecordScan {
     /// The node's cursor once the scan is complete.
     pub then: NodeCursor,
     /// The position at which the scan continues.
@@ -144,20 +144,20 @@ pub struct Reading {
 
 /// The point at which the next request continues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Onward {
+pub enum Continuation {
     /// Continue in the journal after this cursor.
     Told(NodeCursor),
     /// Continue the record scan.
-    Read(Reading),
+    Read(RecordScan),
 }
 
 /// The reply to a poll for changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ChangesDone {
+pub struct ChangesReply {
     /// The changed keys with their current state. A deleted key has no siblings.
-    pub items: Vec<(Blob, GetDone)>,
+    pub items: Vec<(Blob, KeyRead)>,
     /// The point at which the next request continues.
-    pub onward: Onward,
+    pub onward: Continuation,
     /// Whether tombstones written after the caller's position may already have been dropped.
     pub lacks_deletes: bool,
 }
@@ -170,7 +170,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     fn node_cursor(node: u64, epoch: u64, start: u64, stamp: u64) -> NodeCursor {
-        let reach = Some(Reach { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
+        let reach = Some(Watermark { epoch: Epoch(epoch), start, stamp: Stamp(stamp) });
         NodeCursor { node: NodeId(node), reach, place: JournalOffset { journal_id: 1, number: 2 }, unread: false }
     }
 
@@ -180,43 +180,43 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_has_written_later_is_news_also_when_its_clock_went_back() {
+    fn later_writes_are_new_after_the_clock_goes_back() {
         let began = Stamp::at(SLACK_MS + 1);
-        let moment = Moment::new(began, [node_cursor(7, 2, 3, 100)]);
+        let moment = WatchPosition::new(began, [node_cursor(7, 2, 3, 100)]);
         let includes = |node, epoch, start, stamp| moment.includes(dot(node, epoch, start), Stamp(stamp));
         assert!(includes(7, 2, 3, 100) && !includes(7, 2, 3, 101));
         assert!(includes(7, 2, 2, 900), "written before the last start");
         assert!(!includes(7, 2, 4, 10) && !includes(7, 3, 0, 10), "the clock was set back while the node was down");
-        assert!(includes(8, 9, 9, 1 << 16) && !includes(8, 1, 0, 2 << 16), "of other nodes only the time is known");
+        assert!(includes(8, 9, 9, 1 << 16) && !includes(8, 1, 0, 2 << 16), "without a cursor, only the timestamp counts");
     }
 
     #[test]
     fn cursors_move_forwards_and_stay_sorted() {
-        let mut moment = Moment::new(Stamp(1), [node_cursor(9, 1, 0, 5), node_cursor(3, 1, 0, 5)]);
-        moment.note(node_cursor(9, 1, 0, 4));
-        moment.note(node_cursor(5, 1, 0, 4));
+        let mut moment = WatchPosition::new(Stamp(1), [node_cursor(9, 1, 0, 5), node_cursor(3, 1, 0, 5)]);
+        moment.update(node_cursor(9, 1, 0, 4));
+        moment.update(node_cursor(5, 1, 0, 4));
         assert!(moment.is_valid());
         assert_eq!(moment.node_cursors().iter().map(|node_cursor| node_cursor.node.0).collect::<Vec<_>>(), [3, 5, 9]);
-        assert_eq!(moment.of(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
-        let unsorted = Moment { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
+        assert_eq!(moment.cursor(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
+        let unsorted = WatchPosition { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
         assert!(!unsorted.is_valid());
     }
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         let namespace = Namespace::new("n").unwrap();
         let prefix = Blob::copy(b"p");
         let begin = ChangesRequest { namespace, prefix, known: None, reading: None, keys_only: true };
         assert_eq!(hex(&begin), "016e0170000001");
         let node_cursor = node_cursor(7, 2, 3, 4);
         let cursor = ScanCursor { bucket: Bucket(5), after: None };
-        let known = Some(Moment::new(Stamp(6), [node_cursor]));
-        let reading = Some(Reading { then: node_cursor, cursor });
+        let known = Some(WatchPosition::new(Stamp(6), [node_cursor]));
+        let reading = Some(RecordScan { then: node_cursor, cursor });
         assert_eq!(
             hex(&ChangesRequest { known, reading, ..begin }),
             "016e01700106010701020304010200010701020304010200050001"
         );
-        let done = ChangesDone { items: Vec::new(), onward: Onward::Told(node_cursor), lacks_deletes: false };
+        let done = ChangesReply { items: Vec::new(), onward: Continuation::Told(node_cursor), lacks_deletes: false };
         assert_eq!(hex(&done), "0000070102030401020000");
     }
 }

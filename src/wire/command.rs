@@ -10,7 +10,7 @@ use crate::wire::blob::Blob;
 
 /// The live value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct LiveValue {
     /// The value as it is stored.
     pub value: Bytes,
     /// The expiry time in milliseconds since the Unix epoch, if the value has one.
@@ -30,7 +30,7 @@ pub enum Expiry {
 
 /// The change that a command makes to its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum KeyChange {
     /// Leaves the key unchanged.
     Keep,
     /// Deletes the key.
@@ -48,7 +48,7 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Effect {
     /// The change to commit.
-    pub change: Change,
+    pub change: KeyChange,
     /// The reply that the caller receives once the change is committed.
     pub reply: Bytes,
 }
@@ -59,7 +59,7 @@ pub struct Inputs<'a> {
     /// The encoded command.
     pub command: &'a Bytes,
     /// The value of the key, or `None` if the key is absent or has expired.
-    pub current: Option<&'a Entry>,
+    pub current: Option<&'a LiveValue>,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The seed for commands that choose at random.

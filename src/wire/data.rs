@@ -77,7 +77,7 @@ pub struct PutItem {
 
 /// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PutDone {
+pub struct PutAck {
     /// The context after the write. A later write with this context replaces this write and the versions that it
     /// covered.
     pub context: KeyContext,
@@ -106,14 +106,14 @@ impl KeyContext {
         self.context.is_valid() && self.wrote.len() <= limits::SUPERSEDED_MAX
     }
 
-    /// Records the request ID of the latest write that was read or made, using [`names::note`].
-    pub fn note(&mut self, write: RequestId) {
+    /// Records the request ID of the latest write that was read or made, using [`names::record_write`].
+    pub fn record_write(&mut self, write: RequestId) {
         names::note(&mut self.wrote, write);
     }
 
     /// Clears the "sent twice" flag of each request ID. Protocol 1 nodes would treat a flagged ID as a different ID.
     #[must_use]
-    pub fn in_plain_names(mut self) -> Self {
+    pub fn without_retry_flags(mut self) -> Self {
         self.wrote.iter_mut().for_each(|name| *name = name.plain());
         self
     }
@@ -140,7 +140,7 @@ pub struct GetRequest {
 
 /// The result of reading one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct GetDone {
+pub struct KeyRead {
     /// The concurrent values. Empty if the key does not exist.
     pub siblings: Vec<SiblingInfo>,
     /// The causal context for the next write of this key.
@@ -188,9 +188,9 @@ pub struct ScanCursor {
 
 /// A page of a scan.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ScanDone {
+pub struct ScanReply {
     /// The keys with their values and contexts.
-    pub items: Vec<(Blob, GetDone)>,
+    pub items: Vec<(Blob, KeyRead)>,
     /// The cursor for the next page, or `None` at the end of the scan.
     pub next: Option<ScanCursor>,
 }

@@ -24,7 +24,7 @@ pub enum ServeError {
     #[error("{0}; try another node")]
     Unavailable(String),
     /// The deadline passed; a write may have been applied.
-    #[error("the deadline passed before an answer: {0}")]
+    #[error("deadline exceeded: {0}")]
     Deadline(String),
     /// An internal error, which indicates a bug in the server.
     #[error("internal error, please report: {0}")]
@@ -39,7 +39,7 @@ pub enum ServeError {
     #[error("overloaded: {0}; try another node, or later")]
     Overloaded(String),
     /// The sender uses a layout older than the given version, so the request was not executed.
-    #[error("the coordinator works by an old layout of the cluster, the present one is version {0}; try again")]
+    #[error("the coordinator's layout is older than version {0}; retry the request")]
     OldLayout(u64),
 }
 
@@ -65,7 +65,7 @@ impl ServeError {
 /// [`limits::KEY_MAX`].
 pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
     match key.len() {
-        0 => Err(ServeError::Invalid("the key is empty: keys have 1 byte or more".to_owned())),
+        0 => Err(ServeError::Invalid("the key is empty; keys must have at least 1 byte".to_owned())),
         len if len > limits::KEY_MAX => {
             Err(ServeError::Limit(format!("the key has {len} bytes, the limit is {}", limits::KEY_MAX)))
         }
@@ -121,11 +121,11 @@ impl std::fmt::Display for QuorumError {
         };
 
         write!(f, "{verb} quorum not met: needed {}, got {}", self.needed, self.got.len())?;
-        for (at, node) in self.got.iter().enumerate() {
-            write!(f, "{}{node}", if at == 0 { " from " } else { ", " })?;
+        for (index, node) in self.got.iter().enumerate() {
+            write!(f, "{}{node}", if index == 0 { " from " } else { ", " })?;
         }
-        for (at, (node, why)) in self.missing.iter().enumerate() {
-            write!(f, "{}{node} ({why})", if at == 0 { "; not from " } else { ", " })?;
+        for (index, (node, reason)) in self.missing.iter().enumerate() {
+            write!(f, "{}{node} ({reason})", if index == 0 { "; not from " } else { ", " })?;
         }
 
         match (self.verb, self.may_appear) {
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_error_tells_all() {
+    fn quorum_error_lists_every_node() {
         let name = |name| NodeName::new(name).unwrap();
         let error = QuorumError {
             verb: Verb::Write,

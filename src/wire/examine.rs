@@ -11,7 +11,7 @@ use crate::model::types::{Namespace, NodeName};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::gossip::MemberState;
-use crate::wire::data::{GetDone, GetRequest, PutDone, PutRequest};
+use crate::wire::data::{KeyRead, GetRequest, PutAck, PutRequest};
 use crate::wire::error::ServeError;
 use crate::wire::tasks::Task;
 
@@ -29,12 +29,12 @@ pub enum ExamineRequest {
         key: Blob,
     },
     /// Execute a request and report which nodes took part.
-    Explain(Work),
+    Explain(ExplainableRequest),
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Work {
+pub enum ExplainableRequest {
     /// As `Request::Get`.
     Get(GetRequest),
     /// As `Request::Put`.
@@ -45,11 +45,11 @@ pub enum Work {
 
 /// The replies, in the same order as the variants of `ExamineRequest`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Examined {
+pub enum ExamineReply {
     /// The node's state and its view of its peers.
-    Node(Box<Checkup>),
+    Node(Box<NodeReport>),
     /// The traffic in consecutive intervals, oldest first.
-    Hour(Vec<Spell>),
+    Hour(Vec<TrafficInterval>),
     Key(KeyState),
     /// The outcome and explanation of the request.
     Explained(Box<Explained>),
@@ -57,7 +57,7 @@ pub enum Examined {
 
 /// A node's state and its view of its peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Checkup {
+pub struct NodeReport {
     pub node: NodeName,
     /// The node's software version.
     pub version: String,
@@ -81,13 +81,13 @@ pub struct Checkup {
     /// Local settings that the cluster's layout overrides.
     pub overruled: Vec<String>,
     /// The certificates in the node's chain, up to and including the CA, that are overdue for renewal.
-    pub certificates: Vec<CertificateEnd>,
+    pub certificates: Vec<CertificateExpiry>,
     /// The peers that the node considers not fully healthy.
-    pub peers: Vec<PeerSight>,
+    pub peers: Vec<PeerReport>,
     /// The node's anti-entropy state.
     pub repair: RepairState,
     /// The recently written key with the most siblings, if that key had many.
-    pub siblings: Option<Crowd>,
+    pub siblings: Option<SiblingWarning>,
     /// The number of hints that the node holds for other nodes.
     pub hints: u64,
     /// The node's long-running tasks.
@@ -131,7 +131,7 @@ pub struct OpenFiles {
 
 /// The expiry of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct CertificateEnd {
+pub struct CertificateExpiry {
     /// The certificate's subject.
     pub subject: String,
     /// Whether this is the node's own certificate rather than that of an issuing CA.
@@ -142,14 +142,14 @@ pub struct CertificateEnd {
 
 /// A node's view of a peer that is not fully healthy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerSight {
+pub struct PeerReport {
     pub name: NodeName,
     /// The peer's state according to gossip.
     pub state: MemberState,
     /// The time spent in that state, in milliseconds.
     pub since_ms: u64,
     /// The failure to connect to the peer's data plane. `None` if connected or during the first attempt.
-    pub unreached: Option<Unreached>,
+    pub unreached: Option<ConnectFailure>,
     /// The number of times the peer was recently lost.
     pub losses: u32,
     /// The number of consecutive probes that succeeded only indirectly, because gossip datagrams did not get through.
@@ -160,7 +160,7 @@ pub struct PeerSight {
 
 /// An address that cannot be reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unreached {
+pub struct ConnectFailure {
     pub address: String,
     /// The error of the last attempt.
     pub why: String,
@@ -181,7 +181,7 @@ pub struct RepairState {
 
 /// A key with many siblings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crowd {
+pub struct SiblingWarning {
     /// The key's namespace. The key itself is user data and is not reported.
     pub namespace: String,
     /// The number of siblings.
@@ -192,7 +192,7 @@ pub struct Crowd {
 
 /// A node's client traffic during one interval.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spell {
+pub struct TrafficInterval {
     /// Milliseconds since the interval ended. The time is relative because clocks may differ.
     pub ago_ms: u64,
     pub length_ms: u64,
@@ -231,13 +231,13 @@ pub enum KeyContent {
         /// The record's digest, which is equal on replicas with the same state.
         digest: u64,
         /// The record's versions, including tombstones and expired values.
-        versions: Vec<HeldVersion>,
+        versions: Vec<StoredVersion>,
     },
 }
 
 /// One version of a key as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldVersion {
+pub struct StoredVersion {
     /// The dot that identifies the write.
     pub dot: Dot,
     /// The timestamp that the coordinator assigned to the write.
@@ -250,11 +250,11 @@ pub struct HeldVersion {
 
 /// The outcome of an explained request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum ExplainedOutcome {
     /// As `Reply::Get`.
-    Get(Vec<Result<GetDone, ServeError>>),
+    Get(Vec<Result<KeyRead, ServeError>>),
     /// As `Reply::Put`.
-    Put(Vec<Result<PutDone, ServeError>>),
+    Put(Vec<Result<PutAck, ServeError>>),
     /// The request as a whole was rejected or failed.
     Failed(ServeError),
 }
@@ -263,7 +263,7 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Explained {
     /// The outcome of the request.
-    pub outcome: Outcome,
+    pub outcome: ExplainedOutcome,
     /// The node that coordinated the request.
     pub coordinator: NodeName,
     /// Microseconds from the request's arrival to this reply.
@@ -271,12 +271,12 @@ pub struct Explained {
     /// A human-readable summary of the time spent in each stage on the coordinator.
     pub stages: String,
     /// The requests that the coordinator sent to peers, in order.
-    pub asked: Vec<AskedPeer>,
+    pub asked: Vec<PeerCall>,
 }
 
 /// A request from a coordinator to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskedPeer {
+pub struct PeerCall {
     pub node: NodeName,
     /// The request type.
     pub verb: String,
@@ -301,18 +301,18 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_pinned_because_other_versions_read_them() {
+    fn request_encoding_is_stable() {
         assert_eq!(hex(&Request::Examine(ExamineRequest::Node)), "1d00");
         assert_eq!(hex(&ExamineRequest::Hour), "01");
         let key = ExamineRequest::Key { namespace: Namespace::default(), key: Blob::copy(b"k") };
         assert_eq!(hex(&key), "020764656661756c74016b");
         let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
-        assert_eq!(hex(&ExamineRequest::Explain(Work::Get(get))), "03000764656661756c74000000");
+        assert_eq!(hex(&ExamineRequest::Explain(ExplainableRequest::Get(get))), "03000764656661756c74000000");
     }
 
     #[test]
-    fn a_checkup_is_pinned_because_other_versions_read_it() {
-        let checkup = Checkup {
+    fn node_report_encoding_is_stable() {
+        let report = NodeReport {
             node: name("n"),
             version: "v".to_owned(),
             quic: "q".to_owned(),
@@ -325,45 +325,45 @@ mod tests {
             files: Some(OpenFiles { open: 8, most: 9 }),
             settings: vec![("a".to_owned(), "b".to_owned())],
             overruled: Vec::new(),
-            certificates: vec![CertificateEnd { subject: "s".to_owned(), own: true, ends_s: 1 }],
-            peers: vec![PeerSight {
+            certificates: vec![CertificateExpiry { subject: "s".to_owned(), own: true, ends_s: 1 }],
+            peers: vec![PeerReport {
                 name: name("p"),
                 state: MemberState::Failed,
                 since_ms: 10,
-                unreached: Some(Unreached { address: "a".to_owned(), why: "w".to_owned(), for_ms: 11 }),
+                unreached: Some(ConnectFailure { address: "a".to_owned(), why: "w".to_owned(), for_ms: 11 }),
                 losses: 12,
                 detours: 13,
                 silent_ms: 14,
             }],
             repair: RepairState { verified_ms: Some(15), refused: vec![(name("p"), 16)], stuck: Vec::new() },
-            siblings: Some(Crowd { namespace: "d".to_owned(), siblings: 17, ago_ms: 18 }),
+            siblings: Some(SiblingWarning { namespace: "d".to_owned(), siblings: 17, ago_ms: 18 }),
             hints: 19,
             tasks: Vec::new(),
         };
         let pinned = "00016e0176017101670102010178\
                       00026f6b0003040500010607010809010161016200010173010201\
                       0170020a01016101770b0c0d0e010f01017010000101641112 1300";
-        assert_eq!(hex(&Examined::Node(Box::new(checkup))), pinned.replace(' ', ""));
+        assert_eq!(hex(&ExamineReply::Node(Box::new(report))), pinned.replace(' ', ""));
     }
 
     #[test]
-    fn the_other_answers_are_pinned_too() {
-        let spell = Spell { ago_ms: 1, length_ms: 2, puts: 3, gets: 4, scans: 5, failures: 6, ..Spell::default() };
-        assert_eq!(hex(&Examined::Hour(vec![spell])), "010101020304050600000000");
+    fn other_reply_encodings_are_stable() {
+        let interval = TrafficInterval { ago_ms: 1, length_ms: 2, puts: 3, gets: 4, scans: 5, failures: 6, ..TrafficInterval::default() };
+        assert_eq!(hex(&ExamineReply::Hour(vec![interval])), "010101020304050600000000");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
-        let version = HeldVersion { dot, stamp: Stamp::default(), expires_at: Some(4), bytes: None };
+        let version = StoredVersion { dot, stamp: Stamp::default(), expires_at: Some(4), bytes: None };
         let held = KeyContent::Record { digest: 5, versions: vec![version] };
         let state = KeyState { held, hints: vec![name("n")], wall_ms: 6 };
-        assert_eq!(hex(&Examined::Key(state)), "02020501010203000104 0001016e06".replace(' ', ""));
-        let asked = AskedPeer { node: name("n"), verb: "v".to_owned(), asked_us: 1, answered_us: Some(2), error: None };
+        assert_eq!(hex(&ExamineReply::Key(state)), "02020501010203000104 0001016e06".replace(' ', ""));
+        let asked = PeerCall { node: name("n"), verb: "v".to_owned(), asked_us: 1, answered_us: Some(2), error: None };
         let explained = Explained {
-            outcome: Outcome::Put(Vec::new()),
+            outcome: ExplainedOutcome::Put(Vec::new()),
             coordinator: name("c"),
             took_us: 3,
             stages: "s".to_owned(),
             asked: vec![asked],
         };
-        let explained = Reply::Examined(Examined::Explained(Box::new(explained)));
+        let explained = Reply::Examined(ExamineReply::Explained(Box::new(explained)));
         assert_eq!(hex(&explained), "1b030100 0163030173 01016e017601010200".replace(' ', ""));
     }
 }

@@ -116,9 +116,9 @@ pub struct KeyStatus {
 pub enum MemberState {
     /// The member is responding.
     Alive,
-    /// The member has missed probes and is suspected to have failed.
+    /// The member has missed probes and is suspected to be down.
     Suspect,
-    /// The member has been declared failed.
+    /// The member has been declared down.
     Failed,
     /// The member has announced that it left.
     Left,
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greeting_is_pinned_because_other_versions_read_it() {
+    fn handshake_encoding_is_stable() {
         let hello = Hello {
             cluster: "c".parse().unwrap(),
             boot: 1,

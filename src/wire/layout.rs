@@ -23,12 +23,12 @@ pub enum LayoutRequest {
         layout: Box<Layout>,
     },
     /// Administrators only: change the layout.
-    Change(ChangeOrder),
+    Change(ChangeRequest),
 }
 
 /// A requested layout change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangeOrder {
+pub struct ChangeRequest {
     pub change: Change,
     /// The safety checks to override.
     pub despite: Despite,
@@ -85,7 +85,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         let name = NodeName::new("a").unwrap();
         let namespace = Namespace::new("s").unwrap();
         let role = Role { quic: "q".to_owned(), zone: "z".parse().unwrap(), weight: 100, seat: name.clone() };
@@ -97,11 +97,11 @@ mod tests {
         };
         let next = Next { since: 4, placement: placement(3), stage: Stage::Copying, dead: [name.clone()].into() };
         let layout = Layout { version: 5, current: placement(2), next: Some(next) };
-        let order = ChangeOrder { change: Change::Copies { namespace, n: 3 }, despite: Despite::Nothing };
+        let request = ChangeRequest { change: Change::Copies { namespace, n: 3 }, despite: Despite::Nothing };
         let placed = |n: &str| format!("0101610171017a640161010173{n}");
         assert_eq!(hex(&layout), format!("05{}0104{}01010161", placed("028010"), placed("038010")));
-        assert_eq!(hex(&LayoutRequest::Change(order)), "050701730300");
-        let order = ChangeOrder { change: Change::Split { partitions }, despite: Despite::Nothing };
-        assert_eq!(hex(&LayoutRequest::Change(order)), "0508801000");
+        assert_eq!(hex(&LayoutRequest::Change(request)), "050701730300");
+        let request = ChangeRequest { change: Change::Split { partitions }, despite: Despite::Nothing };
+        assert_eq!(hex(&LayoutRequest::Change(request)), "0508801000");
     }
 }

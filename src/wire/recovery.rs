@@ -25,7 +25,7 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     /// Returns whether the store's current checkpoint `now` is behind this checkpoint or has diverged from it.
-    pub fn is_beyond(&self, now: &Self) -> bool {
+    pub fn is_ahead_of(&self, now: &Self) -> bool {
         let other_start = self.starts == now.starts && self.start_id != now.start_id;
         other_start || (self.starts, self.sequence) > (now.starts, now.sequence)
     }
@@ -33,7 +33,7 @@ impl Checkpoint {
 
 /// A node's last observation of a peer's store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sight {
+pub struct LastSeen {
     /// The last checkpoint that the peer reported, if any.
     #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
@@ -66,7 +66,7 @@ pub struct DroppedRequest {
 impl DroppedRequest {
     /// Returns the versions of a record that are no later than `frontier` and so may have been dropped, or `None` if
     /// there are none.
-    pub fn about(key: Bytes, state: &Siblings, frontier: Stamp) -> Option<KeyVersions> {
+    pub fn candidates(key: Bytes, state: &Siblings, frontier: Stamp) -> Option<KeyVersions> {
         let versions = state.until(frontier);
         (!versions.is_empty()).then(|| (Blob(key), versions))
     }
@@ -74,7 +74,7 @@ impl DroppedRequest {
 
 /// The versions that an owner has dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DroppedAnswer {
+pub struct DroppedReply {
     /// The latest timestamp of any version that the responder has dropped in these namespaces, or zero if there is
     /// none.
     pub frontier: Stamp,
@@ -90,31 +90,31 @@ mod tests {
     use crate::wire::golden::hex;
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         assert_eq!(hex(&Checkpoint { starts: 1, start_id: 2, sequence: 300 }), "0102ac02");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let keys = vec![(Blob::copy(b"k"), vec![(dot, Stamp(4))])];
         let storage_key = StorageKeyRef { bucket: crate::model::types::Bucket(7), key: Blob::copy(b"k") };
         let checkpoint = Some(Checkpoint { starts: 1, start_id: 2, sequence: 3 });
-        let sight = Sight { checkpoint, held: vec![SeenWrite { slot: storage_key, dots: vec![dot] }] };
-        assert_eq!(hex(&sight), "010102030107016b01010203");
+        let last_seen = LastSeen { checkpoint, held: vec![SeenWrite { slot: storage_key, dots: vec![dot] }] };
+        assert_eq!(hex(&last_seen), "010102030107016b01010203");
         assert_eq!(
             hex(&DroppedRequest { partition: PartitionId(7), copies: Copies::settled(3), keys }),
             "07030301016b0101020304"
         );
-        let answer = DroppedAnswer { frontier: Stamp(5), dropped: vec![vec![dot], vec![]] };
-        assert_eq!(hex(&answer), "05020101020300");
+        let reply = DroppedReply { frontier: Stamp(5), dropped: vec![vec![dot], vec![]] };
+        assert_eq!(hex(&reply), "05020101020300");
     }
 
     #[test]
-    fn a_copy_is_behind_when_others_saw_more_or_something_else() {
+    fn rollback_and_divergence_are_detected() {
         let at = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
         let now = at(3, 7, 5);
         for seen in [at(3, 7, 5), at(3, 7, 4), at(2, 9, 8)] {
-            assert!(!seen.is_beyond(&now), "{seen:?}");
+            assert!(!seen.is_ahead_of(&now), "{seen:?}");
         }
         for seen in [at(3, 7, 6), at(3, 8, 0), at(4, 1, 0)] {
-            assert!(seen.is_beyond(&now), "{seen:?}");
+            assert!(seen.is_ahead_of(&now), "{seen:?}");
         }
     }
 }

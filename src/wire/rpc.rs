@@ -5,7 +5,7 @@
 //! subsystem are defined in the sibling module named after it.
 
 pub use crate::wire::data::{
-    GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, RetryRequest, ScanCursor, ScanDone, ScanRequest,
+    KeyRead, GetRequest, KeyContext, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor, ScanReply, ScanRequest,
     SiblingInfo, UntilRequest, WriteMode,
 };
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
@@ -17,13 +17,13 @@ use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
-use crate::wire::changes::{ChangesDone, ChangesRequest};
+use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
-use crate::wire::examine::{ExamineRequest, Examined, Outcome, Work};
+use crate::wire::examine::{ExamineRequest, ExamineReply, ExplainedOutcome, ExplainableRequest};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
-use crate::wire::recovery::{Checkpoint, DroppedAnswer, DroppedRequest, Sight};
+use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,
@@ -171,11 +171,11 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// One outcome for each write, in order.
-    Put(Vec<Result<PutDone, ServeError>>),
+    Put(Vec<Result<PutAck, ServeError>>),
     /// One outcome for each key, in order.
-    Get(Vec<Result<GetDone, ServeError>>),
+    Get(Vec<Result<KeyRead, ServeError>>),
     /// A page of a scan.
-    Scan(ScanDone),
+    Scan(ScanReply),
     /// The description of the cluster.
     View(ClusterInfo),
     /// The node's status.
@@ -219,9 +219,9 @@ pub enum Reply {
     Reap(ReapAnswer),
     /// The responder's last observation of the caller's store.
     #[serde(rename = "Landmark")]
-    Checkpoint(Sight),
+    Checkpoint(LastSeen),
     /// The versions that the responder has dropped.
-    Dropped(DroppedAnswer),
+    Dropped(DroppedReply),
     /// The reply to a layout request.
     Layout(LayoutReply),
     Tasks(Box<TasksReport>),
@@ -230,11 +230,11 @@ pub enum Reply {
     /// Whether the write was replaced.
     WasReplaced(bool),
     /// The requested diagnostics.
-    Examined(Examined),
+    Examined(ExamineReply),
     /// The reply to a backup request.
     Backup(BackupReply),
     /// The changes for a watch.
-    Changes(Box<ChangesDone>),
+    Changes(Box<ChangesReply>),
     /// The vote on a prepare.
     Prepared(Prepared),
     /// One vote for each proposal, in order.
@@ -245,17 +245,17 @@ pub enum Reply {
     Fenced(Fenced),
 }
 
-impl From<Work> for Request {
-    fn from(work: Work) -> Self {
+impl From<ExplainableRequest> for Request {
+    fn from(work: ExplainableRequest) -> Self {
         match work {
-            Work::Get(get) => Self::Get(get),
-            Work::Put(put) => Self::Put(put),
-            Work::Set(put) => Self::Set(put),
+            ExplainableRequest::Get(get) => Self::Get(get),
+            ExplainableRequest::Put(put) => Self::Put(put),
+            ExplainableRequest::Set(put) => Self::Set(put),
         }
     }
 }
 
-impl From<Reply> for Outcome {
+impl From<Reply> for ExplainedOutcome {
     fn from(reply: Reply) -> Self {
         match reply {
             Reply::Get(outcomes) => Self::Get(outcomes),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         assert_eq!(hex(&put()), "000764656661756c7401016b0101760000000102000001010000");
         assert_eq!(hex(&Request::View), "03");
         assert_eq!(hex(&Request::Status), "04");
@@ -325,7 +325,7 @@ mod tests {
         let checkpoint = Checkpoint { starts: 3, start_id: 4, sequence: 5 };
         assert_eq!(hex(&Reply::Reap(ReapAnswer { process_epoch, agreed: vec![true], checkpoint })), "1401020101030405");
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
-        assert_eq!(hex(&Reply::Checkpoint(Sight::default())), "150000");
+        assert_eq!(hex(&Reply::Checkpoint(LastSeen::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
@@ -350,13 +350,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn junk_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             drop(blob::decode::<Request>(&Bytes::from(bytes.clone())));
             drop(blob::decode::<Reply>(&Bytes::from(bytes)));
         }
 
         #[test]
-        fn damaged_messages_never_panic(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn corrupt_messages_never_panic(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let mut bytes = postcard::to_stdvec(&put()).unwrap();
             let at = at.index(bytes.len());
             bytes[at] = byte;

@@ -148,7 +148,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         let tree = TreeId { partition: PartitionId(7), copies: Copies::settled(3) };
         assert_eq!(hex(&TreeRoot { tree, root: 300 }), "070303ac02");
         let verdicts = [RootVerdict::Equal, RootVerdict::Differs, RootVerdict::Later, RootVerdict::NotOwner];

@@ -139,7 +139,7 @@ mod tests {
     use crate::wire::golden::hex;
 
     #[test]
-    fn messages_are_pinned_because_other_versions_read_them() {
+    fn encoding_is_stable() {
         let order = TaskOrder::Pause("c".to_owned());
         assert_eq!(hex(&TasksRequest { order, everywhere: true }), "01016301");
         let task = Task {

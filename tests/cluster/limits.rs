@@ -53,9 +53,9 @@ async fn the_client_refuses_what_breaks_a_limit_before_it_is_sent() {
     let long = vec![b'k'; limits::KEY_MAX + 1];
     let large = vec![0; limits::VALUE_MAX + 1];
     let refused = [
-        (client.put("", "v", options()).await.unwrap_err(), "the key is empty: keys have 1 byte or more"),
-        (client.delete("", options()).await.unwrap_err(), "the key is empty: keys have 1 byte or more"),
-        (client.get("").await.unwrap_err(), "the key is empty: keys have 1 byte or more"),
+        (client.put("", "v", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
+        (client.delete("", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
+        (client.get("").await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
         (client.put(long.clone(), "v", options()).await.unwrap_err(), "the key has 4097 bytes, the limit is 4096"),
         (client.get(long).await.unwrap_err(), "the key has 4097 bytes, the limit is 4096"),
         (client.put("k", large, options()).await.unwrap_err(), "the value has 8388609 bytes, the limit is 8388608"),
@@ -73,11 +73,11 @@ async fn a_node_refuses_what_a_client_should_not_have_sent() {
     let cluster = Cluster::start(Setup::default()).await;
     let wire = &cluster.wires()[0];
     let long = [b'k'; limits::KEY_MAX + 1];
-    assert_eq!(refusal(wire, put(vec![item(b"", 1, 1)])).await, "the key is empty: keys have 1 byte or more");
+    assert_eq!(refusal(wire, put(vec![item(b"", 1, 1)])).await, "the key is empty; keys must have at least 1 byte");
     assert_eq!(refusal(wire, put(vec![item(&long, 1, 2)])).await, "the key has 4097 bytes, the limit is 4096");
     let text = refusal(wire, put(vec![item(b"k", limits::VALUE_MAX + 1, 3)])).await;
     assert_eq!(text, "the value has 8388609 bytes, the limit is 8388608");
-    assert_eq!(refusal(wire, get(vec![Blob::copy(b"")])).await, "the key is empty: keys have 1 byte or more");
+    assert_eq!(refusal(wire, get(vec![Blob::copy(b"")])).await, "the key is empty; keys must have at least 1 byte");
     assert_eq!(refusal(wire, get(vec![Blob::copy(&long)])).await, "the key has 4097 bytes, the limit is 4096");
     let text = refusal(wire, get(vec![Blob::copy(&vec![b'k'; 1 << 20])])).await;
     assert_eq!(text, "the key has 1048576 bytes, the limit is 4096");

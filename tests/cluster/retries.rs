@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dynamomini::client::PutOptions;
 use dynamomini::model::version::RequestId;
 use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{GetDone, GetRequest, KeyContext, PutDone, PutItem, PutRequest, Reply, Request};
+use dynamomini::wire::rpc::{KeyRead, GetRequest, KeyContext, PutAck, PutItem, PutRequest, Reply, Request};
 use futures_util::{StreamExt, stream};
 
 use crate::inprocess::{Cluster, Setup, Wire, namespace};
@@ -27,14 +27,14 @@ fn put(key: &str, value: String, context: KeyContext, sequence: u64, retry: bool
     Request::Put(PutRequest { namespace: namespace("default"), items: vec![item], w: None, sloppy: None, retry })
 }
 
-async fn done(wire: &Wire, request: &Request) -> PutDone {
+async fn done(wire: &Wire, request: &Request) -> PutAck {
     match wire.ask(request).await {
         Reply::Put(mut outcomes) => outcomes.remove(0).unwrap(),
         other => panic!("{other:?}"),
     }
 }
 
-async fn get(wire: &Wire, key: &str) -> GetDone {
+async fn get(wire: &Wire, key: &str) -> KeyRead {
     let keys = vec![Blob::copy(key.as_bytes())];
     match wire.ask(&Request::Get(GetRequest { namespace: namespace("default"), keys, r: None, strict: false })).await {
         Reply::Get(mut outcomes) => outcomes.remove(0).unwrap(),

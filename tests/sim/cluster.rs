@@ -23,7 +23,7 @@ use dynamomini::storage::{Disk, Durability, Engine, Memory, MemoryCopy, StoreCon
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
-use dynamomini::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest, Shown};
+use dynamomini::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest, Shown};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::status::NodeStatus;
 use tempfile::TempDir;
@@ -364,20 +364,20 @@ impl Cluster {
 
     /// Has a node see to a change of who owns data, safe or not.
     pub(crate) async fn order(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeOrder { change, despite: Despite::Danger }).await
+        self.order_with(number, ChangeRequest { change, despite: Despite::Danger }).await
     }
 
     /// The same as an administrator would who does not force it.
     pub(crate) async fn order_safely(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeOrder { change, despite: Despite::Nothing }).await
+        self.order_with(number, ChangeRequest { change, despite: Despite::Nothing }).await
     }
 
     /// The same by one node alone.
     pub(crate) async fn order_alone(&self, number: usize, change: Change) -> Result<Layout, String> {
-        self.order_with(number, ChangeOrder { change, despite: Despite::NoMajority }).await
+        self.order_with(number, ChangeRequest { change, despite: Despite::NoMajority }).await
     }
 
-    async fn order_with(&self, number: usize, order: ChangeOrder) -> Result<Layout, String> {
+    async fn order_with(&self, number: usize, order: ChangeRequest) -> Result<Layout, String> {
         match self.ask_as("admin/orders", number, Request::Layout(LayoutRequest::Change(order))).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => Err(error.to_string()),

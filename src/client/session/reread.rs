@@ -138,7 +138,7 @@ fn join(one: Found, other: Found, last_wins: bool) -> Found {
 
     let mut context = one.context;
     context.0.context.merge(&other.context.0.context);
-    other.context.0.wrote.into_iter().for_each(|write| context.0.note(write));
+    other.context.0.wrote.into_iter().for_each(|write| context.0.record_write(write));
     Found { siblings, context }
 }
 

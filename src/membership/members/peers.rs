@@ -23,8 +23,8 @@ use crate::net::{Endpoint, NetError};
 use crate::placement::view::ClusterView;
 use crate::wire::blob;
 use crate::wire::consensus::Fenced;
-use crate::wire::examine::Unreached;
-use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
+use crate::wire::examine::ConnectFailure;
+use crate::wire::recovery::{DroppedReply, DroppedRequest};
 use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
 
@@ -256,11 +256,11 @@ impl Peers {
 
     /// Returns the reason and duration of a member's disconnection. Returns `None` if the member is connected or
     /// unknown, or if the first connection attempt is still in progress.
-    pub(crate) fn unreached(&self, node: NodeId) -> Option<Unreached> {
+    pub(crate) fn unreached(&self, node: NodeId) -> Option<ConnectFailure> {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
         let address = link.addresses().into_iter().next().unwrap_or_default();
-        Some(Unreached { address, why: PeerError::from(error).why, for_ms: millis(since.elapsed()) })
+        Some(ConnectFailure { address, why: PeerError::from(error).why, for_ms: millis(since.elapsed()) })
     }
 
     /// Returns the recorder of peer calls for explained requests.
@@ -359,7 +359,7 @@ impl Peers {
         node: NodeId,
         asked: DroppedRequest,
         options: CallOptions,
-    ) -> Result<DroppedAnswer, PeerError> {
+    ) -> Result<DroppedReply, PeerError> {
         let keys = asked.keys.len();
         match self.request(node, Request::Dropped(asked), options).await? {
             Reply::Dropped(answer) if answer.dropped.len() == keys => Ok(answer),
@@ -375,7 +375,7 @@ impl Peers {
         request: Request,
         options: CallOptions,
     ) -> Result<Reply, PeerError> {
-        let place = self.explains.asked(options.trace, node, request.verb());
+        let place = self.explains.asked(options.trace, node, request.label());
         let answer = self.send(node, request, options).await;
         self.explains.answered(options.trace, place, || match &answer {
             Ok(reply) => reply.error().map(ToString::to_string),
@@ -388,7 +388,7 @@ impl Peers {
         let gone = || PeerError { why: "is not a member".to_owned(), maybe: false };
         let peer = self.get(node).ok_or_else(gone)?;
 
-        let span = tracing::debug_span!("peer_call", %node, verb = request.verb());
+        let span = tracing::debug_span!("peer_call", %node, label = request.label());
         let traced = Traced { trace: options.trace, layout: options.layout, request };
         let protocol = traced.request.protocol();
         let asked = peer.link.request_speaking(protocol, options.deadline, |frame| encode(&traced, frame));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::doctor::Answer;
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
-use crate::wire::examine::{Checkup, Spell};
+use crate::wire::examine::{NodeReport, TrafficInterval};
 use crate::wire::gossip::MemberStatus;
 use crate::wire::tasks::{Task, TaskKind};
 
@@ -56,7 +56,7 @@ fn member(member: &MemberStatus, answer: Option<&Answer>, share: Option<&Share>)
 }
 
 /// Returns the fields that come from the member's own health report.
-fn told(checkup: &Checkup) -> [(String, Value); 8] {
+fn told(checkup: &NodeReport) -> [(String, Value); 8] {
     [
         ("ready", json!(checkup.not_ready.is_empty())),
         ("uptime_s", json!(checkup.uptime_s)),
@@ -94,7 +94,7 @@ fn tasks(answers: &[Answer]) -> Vec<Value> {
     together.into_values().map(object).collect()
 }
 
-fn spell(spell: &Spell) -> Value {
+fn spell(spell: &TrafficInterval) -> Value {
     let rate = |count: u64| count as f64 * 1e3 / spell.length_ms.max(1) as f64;
     json!({
         "ago_s": spell.ago_ms / 1_000,

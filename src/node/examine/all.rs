@@ -15,7 +15,7 @@ use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::own;
 use crate::node::examine::rounds::{Activity, Examination};
-use crate::wire::examine::{Checkup, ExamineRequest, Examined, Spell};
+use crate::wire::examine::{NodeReport, ExamineRequest, ExamineReply, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
 /// How long the answers of one round are told.
@@ -53,7 +53,7 @@ async fn examine(core: &Core) -> Examination {
         let began = Instant::now();
         let sent_ms = core.env.wall_ms();
         let said = match ask_member(&core.peers, node, ExamineRequest::Node).await {
-            Ok(Examined::Node(checkup)) => Ok::<Checkup, String>(*checkup),
+            Ok(ExamineReply::Node(checkup)) => Ok::<NodeReport, String>(*checkup),
             Ok(_) => Err("sent a reply of the wrong kind".to_owned()),
             Err(why) => Err(why),
         };
@@ -69,7 +69,7 @@ async fn examine(core: &Core) -> Examination {
 }
 
 /// Asks a member, without holding it against it when it does not answer in time.
-async fn ask_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<Examined, String> {
+async fn ask_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<ExamineReply, String> {
     match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
         Ok((other, _)) => Err(unexpected(other).why),
@@ -86,7 +86,7 @@ async fn add_up(core: &Core) -> Activity {
     let others: Vec<NodeId> = core.view().others().collect();
     let asked = others.into_iter().map(|node| async move {
         match ask_member(&core.peers, node, ExamineRequest::Hour).await {
-            Ok(Examined::Hour(spells)) => spells,
+            Ok(ExamineReply::Hour(spells)) => spells,
             Ok(_) => Vec::new(),
             Err(why) => {
                 tracing::debug!(%node, why, "a member does not say what it did");
@@ -102,8 +102,8 @@ async fn add_up(core: &Core) -> Activity {
 
 /// Adds up what nodes did at about the same time. Each counts from moments of its own, and all their spells are as
 /// long.
-fn together(hours: Vec<Vec<Spell>>) -> Vec<Spell> {
-    let mut parts: BTreeMap<u64, Spell> = BTreeMap::new();
+fn together(hours: Vec<Vec<TrafficInterval>>) -> Vec<TrafficInterval> {
+    let mut parts: BTreeMap<u64, TrafficInterval> = BTreeMap::new();
     for hour in hours {
         let Some(newest) = hour.last().map(|spell| spell.ago_ms) else { continue };
         for spell in hour {
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn what_nodes_did_at_the_same_time_is_added_though_each_counts_from_its_own_moments() {
-        let spell = |ago_ms, puts| Spell { ago_ms, length_ms: PART_MS, puts, ..Spell::default() };
+        let spell = |ago_ms, puts| TrafficInterval { ago_ms, length_ms: PART_MS, puts, ..TrafficInterval::default() };
         // Timers are late by some milliseconds, now more and now less.
         let first = vec![spell(60_010, 1), spell(29_990, 2), spell(3, 4)];
         let second = vec![spell(59_000, 10), spell(29_001, 20)];

@@ -9,7 +9,7 @@ use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::replication::coordinate::scope::Stages;
-use crate::wire::examine::{AskedPeer, ExamineRequest, Examined, Explained};
+use crate::wire::examine::{PeerCall, ExamineRequest, ExamineReply, Explained};
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// A request that is being explained; forgotten when this is dropped.
@@ -44,7 +44,7 @@ impl Explaining<'_> {
     /// The answer, with how it came about.
     pub(crate) fn end(self, reply: Reply, stages: &Stages) -> Reply {
         let since = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
-        let told = |note: Note| AskedPeer {
+        let told = |note: Note| PeerCall {
             node: self.core.views.name_of(note.node),
             verb: note.verb.to_owned(),
             asked_us: since(note.asked),
@@ -53,7 +53,7 @@ impl Explaining<'_> {
         };
 
         let notes = self.core.peers.explains().end(self.trace);
-        Reply::Examined(Examined::Explained(Box::new(Explained {
+        Reply::Examined(ExamineReply::Explained(Box::new(Explained {
             outcome: reply.into(),
             coordinator: self.core.own_name(),
             took_us: since(Instant::now()),
@@ -73,14 +73,14 @@ impl Drop for Explaining<'_> {
 mod tests {
     use super::*;
     use crate::model::types::Namespace;
-    use crate::wire::examine::Work;
+    use crate::wire::examine::ExplainableRequest;
     use crate::wire::rpc::GetRequest;
 
     #[test]
     fn only_administrators_have_requests_explained() {
         let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
         let wrapped =
-            || Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(Work::Get(get.clone())))));
+            || Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(ExplainableRequest::Get(get.clone())))));
         let (plain, explained) = unwrapped(&Identity::admin("a").unwrap(), wrapped());
         assert_eq!((plain.unwrap().request, explained), (Request::Get(get.clone()), true));
         assert_eq!(unwrapped(&Identity::Node("n1".parse().unwrap()), wrapped()), (wrapped(), false));

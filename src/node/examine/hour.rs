@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::common::meter::Distribution;
 use crate::replication::stats::Meters;
-use crate::wire::about::Kind;
-use crate::wire::examine::Spell;
+use crate::wire::properties::RequestKind;
+use crate::wire::examine::TrafficInterval;
 
 /// The length of a spell.
 pub(super) const LENGTH: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ pub(crate) struct Hour(Mutex<State>);
 #[derive(Debug)]
 struct State {
     /// With the moment at which each ended, and how many records had been found damaged by its beginning.
-    spells: VecDeque<(Instant, u64, Spell)>,
+    spells: VecDeque<(Instant, u64, TrafficInterval)>,
     /// What had been counted when the last one ended, and when that was.
     counted: Counted,
     at: Instant,
@@ -50,8 +50,8 @@ impl Counted {
             scans: meters.scans.get(),
             failures: meters.quorum_failures.get(),
             damaged: meters.records_damaged.get(),
-            put: meters.requests(Kind::Put).read(),
-            get: meters.requests(Kind::Get).read(),
+            put: meters.requests(RequestKind::Put).read(),
+            get: meters.requests(RequestKind::Get).read(),
         }
     }
 }
@@ -73,7 +73,7 @@ impl Hour {
         let before = std::mem::replace(&mut state.counted, counted.clone());
         let began = std::mem::replace(&mut state.at, now);
 
-        let spell = Spell {
+        let spell = TrafficInterval {
             ago_ms: 0,
             length_ms: millis(now - began),
             puts: counted.puts - before.puts,
@@ -91,9 +91,9 @@ impl Hour {
     }
 
     /// All of it, oldest first.
-    pub(crate) fn spells(&self) -> Vec<Spell> {
+    pub(crate) fn spells(&self) -> Vec<TrafficInterval> {
         let state = self.state();
-        let aged = |(at, _, spell): &(Instant, u64, Spell)| Spell { ago_ms: millis(at.elapsed()), ..spell.clone() };
+        let aged = |(at, _, spell): &(Instant, u64, TrafficInterval)| TrafficInterval { ago_ms: millis(at.elapsed()), ..spell.clone() };
         state.spells.iter().map(aged).collect()
     }
 
@@ -116,7 +116,7 @@ mod tests {
         meters.records_damaged.one();
         for number in 0..KEPT {
             meters.puts.count(number);
-            meters.answered(Kind::Put, Outcome::Ok, Duration::from_millis(1));
+            meters.answered(RequestKind::Put, Outcome::Ok, Duration::from_millis(1));
             tokio::time::advance(LENGTH).await;
             hour.end_spell(&meters);
         }

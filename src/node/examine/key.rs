@@ -7,7 +7,7 @@ use crate::replication::base::Base;
 use crate::replication::replica::hint_record;
 use crate::replication::replica::places::{Owners, Places};
 use crate::storage::StorageKey;
-use crate::wire::examine::{HeldVersion, KeyContent, KeyState};
+use crate::wire::examine::{StoredVersion, KeyContent, KeyState};
 use crate::wire::rpc::{self, ServeError};
 use crate::wire::sync::TreeId;
 
@@ -51,8 +51,8 @@ fn held(places: &Places, storage_key: &StorageKey, record: Option<bytes::Bytes>)
     }
 }
 
-fn version(version: &Version) -> HeldVersion {
-    HeldVersion {
+fn version(version: &Version) -> StoredVersion {
+    StoredVersion {
         dot: version.dot,
         stamp: version.stamp,
         expires_at: version.expires_at,

@@ -18,18 +18,18 @@ pub(crate) use rounds::Rounds;
 pub use rounds::{Activity, Examination};
 
 use crate::node::core::Core;
-use crate::wire::examine::{ExamineRequest, Examined};
+use crate::wire::examine::{ExamineRequest, ExamineReply};
 use crate::wire::rpc::{Request, ServeError};
 
 /// Answers what somebody wants to know. Who may ask what is checked before.
-pub(crate) async fn answer(core: &Arc<Core>, request: ExamineRequest) -> Result<Examined, ServeError> {
+pub(crate) async fn answer(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {
     match request {
-        ExamineRequest::Node => Ok(Examined::Node(Box::new(own::checkup(core).await))),
-        ExamineRequest::Hour => Ok(Examined::Hour(core.hour.spells())),
-        ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(Examined::Key),
+        ExamineRequest::Node => Ok(ExamineReply::Node(Box::new(own::checkup(core).await))),
+        ExamineRequest::Hour => Ok(ExamineReply::Hour(core.hour.spells())),
+        ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // The door unwraps those of administrators, so that they pass it as what they are.
         ExamineRequest::Explain(work) => {
-            let verb = Request::from(work).verb();
+            let verb = Request::from(work).label();
             Err(ServeError::Invalid(format!("a {verb} cannot be explained here")))
         }
     }

@@ -14,7 +14,7 @@ use crate::node::status;
 use crate::replication::base::Base;
 use crate::replication::repair::sync;
 use crate::replication::transfer::tasks;
-use crate::wire::examine::{CertificateEnd, Checkup, OpenFiles, PeerSight, StorageState};
+use crate::wire::examine::{CertificateExpiry, NodeReport, OpenFiles, PeerReport, StorageState};
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
@@ -22,13 +22,13 @@ use crate::wire::tasks::Task;
 const DETOURS: u32 = 3;
 
 /// Looks at everything.
-pub(super) async fn checkup(core: &Core) -> Checkup {
+pub(super) async fn checkup(core: &Core) -> NodeReport {
     let usage = core.process.host.usage();
     let working = |task: &Task| !task.state.has_ended();
     let Sights { quic, gossip, others } = core.gossip.sights().await.unwrap_or_default();
     let view = core.view();
 
-    Checkup {
+    NodeReport {
         node: view.info().node.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         quic,
@@ -68,10 +68,10 @@ async fn storage(core: &Core) -> StorageState {
 }
 
 /// Certificates that should have been renewed.
-fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateEnd> {
+fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     let is_late = |link: &&ChainLink| now_s > renewed_by(link.begins_s, link.ends_s);
-    let told = |link: &ChainLink| CertificateEnd { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
+    let told = |link: &ChainLink| CertificateExpiry { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
     chain.iter().filter(is_late).map(told).collect()
 }
 
@@ -93,7 +93,7 @@ fn settings(base: &Base) -> Vec<(String, String)> {
 }
 
 /// The others that are not simply well. Without gossip, connections say how they are.
-fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerSight> {
+fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerReport> {
     let view = base.view();
     let sights: BTreeMap<NodeId, Sight> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
     let sight = |node: NodeId| {
@@ -111,7 +111,7 @@ fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerSight> {
         let losses = base.peers.losses(node);
         let well = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < DETOURS;
         let name = view.name_of(node);
-        (!well).then_some(PeerSight { name, state, since_ms, unreached, losses, detours, silent_ms })
+        (!well).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })
     };
 
     // Who owns nothing is missed by nobody when it is gone.

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::doctor::{Answer, Finding};
-use crate::wire::examine::Spell;
+use crate::wire::examine::TrafficInterval;
 
 /// What the members said of themselves, and what is wrong by that.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Examination {
 #[derive(Debug, Default)]
 pub struct Activity {
     /// Half a minute each, of all members together, oldest first.
-    pub parts: Vec<Spell>,
+    pub parts: Vec<TrafficInterval>,
 }
 
 /// The last round of each kind.

@@ -34,8 +34,8 @@ use crate::replication::replica::journal::Since;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::changes::{ChangesDone, ChangesRequest, JournalOffset, Moment, NodeCursor, Onward, Reach, Reading};
-use crate::wire::rpc::{GetDone, ScanCursor, ServeError};
+use crate::wire::changes::{ChangesReply, ChangesRequest, JournalOffset, WatchPosition, NodeCursor, Continuation, Watermark, RecordScan};
+use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 
 /// Wait after a change for those that come with it: under load, answers are then few and long.
 const GATHERING: Duration = Duration::from_millis(10);
@@ -63,7 +63,7 @@ pub(crate) async fn changes(
     peer: &Peer,
     request: ChangesRequest,
     scope: RequestScope<'_>,
-) -> Result<ChangesDone, ServeError> {
+) -> Result<ChangesReply, ServeError> {
     let Ok(_room) = coordinator.replica.journal().room.try_acquire() else {
         let most = limits::KEY_WATCHERS_MAX;
         return Err(ServeError::Limit(format!(
@@ -84,7 +84,7 @@ async fn tell(
     coordinator: &Arc<Coordinator>,
     request: ChangesRequest,
     scope: RequestScope<'_>,
-) -> Result<ChangesDone, ServeError> {
+) -> Result<ChangesReply, ServeError> {
     let until = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
     policy(&coordinator.view(), &request.namespace)?;
     let epoch = coordinator.replica.wait_until_readable(until).await?;
@@ -97,10 +97,10 @@ async fn tell_until(
     request: ChangesRequest,
     scope: RequestScope<'_>,
     until: Instant,
-) -> Result<ChangesDone, ServeError> {
+) -> Result<ChangesReply, ServeError> {
     let ChangesRequest { namespace: _, prefix: _, known, reading, keys_only } = &request;
     let Some(known) = known else {
-        return Ok(ChangesDone { items: Vec::new(), onward: Onward::Told(now(coordinator)), lacks_deletes: false });
+        return Ok(ChangesReply { items: Vec::new(), onward: Continuation::Told(now(coordinator)), lacks_deletes: false });
     };
     if !known.is_valid() {
         return Err(ServeError::Invalid("what is known is not in order".to_owned()));
@@ -112,7 +112,7 @@ async fn tell_until(
         return teller.read(reading.clone()).await;
     }
 
-    let node_cursor = known.of(coordinator.id);
+    let node_cursor = known.cursor(coordinator.id);
     let mut place = node_cursor.filter(|node_cursor| !node_cursor.unread).map(|node_cursor| node_cursor.place);
     loop {
         let mut news = std::pin::pin!(coordinator.replica.journal().news());
@@ -126,7 +126,7 @@ async fn tell_until(
         let more = since.more;
         let (items, node_cursor) = teller.remembered(since).await?;
         if !items.is_empty() || Instant::now() >= until {
-            return Ok(ChangesDone { items, onward: Onward::Told(node_cursor), lacks_deletes: false });
+            return Ok(ChangesReply { items, onward: Continuation::Told(node_cursor), lacks_deletes: false });
         }
         place = Some(node_cursor.place);
         if more {
@@ -152,16 +152,16 @@ struct Teller<'a> {
     request: &'a ChangesRequest,
     /// Of namespaced keys.
     prefix: Bytes,
-    known: &'a Moment,
+    known: &'a WatchPosition,
     keys_only: bool,
     scope: RequestScope<'a>,
 }
 
 /// Keys with what is under them.
-type Items = Vec<(Blob, GetDone)>;
+type Items = Vec<(Blob, KeyRead)>;
 
 fn size(items: &Items) -> usize {
-    let one = |(key, found): &(Blob, GetDone)| {
+    let one = |(key, found): &(Blob, KeyRead)| {
         key.len() + found.siblings.iter().map(|sibling| sibling.value.len()).sum::<usize>()
     };
     items.iter().map(one).sum()
@@ -189,19 +189,19 @@ impl Teller<'_> {
         Ok((items, self.node_cursor(since.reach, since.next)))
     }
 
-    fn node_cursor(&self, reach: Reach, place: JournalOffset) -> NodeCursor {
+    fn node_cursor(&self, reach: Watermark, place: JournalOffset) -> NodeCursor {
         NodeCursor { node: self.coordinator.id, reach: Some(reach), place, unread: false }
     }
 
     /// Has the asker note where this begins before anything is told: what replaces a record after it was read, and
     /// told, is then told also if the asker is interrupted, and the record read again.
-    fn begin_reading(&self, node_cursor: Option<&NodeCursor>) -> ChangesDone {
+    fn begin_reading(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = now(self.coordinator);
         let begun = node_cursor.filter(|node_cursor| node_cursor.unread).map(|node_cursor| node_cursor.place);
         let begun = begun.filter(|place| self.coordinator.replica.changes_since(*place, b"").is_some());
         let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
-        ChangesDone { items: Items::new(), onward: Onward::Read(Reading { then, cursor }), lacks_deletes: false }
+        ChangesReply { items: Items::new(), onward: Continuation::Read(RecordScan { then, cursor }), lacks_deletes: false }
     }
 
     /// Checks whether the asker knows this state. Siblings may have been reported one by one, so they never count as
@@ -214,7 +214,7 @@ impl Teller<'_> {
                 // A proposal belongs to no node's sequence of writes. Every owner that accepts it reports it, so it is
                 // known once all nodes have reported well beyond its stamp.
                 let reported = |node: &NodeId| {
-                    let reach = self.known.of(*node).and_then(|cursor| cursor.reach);
+                    let reach = self.known.cursor(*node).and_then(|cursor| cursor.reach);
                     reach.is_some_and(|reach| one.stamp.wall_ms().saturating_add(AGAIN_MS) <= reach.stamp.wall_ms())
                 };
                 one.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
@@ -229,7 +229,7 @@ impl Teller<'_> {
     fn knows(&self, state: &Siblings) -> bool {
         let last = self
             .known
-            .of(self.coordinator.id)
+            .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
             .map_or(0, |reach| reach.stamp.wall_ms());
         let again = last.saturating_sub(AGAIN_MS).max(self.known.since.wall_ms());
@@ -238,10 +238,10 @@ impl Teller<'_> {
     }
 
     /// What is news among the next records, and where to go on.
-    async fn read(&self, reading: Reading) -> Result<ChangesDone, ServeError> {
+    async fn read(&self, reading: RecordScan) -> Result<ChangesReply, ServeError> {
         let coordinator = self.coordinator;
         let began = Instant::now();
-        let Reading { then, mut cursor } = reading;
+        let RecordScan { then, mut cursor } = reading;
         let mut items = Items::new();
 
         while cursor.bucket.0 < coordinator.places.buckets().count() {
@@ -276,15 +276,15 @@ impl Teller<'_> {
 
         coordinator.pace.throttle(&coordinator.meters, began.elapsed()).await;
         let is_done = cursor.bucket.0 >= coordinator.places.buckets().count();
-        let onward = if is_done { Onward::Told(then) } else { Onward::Read(Reading { then, cursor }) };
-        Ok(ChangesDone { items, onward, lacks_deletes: self.lacks_deletes() })
+        let onward = if is_done { Continuation::Told(then) } else { Continuation::Read(RecordScan { then, cursor }) };
+        Ok(ChangesReply { items, onward, lacks_deletes: self.lacks_deletes() })
     }
 
     /// Whether traces of what was deleted since may have been dropped.
     fn lacks_deletes(&self) -> bool {
         let known = self
             .known
-            .of(self.coordinator.id)
+            .cursor(self.coordinator.id)
             .and_then(|node_cursor| node_cursor.reach)
             .map_or(self.known.since, |reach| reach.stamp);
         let age = self.coordinator.env.wall_ms().saturating_sub(known.wall_ms());

@@ -17,13 +17,13 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Stages};
 use crate::replication::coordinate::{Coordinator, Reader, needed, needed_to_write, policy};
 use crate::replication::replica::Extent;
-use crate::wire::rpc::{PutDone, PutItem, PutRequest, ServeError, Verb, WriteMode};
+use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
 /// Items of one request of which the other owners are asked first at the same time.
 const ASKING_AT_ONCE: usize = 16;
 
 /// One outcome for each item, in order.
-pub(crate) type Outcomes = Result<Vec<Result<PutDone, ServeError>>, ServeError>;
+pub(crate) type Outcomes = Result<Vec<Result<PutAck, ServeError>>, ServeError>;
 
 /// Takes the outcomes of a request, and how long its stages took. It is dropped instead if the node ends first.
 pub(crate) type Answer = Box<dyn FnOnce(Outcomes, &Stages) + Send + Sync>;
@@ -143,7 +143,7 @@ pub(super) struct Coordination {
     /// Room for items of which the other owners are asked first.
     pub(super) asking: Semaphore,
     pub(super) span: Span,
-    outcomes: Mutex<Vec<Option<Result<PutDone, ServeError>>>>,
+    outcomes: Mutex<Vec<Option<Result<PutAck, ServeError>>>>,
     answer: Answer,
 }
 
@@ -194,7 +194,7 @@ impl Coordination {
     }
 
     /// Keeps the outcome of an item for the answer.
-    pub(super) fn note(&self, at: usize, outcome: Result<PutDone, ServeError>) {
+    pub(super) fn note(&self, at: usize, outcome: Result<PutAck, ServeError>) {
         self.outcomes.lock()[at] = Some(outcome);
     }
 

@@ -22,7 +22,7 @@ use crate::replication::replica::places::{Owners, Place};
 use crate::replication::replica::{Mint, Minted, Minting};
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
-use crate::wire::rpc::{self, KeyContext, PutDone, PutItem, ServeError};
+use crate::wire::rpc::{self, KeyContext, PutAck, PutItem, ServeError};
 use crate::wire::sync::TreeId;
 
 pub(super) struct Entry {
@@ -136,12 +136,12 @@ impl Entry {
             let outcome = match result {
                 Ok(Applied::Written { ballot, is_current, acks }) => {
                     context.position = self.place.position;
-                    context.note(id);
+                    context.record_write(id);
                     // The ballot of a later write would let the client replace a value that it has not seen.
                     if is_current {
                         context.context.add(ballot.dot());
                     }
-                    Ok(PutDone { context, dot: ballot.dot(), acks })
+                    Ok(PutAck { context, dot: ballot.dot(), acks })
                 }
                 Ok(_) => Err(ServeError::Internal("a write has a result of the wrong kind".to_owned())),
                 Err(error) => Err(error),
@@ -179,7 +179,7 @@ impl Entry {
         let name = request.name(&item);
         self.began = Instant::now();
         self.known = KeyContext { position: self.place.position, ..item.context.clone() };
-        self.known.note(name);
+        self.known.record_write(name);
 
         let owners = self.owners();
         // While ownership changes, a stand-in may be one of those others itself.
@@ -261,17 +261,17 @@ impl Entry {
     }
 
     /// What the client is told, by the answers that have come.
-    fn outcome(&mut self, spread: &Spread) -> Result<PutDone, ServeError> {
+    fn outcome(&mut self, spread: &Spread) -> Result<PutAck, ServeError> {
         self.passed(Stage::PutQuorum);
         let acks = spread.acks(self.needed()[0])?;
-        Ok(PutDone { context: std::mem::take(&mut self.known), dot: spread.minted.dot, acks })
+        Ok(PutAck { context: std::mem::take(&mut self.known), dot: spread.minted.dot, acks })
     }
 
     fn passed(&mut self, stage: Stage) {
         self.began = self.request.coordinator.passed(self.scope().stages, stage, self.began);
     }
 
-    pub(super) fn end(self, outcome: Result<PutDone, ServeError>) {
+    pub(super) fn end(self, outcome: Result<PutAck, ServeError>) {
         self.request.note(self.at, outcome);
         self.request.release();
     }
@@ -287,7 +287,7 @@ impl Entry {
         env.spawn("put", alone.instrument(span));
     }
 
-    async fn alone(&mut self, step: Step) -> Result<PutDone, ServeError> {
+    async fn alone(&mut self, step: Step) -> Result<PutAck, ServeError> {
         let mint = match step {
             Step::Prepare(mut item) => {
                 if item.condition.is_some() {
@@ -311,7 +311,7 @@ impl Entry {
 
     /// Hands a conditional write to the owners that run an older release. They can still decide it among themselves
     /// while they are a majority.
-    async fn forward_to_old_owner(&self, item: PutItem) -> Result<PutDone, ServeError> {
+    async fn forward_to_old_owner(&self, item: PutItem) -> Result<PutAck, ServeError> {
         let mut owners = self.owners().read.to_vec();
         owners.retain(|owner| self.request.coordinator.peer(*owner).predates_consensus());
         self.request.forward(item, false, &owners).await
@@ -377,7 +377,7 @@ impl Entry {
 
     /// Waits for the decision, and leaves the rest to the background. An overwrite that has missed something is written
     /// once more.
-    async fn finish(&mut self, mut spread: Arc<Spread>) -> Result<PutDone, ServeError> {
+    async fn finish(&mut self, mut spread: Arc<Spread>) -> Result<PutAck, ServeError> {
         let deadline = self.scope().deadline;
         spread.decide(deadline).await;
 

@@ -9,7 +9,7 @@ use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::Miss;
 use crate::replication::stats::Stage;
 use crate::storage::Health;
-use crate::wire::rpc::{PutDone, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
+use crate::wire::rpc::{PutAck, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
 
 impl Coordination {
     /// Whether another node is to coordinate a write. Otherwise this one is ready to.
@@ -61,7 +61,7 @@ impl Coordination {
         item: PutItem,
         replaces: bool,
         owners: &[NodeId],
-    ) -> Result<PutDone, ServeError> {
+    ) -> Result<PutAck, ServeError> {
         let coordinator = &self.coordinator;
         let scope = self.scope();
         if self.is_forwarded {
@@ -82,7 +82,7 @@ impl Coordination {
             let is_old = coordinator.peer(owner).is_old();
             let until = until.filter(|_| !is_old);
             if is_old {
-                put.items.iter_mut().for_each(|item| item.context = std::mem::take(&mut item.context).in_plain_names());
+                put.items.iter_mut().for_each(|item| item.context = std::mem::take(&mut item.context).without_retry_flags());
             }
             WriteMode { replaces, until }.request(put)
         };

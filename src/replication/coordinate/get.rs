@@ -35,13 +35,13 @@ use crate::replication::stats::Stage;
 use crate::storage::{Held, StorageKey};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission};
-use crate::wire::rpc::{self, Fetched, GetDone, GetRequest, KeyContext, ReplicaWrite, ServeError, SiblingInfo, Verb};
+use crate::wire::rpc::{self, Fetched, KeyRead, GetRequest, KeyContext, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
 /// Keys of one request that are read at the same time.
 const AT_ONCE: usize = 16;
 
 /// One outcome for each key, in order.
-pub(crate) type Outcomes = Result<Vec<Result<GetDone, ServeError>>, ServeError>;
+pub(crate) type Outcomes = Result<Vec<Result<KeyRead, ServeError>>, ServeError>;
 
 /// What a get is in traces.
 pub(crate) fn span(request: &GetRequest) -> Span {
@@ -100,9 +100,9 @@ pub(crate) async fn get(
 /// Takes the outcomes of several keys until their values are too large for one reply; the rest is neither read nor
 /// kept. A single key has limits of its own.
 async fn within_bounds(
-    reads: impl Stream<Item = Result<GetDone, ServeError>>,
+    reads: impl Stream<Item = Result<KeyRead, ServeError>>,
     asked: usize,
-) -> Vec<Result<GetDone, ServeError>> {
+) -> Vec<Result<KeyRead, ServeError>> {
     let mut reads = std::pin::pin!(reads);
     let mut outcomes = Vec::with_capacity(asked);
     let mut total = 0;
@@ -124,7 +124,7 @@ async fn within_bounds(
 }
 
 /// What a client sees of a key's state.
-pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, wall_ms: u64) -> GetDone {
+pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, wall_ms: u64) -> KeyRead {
     let info = |version: &Version| SiblingInfo {
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
@@ -140,7 +140,7 @@ pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, w
     let mut wrote = state.writes_seen();
     names::trim(&mut wrote);
     let context = KeyContext { position: place.position, context: state.context().clone(), wrote };
-    GetDone { siblings, context }
+    KeyRead { siblings, context }
 }
 
 /// How sure a read is to be.

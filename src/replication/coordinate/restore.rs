@@ -29,7 +29,7 @@ use crate::replication::replica::places::{Owners, Place, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
-use crate::wire::recovery::{DroppedAnswer, DroppedRequest, KeyVersions};
+use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::rpc::{self, ReplicaWrite, ServeError, Verb};
 use crate::wire::sync::TreeId;
 
@@ -165,7 +165,7 @@ async fn without_dropped(
         }
 
         let older = |(record, state): (&Returning, &Siblings)| {
-            DroppedRequest::about(record.storage_key.key.clone(), state, frontier)
+            DroppedRequest::candidates(record.storage_key.key.clone(), state, frontier)
         };
         let keys: Vec<_> = records.iter().zip(&states).filter_map(older).collect();
 
@@ -195,7 +195,7 @@ async fn dropped(
     tree: TreeId,
     keys: Vec<KeyVersions>,
     scope: RequestScope<'_>,
-) -> Result<DroppedAnswer, ServeError> {
+) -> Result<DroppedReply, ServeError> {
     let view = base.view();
     let owners = Owners::of(&view, tree).read;
     let asked = owners.iter().map(async |owner| {
@@ -207,7 +207,7 @@ async fn dropped(
     });
     let answers = join_all(asked).await;
 
-    let mut all = DroppedAnswer { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
+    let mut all = DroppedReply { frontier: Stamp::default(), dropped: vec![Vec::new(); keys.len()] };
     let mut answered = 0;
     let mut misses = Vec::new();
     for (owner, answer) in owners.iter().zip(answers) {

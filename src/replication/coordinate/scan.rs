@@ -21,7 +21,7 @@ use crate::replication::coordinate::{Coordinator, get, needed, policy, quorum_er
 use crate::replication::quorum::Miss;
 use crate::replication::stats::Call;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{PageRequest, ScanCursor, ScanDone, ScanRequest, ServeError, Verb};
+use crate::wire::rpc::{PageRequest, ScanCursor, ScanReply, ScanRequest, ServeError, Verb};
 
 /// Most buckets that are read at the same time.
 const AT_ONCE: usize = 16;
@@ -31,7 +31,7 @@ pub(crate) async fn scan(
     coordinator: &Arc<Coordinator>,
     request: ScanRequest,
     scope: RequestScope<'_>,
-) -> Result<ScanDone, ServeError> {
+) -> Result<ScanReply, ServeError> {
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
     let ring = ring(&view, &request.namespace)?;
@@ -53,7 +53,7 @@ pub(crate) async fn scan(
         (!found.siblings.is_empty()).then_some((found, size))
     };
     let (items, next) = scan.read(cursor, show).await?;
-    Ok(ScanDone { items, next })
+    Ok(ScanReply { items, next })
 }
 
 /// How many buckets to read next: as many as hold what is wanted, if they hold as much as those that were seen. What is

@@ -21,7 +21,7 @@ use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::places::Owners;
 use crate::storage::StorageKey;
-use crate::wire::recovery::{DroppedAnswer, DroppedRequest};
+use crate::wire::recovery::{DroppedReply, DroppedRequest};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -31,7 +31,7 @@ impl Replica {
         &self,
         view: &ClusterView,
         request: DroppedRequest,
-    ) -> Result<DroppedAnswer, ServeError> {
+    ) -> Result<DroppedReply, ServeError> {
         let DroppedRequest { partition, copies, keys } = request;
         self.places.check_partition(partition)?;
         if keys.len() > limits::DROPPED_KEYS_MAX {
@@ -68,7 +68,7 @@ impl Replica {
         if self.epoch() != epoch {
             return Err(ServeError::Unavailable("the storage has begun another epoch".to_owned()));
         }
-        Ok(DroppedAnswer { frontier, dropped })
+        Ok(DroppedReply { frontier, dropped })
     }
 
     /// The frontiers in a tree, by namespace.

@@ -16,7 +16,7 @@ use crate::model::types::{Bucket, Epoch};
 use crate::model::version::Stamp;
 use crate::replication::replica::errors::leaves_open;
 use crate::storage::{StorageKey, StoreError};
-use crate::wire::changes::{JournalOffset, Reach};
+use crate::wire::changes::{JournalOffset, Watermark};
 
 /// How long changes are remembered after the last question: whoever was away for so long need not have all records
 /// read.
@@ -46,9 +46,9 @@ struct State {
     /// Until when changes are remembered; `None` while nobody watches.
     wanted: Option<Instant>,
     /// What was coordinated here before the batch that is being written now.
-    under_way: Option<Reach>,
+    under_way: Option<Watermark>,
     /// The same for one of which nobody could say whether it was stored, and until when it may be.
-    doubt: Option<(Reach, Instant)>,
+    doubt: Option<(Watermark, Instant)>,
     /// The latest stamp that nothing new may have, since somebody was told that all up to it is known.
     promised: Stamp,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Entry {
     /// Whether anything was there before.
     pub(crate) replaces: bool,
     /// What this node had coordinated before the batch in which it was written.
-    pub(crate) before: Reach,
+    pub(crate) before: Watermark,
 }
 
 /// What is remembered of changes from a place on.
@@ -72,7 +72,7 @@ pub(crate) struct Since {
     /// Where the next ones come.
     pub(crate) next: JournalOffset,
     /// What this node has coordinated before that.
-    pub(crate) reach: Reach,
+    pub(crate) reach: Watermark,
     /// Whether there are more already.
     pub(crate) more: bool,
 }
@@ -88,9 +88,9 @@ pub(crate) struct Batch<'a> {
 }
 
 /// The writes that a node has coordinated before this time, if it names new ones in this epoch and start from then on.
-fn before(epoch: Epoch, floor: u64, wall_ms: u64) -> Reach {
+fn before(epoch: Epoch, floor: u64, wall_ms: u64) -> Watermark {
     let stamp = Stamp(Stamp::at(wall_ms).0.saturating_sub(1));
-    Reach { epoch, start: floor >> limits::COUNTS_PER_START_BITS, stamp }
+    Watermark { epoch, start: floor >> limits::COUNTS_PER_START_BITS, stamp }
 }
 
 impl Journal {
@@ -122,7 +122,7 @@ impl Journal {
     }
 
     /// Where the next change comes, and what this node has coordinated before. Changes are remembered from now on.
-    pub(crate) fn now(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> (JournalOffset, Reach) {
+    pub(crate) fn now(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> (JournalOffset, Watermark) {
         let mut state = self.lock();
         state.want();
         (state.next, state.reach(before(epoch, floor, wall_ms())))
@@ -192,14 +192,14 @@ impl State {
     }
 
     /// What may be said to be known: nothing that is still on its way.
-    fn reach(&mut self, known: Reach) -> Reach {
+    fn reach(&mut self, known: Watermark) -> Watermark {
         let doubt = self.doubt.map(|(before, _)| before);
-        let reach = [self.under_way, doubt].into_iter().flatten().fold(known, Reach::min);
+        let reach = [self.under_way, doubt].into_iter().flatten().fold(known, Watermark::min);
         self.promised = self.promised.max(reach.stamp);
         reach
     }
 
-    fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Reach) {
+    fn add(&mut self, storage_key: &StorageKey, replaces: bool, before: Watermark) {
         let storage_key = storage_key.detached();
         self.bytes += storage_key.key.len() + AROUND;
         self.entries.push_back(Entry { storage_key, replaces, before });

@@ -75,7 +75,7 @@ use crate::replication::replica::walk::{Over, Walk};
 use crate::replication::replica::writes::{Write, Writer};
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, Held, ScanPage, StorageKey, StoreError};
-use crate::wire::changes::{JournalOffset, Reach};
+use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::rpc::ServeError;
 
 /// A handle on this node's storage. Clones share it.
@@ -171,7 +171,7 @@ impl Replica {
     }
 
     /// Where the next change comes here, and what this node has coordinated before. Changes are remembered from now on.
-    pub(crate) fn changes_now(&self) -> (JournalOffset, Reach) {
+    pub(crate) fn changes_now(&self) -> (JournalOffset, Watermark) {
         let (epoch, floor) = self.identity();
         self.journal.now(epoch, floor, || self.env.wall_ms())
     }

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::common::env::resting;
 use crate::common::meter::Distribution;
 use crate::replication::stats::Meters;
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 
 /// All of the time.
 const FULL: u32 = 1_000;
@@ -38,7 +38,7 @@ const FLOOR: u32 = 50;
 /// The least share of what fills a copy that is missing.
 const URGENT: u32 = 500;
 /// The requests that are watched: those of clients, and what other nodes ask for theirs.
-const WATCHED: [Kind; 4] = [Kind::Put, Kind::Get, Kind::Apply, Kind::Fetch];
+const WATCHED: [RequestKind; 4] = [RequestKind::Put, RequestKind::Get, RequestKind::Apply, RequestKind::Fetch];
 /// How long requests are watched before the share is changed.
 const WINDOW: Duration = Duration::from_millis(500);
 /// For how long more requests are waited for where there are few.
@@ -250,7 +250,7 @@ mod tests {
     /// A window in which somebody works, and so many puts take so long.
     async fn window(pace: &Pace, meters: &Meters, takes: Duration, puts: u64) {
         tokio::time::advance(WINDOW).await;
-        (0..puts).for_each(|_| meters.requests(Kind::Put).record(takes));
+        (0..puts).for_each(|_| meters.requests(RequestKind::Put).record(takes));
         pace.state().worked += WINDOW;
         pace.look(meters);
     }
@@ -258,7 +258,7 @@ mod tests {
     /// Time in which nobody works.
     async fn calm(pace: &Pace, meters: &Meters, takes: Duration) {
         tokio::time::advance(MEMORY).await;
-        (0..ENOUGH).for_each(|_| meters.requests(Kind::Put).record(takes));
+        (0..ENOUGH).for_each(|_| meters.requests(RequestKind::Put).record(takes));
         pace.look(meters);
     }
 
@@ -289,7 +289,7 @@ mod tests {
     async fn a_request_served_for_another_node_is_somebody_too() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        meters.requests(Kind::Apply).record(WORK);
+        meters.requests(RequestKind::Apply).record(WORK);
         window(&pace, &meters, WORK, 0).await;
         assert_eq!(pace.share(), FLOOR);
     }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::wire::examine::Crowd;
+use crate::wire::examine::SiblingWarning;
 
 /// Siblings from which on a key is noted: writers that meet now and then leave two or three.
 pub(crate) const MANY: usize = 8;
@@ -34,11 +34,11 @@ impl Crowds {
     }
 
     /// It, if there is one.
-    pub(crate) fn read(&self) -> Option<Crowd> {
+    pub(crate) fn read(&self) -> Option<SiblingWarning> {
         let noted = self.0.lock();
         let Noted { at, namespace, siblings } = noted.as_ref().filter(|noted| noted.at.elapsed() <= LATE)?;
         let siblings = u64::try_from(*siblings).unwrap_or(u64::MAX);
-        Some(Crowd { namespace: namespace.clone(), siblings, ago_ms: millis(at.elapsed()) })
+        Some(SiblingWarning { namespace: namespace.clone(), siblings, ago_ms: millis(at.elapsed()) })
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::meter::{Counter, Gauge, Histogram, labels};
 use crate::replication::stats::crowds::Crowds;
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 use crate::wire::rpc::{Reply, ServeError};
 
 labels! {
@@ -140,8 +140,8 @@ pub(crate) struct Meters {
     pub(crate) slow_requests: Counter,
     /// Requests that are being worked on.
     pub(crate) requests_open: Gauge,
-    outcomes: [[Counter; Outcome::ALL.len()]; Kind::ALL.len()],
-    requests: [Histogram; Kind::ALL.len()],
+    outcomes: [[Counter; Outcome::ALL.len()]; RequestKind::ALL.len()],
+    requests: [Histogram; RequestKind::ALL.len()],
     stages: [Histogram; Stage::ALL.len()],
     storage: [Histogram; Call::ALL.len()],
     storage_errors: [Counter; Call::ALL.len()],
@@ -149,7 +149,7 @@ pub(crate) struct Meters {
 
 impl Meters {
     /// Counts an answered request.
-    pub(crate) fn answered(&self, kind: Kind, outcome: Outcome, took: Duration) {
+    pub(crate) fn answered(&self, kind: RequestKind, outcome: Outcome, took: Duration) {
         self.outcomes[kind as usize][outcome as usize].one();
         self.requests[kind as usize].record(took);
     }
@@ -168,12 +168,12 @@ impl Meters {
     }
 
     /// Requests answered, by kind and outcome.
-    pub(crate) fn outcomes(&self, kind: Kind, outcome: Outcome) -> u64 {
+    pub(crate) fn outcomes(&self, kind: RequestKind, outcome: Outcome) -> u64 {
         self.outcomes[kind as usize][outcome as usize].get()
     }
 
     /// How long requests of a kind took.
-    pub(crate) fn requests(&self, kind: Kind) -> &Histogram {
+    pub(crate) fn requests(&self, kind: RequestKind) -> &Histogram {
         &self.requests[kind as usize]
     }
 

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::placement::layout::Layout;
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Mover, impose, propose};
-use crate::wire::layout::{ChangeOrder, Despite, LayoutReply, LayoutRequest};
+use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
 impl Mover {
@@ -41,7 +41,7 @@ impl Mover {
 }
 
 /// Executes a requested change. An unsafe change is rejected unless the request overrides the safety checks.
-async fn carry_out(mover: &Arc<Mover>, order: &ChangeOrder, until: Instant) -> Result<Layout, ProposeError> {
+async fn carry_out(mover: &Arc<Mover>, order: &ChangeRequest, until: Instant) -> Result<Layout, ProposeError> {
     let make = |known: &Layout| {
         mover.view().check_change(&order.change)?;
         if order.despite == Despite::Nothing {

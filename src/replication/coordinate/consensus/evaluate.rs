@@ -6,7 +6,7 @@ use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
 use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, names};
-use crate::wire::command::{Change, Effect, Entry, Expiry, Inputs, Interpreter};
+use crate::wire::command::{KeyChange, Effect, LiveValue, Expiry, Inputs, Interpreter};
 use crate::wire::consensus::{Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};
 
@@ -103,19 +103,19 @@ struct Evaluator<'a> {
 
 struct Written {
     /// `None` if the key is deleted.
-    entry: Option<Entry>,
+    entry: Option<LiveValue>,
     is_by_command: bool,
 }
 
 impl Evaluator<'_> {
     /// Returns the key's live value. Of several siblings the newest counts, even if it is deleted or expired.
-    fn current(&self) -> Option<Entry> {
+    fn current(&self) -> Option<LiveValue> {
         let now_ms = self.environment.now_ms;
         match &self.written {
             Some(written) => written.entry.clone().filter(|entry| entry.expires_at.is_none_or(|at| now_ms < at)),
             None => {
                 let version = self.base.latest(now_ms)?;
-                Some(Entry { value: version.value.clone()?, expires_at: version.expires_at })
+                Some(LiveValue { value: version.value.clone()?, expires_at: version.expires_at })
             }
         }
     }
@@ -169,7 +169,7 @@ impl Evaluator<'_> {
     }
 
     fn write(&mut self, write: &Write) -> Outcome {
-        let entry = write.value.as_ref().map(|value| Entry { value: value.0.clone(), expires_at: write.expires_at });
+        let entry = write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
         self.written = Some(Written { entry, is_by_command: false });
         self.requests.push(write.request);
         self.seen.merge(&write.context.context);
@@ -185,9 +185,9 @@ impl Evaluator<'_> {
         let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
         let Effect { change, reply } = interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed });
         let entry = match change {
-            Change::Keep => return Outcome::Replied(reply),
-            Change::Delete => None,
-            Change::Put { value, expiry } => {
+            KeyChange::Keep => return Outcome::Replied(reply),
+            KeyChange::Delete => None,
+            KeyChange::Put { value, expiry } => {
                 if let Err(error) = rpc::check_value(value.len()) {
                     return Outcome::Failed(error);
                 }
@@ -196,7 +196,7 @@ impl Evaluator<'_> {
                     Expiry::At(at) => Some(at),
                     Expiry::Never => None,
                 };
-                Some(Entry { value, expires_at })
+                Some(LiveValue { value, expires_at })
             }
         };
         self.written = Some(Written { entry, is_by_command: true });
@@ -254,7 +254,7 @@ mod tests {
     /// Appends the command to the value and replies with the result.
     fn append(inputs: Inputs<'_>) -> Effect {
         let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
-        Effect { change: Change::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
+        Effect { change: KeyChange::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
     }
 
     fn command() -> Operation {

@@ -31,7 +31,7 @@ use crate::replication::repair::sync::records::{Found, Range, walk};
 use crate::replication::repair::sync::{Descended, descend, fill};
 use crate::replication::replica::Replica;
 use crate::replication::replica::places::Owners;
-use crate::wire::recovery::{DroppedAnswer, DroppedRequest, KeyVersions};
+use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::sync::TreeId;
 
 /// How long owners are waited for that cannot be reached.
@@ -242,7 +242,7 @@ async fn check(repairer: &Arc<Repairer>, (tree, peer): Pair, patient: bool, walk
 
         let older = |found: Found| {
             let state = record::decode(repairer.places.hash(), &found.key, &found.record).ok()?;
-            DroppedRequest::about(found.key, &state, frontier)
+            DroppedRequest::candidates(found.key, &state, frontier)
         };
         let keys = found.into_iter().filter_map(older).collect();
         forget(repairer, tree, peer, keys).await?;
@@ -276,7 +276,7 @@ async fn ask_dropped(
     tree: TreeId,
     peer: NodeId,
     keys: Vec<KeyVersions>,
-) -> Result<DroppedAnswer, String> {
+) -> Result<DroppedReply, String> {
     let asked = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
     peers.dropped(peer, asked, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why)
 }

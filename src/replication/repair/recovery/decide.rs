@@ -21,7 +21,7 @@ use crate::replication::replica::read_gate::{Known, Phase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::Own;
 use crate::storage::StoreError;
-use crate::wire::recovery::{Checkpoint, SeenWrite, Sight};
+use crate::wire::recovery::{Checkpoint, SeenWrite, LastSeen};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// How long the others are asked at the start, when not all of them can be reached.
@@ -73,7 +73,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 }
 
 /// What one member last saw of this node, before it is told `now`.
-async fn ask_last_seen(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<Sight> {
+async fn ask_last_seen(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<LastSeen> {
     match peers.request(peer, Request::Checkpoint(now), CallOptions::itself(PATIENCE)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
         Ok(_) => None,
@@ -94,7 +94,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn of(sights: impl Iterator<Item = Sight>) -> Self {
+    fn of(sights: impl Iterator<Item = LastSeen>) -> Self {
         let mut seen = Self::default();
         for sight in sights {
             seen.checkpoints.extend(sight.checkpoint);
@@ -108,7 +108,7 @@ impl Seen {
 /// What those who can be reached last saw of this node, and whether these were all.
 async fn ask_all(repairer: &Repairer) -> (Seen, bool) {
     let began = Instant::now();
-    let mut answers: BTreeMap<NodeId, Sight> = BTreeMap::new();
+    let mut answers: BTreeMap<NodeId, LastSeen> = BTreeMap::new();
     loop {
         let others: Vec<NodeId> = repairer.view().others().collect();
         let left = others.iter().filter(|peer| !answers.contains_key(peer) && repairer.peer(**peer).is_connected());
@@ -133,7 +133,7 @@ fn judge(stored: Option<&Own>, epoch_kept: bool, known: &[Checkpoint], lacks: bo
         // Of a node that nobody has seen, this is the first start. It may have taken writes before it told anybody of
         // itself.
         None => (lacks || !known.is_empty()).then_some("its storage was lost"),
-        Some(stored) if lacks || known.iter().any(|known| known.is_beyond(&stored.checkpoint)) => Some(PUT_BACK),
+        Some(stored) if lacks || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => Some(PUT_BACK),
         Some(_) if !epoch_kept => Some("its storage may have lost writes"),
         Some(stored) => (!stored.served).then_some("it had not caught up when it was stopped"),
     }
@@ -259,7 +259,7 @@ async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
     for (peer, seen) in answers {
         let Some(seen) = seen else { continue };
         let was_heard = !repairer.recovery.heard().insert(peer);
-        if let Some(known) = seen.checkpoint.filter(|known| known.is_beyond(&own)) {
+        if let Some(known) = seen.checkpoint.filter(|known| known.is_ahead_of(&own)) {
             if was_heard && known.sequence != MISSED {
                 return outdo(repairer, &own, &known).await;
             }
@@ -321,7 +321,7 @@ pub(crate) async fn last_word(repairer: &Repairer, patience: Duration) {
 }
 
 /// Says what this node last saw of another one's storage, and keeps what it is told.
-pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Checkpoint>) -> Result<Sight, ServeError> {
+pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Checkpoint>) -> Result<LastSeen, ServeError> {
     let Identity::Node(name) = from else {
         return Err(ServeError::Forbidden("only nodes have storages that are seen".to_owned()));
     };
@@ -331,10 +331,10 @@ pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Che
         let _keeping = repairer.recovery.keeping.lock().await;
         let epoch = repairer.replica.epoch();
         let known = repairer.replica.checkpoint_of(peer).await?;
-        if let Some(now) = now.filter(|now| known.is_none_or(|known| now.is_beyond(&known) && !known.is_beyond(now))) {
+        if let Some(now) = now.filter(|now| known.is_none_or(|known| now.is_ahead_of(&known) && !known.is_ahead_of(now))) {
             repairer.replica.keep_checkpoints(epoch, &[(peer, now)]).await?;
         }
-        Ok(Sight { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })
+        Ok(LastSeen { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })
     };
     answered.await.map_err(|error: StoreError| storage_error(&error))
 }
@@ -347,7 +347,7 @@ pub(crate) async fn keep(repairer: &Repairer, checkpoints: &[(NodeId, Checkpoint
     let members: BTreeSet<NodeId> = repairer.view().members().keys().copied().collect();
     let known = repairer.replica.checkpoints().await?;
 
-    let beyond = |node: &NodeId, now: &Checkpoint| known.get(node).is_none_or(|known| now.is_beyond(known));
+    let beyond = |node: &NodeId, now: &Checkpoint| known.get(node).is_none_or(|known| now.is_ahead_of(known));
     let told = checkpoints.iter().filter(|(node, _)| *node != repairer.id && members.contains(node));
     let mut changed: Vec<(NodeId, Checkpoint)> = told.filter(|(node, now)| beyond(node, now)).copied().collect();
 

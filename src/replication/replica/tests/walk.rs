@@ -9,7 +9,7 @@ use crate::model::types::{PartitionId, Partitions};
 use crate::replication::replica::pace::Pace;
 use crate::replication::replica::walk::Walk;
 use crate::storage::Disk;
-use crate::wire::about::Kind;
+use crate::wire::properties::RequestKind;
 
 /// The partition that is the bucket of [`key`].
 fn partition() -> PartitionId {
@@ -63,7 +63,7 @@ async fn beside_requests_a_paced_walk_rests_for_each_page_once() {
     let replica = replica(&disk, &env);
     let pace = Pace::new(Duration::from_millis(50));
     tokio::time::advance(Duration::from_secs(1)).await;
-    replica.meters.requests(Kind::Put).record(Duration::from_millis(1));
+    replica.meters.requests(RequestKind::Put).record(Duration::from_millis(1));
     pace.look(&replica.meters);
 
     let mut walk = replica.walk(partition(), (2, limits::SYNC_BYTES)).paced(&pace, &replica.meters);

@@ -9,11 +9,11 @@ use crate::wire::rpc::{Reply, Request, ServeError, Traced, UntilRequest};
 use crate::wire::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.
-const PAGE: usize = 32;
+const PAGE_COST: usize = 32;
 
 labels! {
     /// The request type, as it is labelled in metrics, logs and traces.
-    pub Kind {
+    pub RequestKind {
         Put => "put",
         Get => "get",
         Scan => "scan",
@@ -49,18 +49,18 @@ labels! {
 
 /// The background operations that must wait for an in-flight request to finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Awaited {
+pub enum AwaitedBy {
     /// Nothing waits for the request. It holds no record, and may itself wait for other requests.
-    ByNobody,
-    /// Tombstone reaping waits for the request, because it may hold a record.
-    ByReaping,
-    /// Reaping and ownership changes both wait for the request, because it uses the layout that was current on arrival.
-    ByChanges,
+    Nobody,
+    /// Garbage collection waits for the request, because it may hold a record.
+    GarbageCollection,
+    /// Garbage collection and ownership changes both wait for the request, because it uses the layout that was current on arrival.
+    OwnershipChanges,
 }
 
 /// The clients that may send a request. Cluster members may send every request except a change of the log filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Askers {
+pub enum Callers {
     /// Any client with a valid certificate.
     All,
     /// Administrators, and clients whose certificate grants access to the keys.
@@ -73,82 +73,82 @@ pub enum Askers {
 
 /// The properties of a request.
 #[derive(Debug, Clone, Copy)]
-pub struct About {
+pub struct RequestProperties {
     /// The earliest protocol version that supports the request. It is never sent to older nodes.
     pub protocol: u8,
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// The background operations that wait for the request to finish.
-    pub awaited: Awaited,
+    pub awaited_by: AwaitedBy,
     /// The clients that may send the request.
-    pub askers: Askers,
+    pub callers: Callers,
     /// The cost for admission control, in keys read or written. It is 0 for requests that are bounded elsewhere or that
     /// an overloaded node must still serve, such as view, status and membership requests.
-    pub work: usize,
+    pub cost: usize,
 }
 
 impl Request {
     /// Returns the properties of this request.
-    pub fn about(&self) -> About {
-        use Askers::{Admins, All, Granted, Members};
-        use Awaited::{ByChanges, ByNobody, ByReaping};
-        let (protocol, kind, awaited, askers, work) = match self {
-            Self::Put(put) => (1, Kind::Put, ByChanges, Granted, put.items.len().max(1)),
+    pub fn properties(&self) -> RequestProperties {
+        use Callers::{Admins, All, Granted, Members};
+        use AwaitedBy::{OwnershipChanges, Nobody, GarbageCollection};
+        let (protocol, kind, awaited_by, callers, cost) = match self {
+            Self::Put(put) => (1, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1)),
             Self::Set(put) | Self::Until(UntilRequest { put, .. }) => {
-                (2, Kind::Put, ByChanges, Granted, put.items.len().max(1))
+                (2, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
-            Self::Get(get) => (1, Kind::Get, ByChanges, Granted, get.keys.len()),
-            Self::Scan(_) => (1, Kind::Scan, ByChanges, Granted, PAGE),
-            Self::Changes(_) => (2, Kind::Watch, ByNobody, Granted, 0),
-            Self::Watch { .. } => (1, Kind::Watch, ByNobody, All, 0),
-            Self::View => (1, Kind::View, ByReaping, All, 0),
-            Self::Members => (1, Kind::Members, ByReaping, All, 0),
-            Self::Status => (1, Kind::Status, ByReaping, All, 0),
-            Self::Examine(_) => (2, Kind::Status, ByReaping, Admins, 0),
-            Self::Log(_) => (1, Kind::Log, ByReaping, Admins, 0),
-            Self::Keys(_) => (1, Kind::Keys, ByReaping, Admins, 0),
-            Self::Repair(_) => (1, Kind::Repair, ByReaping, Admins, 0),
-            Self::Backup(_) => (2, Kind::Backup, ByChanges, Admins, PAGE),
-            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, Kind::Tasks, ByNobody, All, 0),
-            Self::Tasks(_) => (1, Kind::Tasks, ByNobody, Admins, 0),
-            Self::Layout(LayoutRequest::Show) => (1, Kind::Layout, ByNobody, All, 0),
-            Self::Layout(LayoutRequest::Change(_)) => (1, Kind::Layout, ByNobody, Admins, 0),
-            Self::Layout(_) => (1, Kind::Layout, ByNobody, Members, 0),
-            Self::Apply(writes) => (1, Kind::Apply, ByChanges, Members, writes.len().max(1)),
-            Self::Replace(writes) => (2, Kind::Apply, ByChanges, Members, writes.len().max(1)),
-            Self::Together(writes) => (2, Kind::Apply, ByChanges, Members, writes.len().max(1)),
-            Self::Fetch { slots: storage_keys, .. } => (1, Kind::Fetch, ByReaping, Members, storage_keys.len().max(1)),
-            Self::Digests(storage_keys) => (2, Kind::Fetch, ByReaping, Members, storage_keys.len().max(1)),
-            Self::WasReplaced { .. } => (2, Kind::Fetch, ByReaping, Members, 0),
-            Self::FetchPage(_) => (1, Kind::FetchPage, ByReaping, Members, PAGE),
-            Self::Reserve(_) => (1, Kind::Reserve, ByChanges, Members, 1),
-            Self::Release { .. } => (1, Kind::Release, ByReaping, Members, 0),
-            Self::Retry(retry) => (3, Kind::Put, ByChanges, Granted, retry.put.items.len().max(1)),
-            Self::Submit(Submission { operation: Operation::Read, .. }) => (3, Kind::Get, ByChanges, Members, 1),
-            Self::Submit(_) => (3, Kind::Put, ByChanges, Members, 1),
-            Self::Prepare(_) => (3, Kind::Prepare, ByChanges, Members, 1),
-            Self::Accept(proposals) => (3, Kind::Apply, ByChanges, Members, proposals.len().max(1)),
-            Self::Confirm { keys, .. } => (3, Kind::Fetch, ByReaping, Members, keys.len().max(1)),
-            Self::Fence(_) => (3, Kind::Fence, ByReaping, Members, 0),
-            Self::Gossip(_) => (1, Kind::Gossip, ByReaping, Members, 0),
-            Self::SyncRoots(_) => (1, Kind::SyncRoots, ByReaping, Members, 0),
-            Self::SyncSums(_) => (1, Kind::SyncSums, ByReaping, Members, 0),
-            Self::SyncRecords(_) => (1, Kind::SyncRecords, ByReaping, Members, PAGE),
-            Self::Reap(_) => (1, Kind::Reap, ByReaping, Members, 0),
-            Self::Drain => (1, Kind::Drain, ByNobody, Members, 0),
-            Self::Checkpoint(_) => (1, Kind::Checkpoint, ByReaping, Members, 0),
-            Self::Dropped(_) => (1, Kind::Dropped, ByReaping, Members, 0),
+            Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
+            Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
+            Self::Changes(_) => (2, RequestKind::Watch, Nobody, Granted, 0),
+            Self::Watch { .. } => (1, RequestKind::Watch, Nobody, All, 0),
+            Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
+            Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
+            Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
+            Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
+            Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
+            Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),
+            Self::Repair(_) => (1, RequestKind::Repair, GarbageCollection, Admins, 0),
+            Self::Backup(_) => (2, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
+            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nobody, All, 0),
+            Self::Tasks(_) => (1, RequestKind::Tasks, Nobody, Admins, 0),
+            Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nobody, All, 0),
+            Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nobody, Admins, 0),
+            Self::Layout(_) => (1, RequestKind::Layout, Nobody, Members, 0),
+            Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Together(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
+            Self::Fetch { slots: storage_keys, .. } => (1, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1)),
+            Self::Digests(storage_keys) => (2, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1)),
+            Self::WasReplaced { .. } => (2, RequestKind::Fetch, GarbageCollection, Members, 0),
+            Self::FetchPage(_) => (1, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
+            Self::Reserve(_) => (1, RequestKind::Reserve, OwnershipChanges, Members, 1),
+            Self::Release { .. } => (1, RequestKind::Release, GarbageCollection, Members, 0),
+            Self::Retry(retry) => (3, RequestKind::Put, OwnershipChanges, Granted, retry.put.items.len().max(1)),
+            Self::Submit(Submission { operation: Operation::Read, .. }) => (3, RequestKind::Get, OwnershipChanges, Members, 1),
+            Self::Submit(_) => (3, RequestKind::Put, OwnershipChanges, Members, 1),
+            Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
+            Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
+            Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),
+            Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
+            Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
+            Self::SyncRoots(_) => (1, RequestKind::SyncRoots, GarbageCollection, Members, 0),
+            Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),
+            Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
+            Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
+            Self::Drain => (1, RequestKind::Drain, Nobody, Members, 0),
+            Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
+            Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
         };
-        About { protocol, kind, awaited, askers, work }
+        RequestProperties { protocol, kind, awaited_by, callers, cost }
     }
 
     /// Returns the earliest protocol version that supports this request.
     pub fn protocol(&self) -> u8 {
-        self.about().protocol
+        self.properties().protocol
     }
 
     /// Returns the label of the request type, for tracing.
-    pub fn verb(&self) -> &'static str {
-        self.about().kind.label()
+    pub fn label(&self) -> &'static str {
+        self.properties().kind.label()
     }
 
     /// Returns the namespace of the request's keys, if the request names one.
@@ -166,10 +166,10 @@ impl Request {
 impl Traced {
     /// Returns the request type for metrics. Replica reads and writes without a trace ID count as upkeep, because no
     /// client is waiting for them.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> RequestKind {
         match self.request {
-            Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => Kind::Upkeep,
-            _ => self.request.about().kind,
+            Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => RequestKind::Upkeep,
+            _ => self.request.properties().kind,
         }
     }
 }
