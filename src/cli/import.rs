@@ -173,8 +173,8 @@ impl Keys {
         /// Bytes that are read at a time, mostly.
         const PIECE: usize = 1024 * 1024;
         let had = self.buffer.len();
-        if had >= limits::DUMPED_KEY_MAX {
-            bail!("{}: a key has more than {} bytes with its value", self.name, limits::DUMPED_KEY_MAX);
+        if had >= limits::RDB_ENTRY_MAX {
+            bail!("{}: a key has more than {} bytes with its value", self.name, limits::RDB_ENTRY_MAX);
         }
         let mut bytes = self.buffer.to_vec();
         let read = self.reader.by_ref().take(u64::try_from(had.max(PIECE))?).read_to_end(&mut bytes);

@@ -179,7 +179,7 @@ impl Context {
             builder.worker_threads(threads);
         }
         // Timer slots are aligned to the runtime's start, so record that instant.
-        self.env.born();
+        self.env.origin();
         let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()?;
         runtime.block_on(future)
     }

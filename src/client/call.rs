@@ -98,7 +98,7 @@ impl Calls {
             return Ok(permit);
         }
 
-        self.routes.meter.waits.one();
+        self.routes.meter.waits.increment();
         let waited = timeout_at(deadline, self.room.acquire_many(units)).await;
 
         let why = "as many operations as it may have were under way until the deadline";
@@ -310,7 +310,7 @@ impl<'a> OperationDriver<'a> {
     fn send(&mut self, target: Arc<Target>, reason: Reason, (request, sent): (Request, Sent), now: Instant) {
         let lives = Lives::of(&request, self.asked, self.order.view());
         let is_repeated = !self.race.is_empty() || self.record.maybe;
-        self.routes().meter.attempts.one();
+        self.routes().meter.attempts.increment();
         self.race.start(
             Attempt::new(target, reason, sent, is_repeated, self.routes().now_us()),
             self.call.deadline.saturating_duration_since(now),
@@ -344,7 +344,7 @@ impl<'a> OperationDriver<'a> {
         if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
             attempt.target.load.took(OVERLOAD_US.max(micros(took)), self.routes().now_us() / 1_000);
-            self.routes().meter.overloads.one();
+            self.routes().meter.overloads.increment();
         }
 
         match taken {
@@ -352,7 +352,7 @@ impl<'a> OperationDriver<'a> {
                 self.call.calls.patience.answered(self.size, took);
                 match attempt.reason {
                     Reason::First | Reason::Notice => {}
-                    Reason::Hedge => self.routes().meter.hedges_won.one(),
+                    Reason::Hedge => self.routes().meter.hedges_won.increment(),
                     Reason::Failover | Reason::Retry => self.call.calls.patience.retry_helped(),
                 }
                 return Ok(true);
@@ -368,10 +368,10 @@ impl<'a> OperationDriver<'a> {
         }
 
         if self.call.once || self.call.calls.patience.may_retry(self.routes().now_us()) {
-            self.routes().meter.retries.one();
+            self.routes().meter.retries.increment();
             self.ask_next(operation, Reason::Retry)?;
         } else {
-            self.routes().meter.retries_denied.one();
+            self.routes().meter.retries_denied.increment();
             self.pause(Instant::now());
         }
         Ok(false)
@@ -434,11 +434,11 @@ impl<'a> OperationDriver<'a> {
         };
 
         match (reason, allowed) {
-            (Reason::Failover, true) => meter.failovers.one(),
-            (Reason::Hedge, true) => meter.hedges.one(),
-            (Reason::Hedge, false) => meter.hedges_denied.one(),
-            (_, true) => meter.retries.one(),
-            (_, false) => meter.retries_denied.one(),
+            (Reason::Failover, true) => meter.failovers.increment(),
+            (Reason::Hedge, true) => meter.hedges.increment(),
+            (Reason::Hedge, false) => meter.hedges_denied.increment(),
+            (_, true) => meter.retries.increment(),
+            (_, false) => meter.retries_denied.increment(),
         }
 
         for attempt in self.race.attempts() {

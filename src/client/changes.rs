@@ -88,7 +88,7 @@ impl fmt::Display for Resume {
 impl FromStr for Resume {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let bytes = Some(text).filter(|text| text.len() <= limits::RESUME_MAX);
+        let bytes = Some(text).filter(|text| text.len() <= limits::RESUME_TOKEN_MAX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
         let known = bytes.and_then(|bytes| postcard::from_bytes::<Known>(&bytes).ok());
         let known = known.filter(|known| known.moment.is_valid());
@@ -591,7 +591,7 @@ mod tests {
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());
         assert_eq!(text.parse(), Ok(resume));
-        for bad in ["", "junk", &text[1..], &"A".repeat(limits::RESUME_MAX + 4)] {
+        for bad in ["", "junk", &text[1..], &"A".repeat(limits::RESUME_TOKEN_MAX + 4)] {
             assert!(bad.parse::<Resume>().is_err(), "{bad:.20}");
         }
     }

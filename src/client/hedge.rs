@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::client::metrics::Kind;
 use crate::common::limits;
-use crate::common::meter::{Budget, Recent, Rule};
+use crate::common::meter::{Budget, Recent, BudgetConfig};
 
 /// The percentile of recent latencies from which the hedging delay is derived.
 const PERCENTILE: f64 = 0.99;
@@ -27,7 +27,7 @@ const ALONE: u32 = 4;
 const HEDGE_BURST: u64 = 50;
 /// The budget for retries and failovers: one per ten operations, plus a fixed rate and a burst. Rates are in
 /// thousandths of a request.
-const RETRIES: Rule = Rule { per_operation: 100, per_second: 50_000, burst: 2_000 };
+const RETRIES: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 50_000, burst: 2_000 };
 
 /// Settings that control when a client sends a pending request to a second node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Patience {
             hedging,
             reads: Recent::new(PERCENTILE),
             writes: Recent::new(PERCENTILE),
-            hedges: Budget::new(Rule { per_operation: percent * 10, per_second: 0, burst }),
+            hedges: Budget::new(BudgetConfig { per_operation: percent * 10, per_second: 0, burst }),
             retries: Budget::new(RETRIES),
         }
     }

@@ -43,8 +43,8 @@ impl Meter {
     pub(crate) fn ended<T>(&self, kind: Kind, latency: Duration, outcome: &Result<T, ClientError>) {
         let operations = &self.kinds[kind as usize];
         match outcome {
-            Ok(_) => operations.done.one(),
-            Err(_) => operations.failed.one(),
+            Ok(_) => operations.done.increment(),
+            Err(_) => operations.failed.increment(),
         }
         operations.latency.record(latency);
     }

@@ -137,7 +137,7 @@ impl<'a> Order<'a> {
 
         order.sort_unstable();
         if matches!(self.targets, Targets::Owners(..)) {
-            order.truncate(limits::CLIENT_STRANGERS_MAX);
+            order.truncate(limits::CLIENT_NON_OWNERS_MAX);
         }
 
         let mut others: Vec<Arc<Target>> = order.iter().map(|found| table.targets[found.4].clone()).collect();

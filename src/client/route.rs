@@ -157,7 +157,7 @@ impl Routes {
 
         *self.table.write() = Some(Arc::new(table));
         self.renew_seeds();
-        self.meter.views.one();
+        self.meter.views.increment();
         self.news.notify_waiters();
         tracing::debug!(members = view.members().len(), "the client has learnt the cluster");
         Ok(view)
@@ -173,7 +173,7 @@ impl Routes {
     /// Marks a node as suspect and starts probing it. Other nodes are preferred until it responds.
     pub(crate) fn doubt(self: &Arc<Self>, target: &Arc<Target>) {
         let Some(pause) = target.doubt() else { return };
-        self.meter.doubts.one();
+        self.meter.doubts.increment();
         tracing::debug!(node = %target.label, "the client avoids a node that did not answer");
         self.news.notify_waiters();
 

@@ -55,7 +55,7 @@ pub(crate) async fn accept(Arrivals { endpoint, mut made, offers }: Arrivals, ha
         };
         let Some(incoming) = incoming else { return };
 
-        if door.handshakes.get() >= limits::HANDSHAKES_UNPROVEN_MAX && incoming.may_retry() {
+        if door.handshakes.get() >= limits::UNVALIDATED_HANDSHAKES_MAX && incoming.may_retry() {
             // A burst of handshakes may have spoofed source addresses, so require address validation (QUIC Retry)
             // first.
             drop(incoming.retry());
@@ -75,7 +75,7 @@ impl Door {
         let counted = self.connections.hold_within(limits::CONNECTIONS_MAX, 1);
         let shaking = self.handshakes.hold_within(limits::HANDSHAKES_MAX, 1);
         let (Some(_counted), Some(shaking)) = (counted, shaking) else {
-            self.counters.connections_over_limit.one();
+            self.counters.connections_over_limit.increment();
             incoming.refuse();
             return;
         };
@@ -89,7 +89,7 @@ impl Door {
             Ok(established) => established,
             Err(error) => return self.refusals.note(address, HandshakeFailure::Role, &error.to_string()),
         };
-        self.counters.handshakes_ok.one();
+        self.counters.handshakes_ok.increment();
         tracing::debug!(peer = %established.peer.label(), "connected");
 
         let scope = site.env.child();
@@ -99,7 +99,7 @@ impl Door {
     }
 
     async fn shake_hands(&self, incoming: quinn::Incoming, address: SocketAddr) -> Option<quinn::Connection> {
-        let result = tokio::time::timeout(limits::HANDSHAKE_PATIENCE, incoming).await;
+        let result = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, incoming).await;
         match result.unwrap_or(Err(ConnectionError::TimedOut)) {
             Ok(quic) => Some(quic),
             Err(error) => {
@@ -131,14 +131,14 @@ impl Refusals {
         }
 
         let mut logged = self.logged.lock();
-        if logged.len() >= limits::REFUSALS_REMEMBERED_MAX {
+        if logged.len() >= limits::LOGGED_REJECTIONS_MAX {
             logged.clear();
         }
         let is_new = logged.insert((address.ip(), kind));
         drop(logged);
 
         if is_new {
-            self.counters.refusals_logged.one();
+            self.counters.refusals_logged.increment();
             tracing::warn!(%address, kind = kind.label(), reason, "peer refused; further ones like this are only counted");
         }
     }

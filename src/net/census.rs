@@ -93,7 +93,7 @@ impl Census {
         let mut parties = self.0.lock();
         parties.retain(|_, party| Arc::strong_count(party) > 1);
         let name = match peer {
-            Identity::Node(name) if parties.len() < limits::CENSUS_MAX => name.as_str(),
+            Identity::Node(name) if parties.len() < limits::CONNECTION_COUNTERS_MAX => name.as_str(),
             Identity::Node(_) => OTHERS,
             Identity::Client { .. } | Identity::Admin(_) => CLIENTS,
         };
@@ -151,10 +151,10 @@ mod tests {
     #[test]
     fn there_are_never_more_names_than_the_limit_and_those_of_the_rest() {
         let census = Census::default();
-        let held: Vec<_> = (0..2 * limits::CENSUS_MAX)
+        let held: Vec<_> = (0..2 * limits::CONNECTION_COUNTERS_MAX)
             .map(|number| census.join(Direction::In, &node(&format!("n{number}"))))
             .collect();
-        assert_eq!(census.read().len(), limits::CENSUS_MAX + 1);
+        assert_eq!(census.read().len(), limits::CONNECTION_COUNTERS_MAX + 1);
         assert_eq!(census.read().iter().map(|count| count.connections).sum::<usize>(), held.len());
     }
 }

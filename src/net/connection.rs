@@ -193,7 +193,7 @@ impl Connection {
             Placed::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
         }
 
-        shared.counters.frames_sent.one();
+        shared.counters.frames_sent.increment();
         match timeout_at(deadline, ticket.reply()).await {
             Ok(Some(Ok((status, body)))) => shared.verdict(status, body),
             Ok(Some(Err(error))) => Err(error),
@@ -299,8 +299,8 @@ impl Connection {
         let (_permit, sent, receive) =
             sent.await.map_err(|_| shared.not_sent("it was not written before its deadline"))??;
 
-        shared.counters.bulk_streams.one();
-        shared.counters.frames_sent.one();
+        shared.counters.bulk_streams.increment();
+        shared.counters.frames_sent.increment();
         let mut reader = FrameReader::bulk(receive);
         let reply = timeout_at(deadline, reader.whole()).await;
         let mut reply = reply.map_err(|_| shared.unanswered())?.map_err(|error| {
@@ -308,7 +308,7 @@ impl Connection {
         })?;
 
         drop(sent.leave());
-        shared.counters.frames_received.one();
+        shared.counters.frames_received.increment();
         shared.counters.bytes_received.count(reply.len());
         let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.lost(error.to_string()))?;
         shared.answered.store(true, Ordering::Relaxed);
@@ -521,7 +521,7 @@ impl Shared {
     fn fail(&self, code: CloseCode, reason: &str) {
         let error = self.quic.close_reason().map_or_else(
             || {
-                self.counters.peers_disconnected.one();
+                self.counters.peers_disconnected.increment();
                 tracing::warn!(peer = %self.peer.label(), reason, "connection closed");
                 self.lost(reason)
             },

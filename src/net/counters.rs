@@ -95,6 +95,6 @@ impl NetCounters {
     }
 
     pub(crate) fn handshake_failed(&self, kind: HandshakeFailure) {
-        self.handshakes_failed[kind as usize].one();
+        self.handshakes_failed[kind as usize].increment();
     }
 }

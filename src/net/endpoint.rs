@@ -243,7 +243,7 @@ impl Endpoint {
         })?;
         let established =
             Established::made(quic, begun).map_err(|error| NetError::refused(&label, error.to_string()))?;
-        self.0.counters.handshakes_ok.one();
+        self.0.counters.handshakes_ok.increment();
         Ok(established)
     }
 

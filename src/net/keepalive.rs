@@ -1,7 +1,7 @@
 //! Detects dead connections while requests are waiting on them.
 //!
 //! Idle connections cost almost nothing: they all send a keepalive at the same time, once every
-//! [`limits::QUIET_KEEP_ALIVE`]. That is too slow for a connection with pending requests or a suspect peer, so one task
+//! [`limits::IDLE_KEEPALIVE_INTERVAL`]. That is too slow for a connection with pending requests or a suspect peer, so one task
 //! per endpoint monitors such connections:
 //!
 //! 1. Starting a request or suspecting a peer notifies the [`Wakeup`], which wakes the task.
@@ -159,13 +159,13 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
         let keepalive = Arc::downgrade(&self);
         let wakeup = self.wakeup.clone();
         drop(self);
-        let mut sign_at = env.next_tick(limits::QUIET_KEEP_ALIVE);
+        let mut sign_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
 
         loop {
             let Some(here) = keepalive.upgrade() else { return };
             let signs = Instant::now() >= sign_at;
             if signs {
-                sign_at = env.next_tick(limits::QUIET_KEEP_ALIVE);
+                sign_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
             }
 
             // Arm the wakeup before scanning, so that a request that the scan misses wakes the task.
@@ -293,7 +293,7 @@ mod tests {
         fake.awaits.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let before = called();
-        tokio::time::sleep(limits::QUIET_KEEP_ALIVE).await;
+        tokio::time::sleep(limits::IDLE_KEEPALIVE_INTERVAL).await;
         assert_eq!(called(), before + 1, "a sign of life is due once in that time");
         drop(keepalive);
         assert_eq!(env.shutdown(Duration::from_secs(1)).await, 0);

@@ -66,7 +66,7 @@ impl Lane {
             Err(put) => put,
         };
 
-        self.counters.lane_full_waits.one();
+        self.counters.lane_full_waits.increment();
         let mut put = put;
         loop {
             let space = self.space.notified();
@@ -157,7 +157,7 @@ impl Lane {
                 continue;
             }
 
-            self.counters.batches_sent.one();
+            self.counters.batches_sent.increment();
             self.counters.bytes_sent.count(batch.len());
             write_chunk(stream, batch, patience).await?;
         }

@@ -429,12 +429,12 @@ impl LinkCore {
                     down_since = None;
                     connections += 1;
                     if connections > 1 {
-                        self.endpoint.counters().reconnects.one();
+                        self.endpoint.counters().reconnects.increment();
                     }
 
-                    scope.stir();
+                    scope.record_activity();
                     let (connection, error) = self.stay_up(connection, used).await;
-                    scope.stir();
+                    scope.record_activity();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
                     let is_replaced =
                         self.offer.as_ref().is_some_and(|offer| offer.stands(connection.peer().address()));

@@ -30,7 +30,7 @@ pub(crate) fn pack(body: Bytes, is_packed: bool, saved: &Counter) -> (Option<u32
 }
 
 fn try_pack(body: Bytes) -> (u32, Bytes) {
-    let length = u32::try_from(body.len()).ok().filter(|_| (LEAST..=limits::PACKED_MAX).contains(&body.len()));
+    let length = u32::try_from(body.len()).ok().filter(|_| (LEAST..=limits::COMPRESSED_FRAME_MAX).contains(&body.len()));
     if let Some(length) = length {
         let packed = lz4_flex::block::compress(&body);
         if packed.len() <= body.len() - body.len() / SAVED {
@@ -61,8 +61,8 @@ pub(crate) fn unpack(mut packed: Bytes, is_packed: bool) -> Result<Bytes, FrameE
     if length == 0 {
         return Ok(packed);
     }
-    if length > limits::PACKED_MAX {
-        return Err(FrameError::Oversize { length, max: limits::PACKED_MAX });
+    if length > limits::COMPRESSED_FRAME_MAX {
+        return Err(FrameError::Oversize { length, max: limits::COMPRESSED_FRAME_MAX });
     }
 
     let body = lz4_flex::block::decompress(&packed, length).map_err(|_| FrameError::Malformed)?;
@@ -90,7 +90,7 @@ mod tests {
         assert!(packed(text.as_bytes()).len() < text.len() / 10);
         let mut noise = vec![0; 4 * LEAST];
         rand::fill(&mut noise[..]);
-        for plain in [&noise[..], b"short", b"", &vec![7; limits::PACKED_MAX + 1]] {
+        for plain in [&noise[..], b"short", b"", &vec![7; limits::COMPRESSED_FRAME_MAX + 1]] {
             assert_eq!(packed(plain).len(), plain.len() + LENGTH);
         }
     }
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_length_that_nobody_packs_is_refused_before_anything_is_reserved_for_it() {
         let refused = unpack(Bytes::from_static(b"\xff\xff\xff\xff\0"), true);
-        assert!(matches!(refused, Err(FrameError::Oversize { max: limits::PACKED_MAX, .. })), "{refused:?}");
+        assert!(matches!(refused, Err(FrameError::Oversize { max: limits::COMPRESSED_FRAME_MAX, .. })), "{refused:?}");
     }
 
     proptest! {

@@ -47,7 +47,7 @@ impl Replies {
 
     /// Writes a large reply and waits for the peer to acknowledge it, which frees its share of the send window.
     pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
-        self.counters.bulk_streams.one();
+        self.counters.bulk_streams.increment();
         self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
 
         match bulk::send(send, parts, self.patience).await {
@@ -126,7 +126,7 @@ impl Responder {
             self.lane.push_if_room(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
         }
         if self.is_answered {
-            return self.replies.counters.frames_sent.one();
+            return self.replies.counters.frames_sent.increment();
         }
 
         let mut body = BytesMut::with_capacity(size);
@@ -143,7 +143,7 @@ impl Responder {
 
     pub(super) fn send_as(mut self, status: Status, body: Bytes) {
         self.is_answered = true;
-        self.replies.counters.frames_sent.one();
+        self.replies.counters.frames_sent.increment();
 
         let fits = body.len() <= limits::LANE_FRAME_MAX;
         if !fits || !self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, status, &body)) {

@@ -194,7 +194,7 @@ impl<H: Handler> Serving<H> {
 
     /// Waits for budget, then dispatches one request from a lane.
     async fn start(&self, lane: &Arc<Lane>, mut frame: Bytes, arrived: Instant) -> Result<(), FrameError> {
-        self.counters.frames_received.one();
+        self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
         let permit = self.reserve(frame.len()).await;
@@ -227,7 +227,7 @@ impl<H: Handler> Serving<H> {
     fn is_expired(&self, request: &Incoming) -> bool {
         let is_expired = Instant::now() >= request.deadline;
         if is_expired {
-            self.counters.requests_expired.one();
+            self.counters.requests_expired.increment();
         }
         is_expired
     }
@@ -243,7 +243,7 @@ impl<H: Handler> Serving<H> {
 
         // Read the rest only once both the connection's and the endpoint's budgets cover the whole request, including
         // its largest possible decompressed size.
-        let unpacked = if is_packed { limits::PACKED_MAX } else { 0 };
+        let unpacked = if is_packed { limits::COMPRESSED_FRAME_MAX } else { 0 };
         let size = reader.announced().unwrap_or(0).saturating_add(unpacked).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
         let _room = self.room.of(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
@@ -253,7 +253,7 @@ impl<H: Handler> Serving<H> {
         let mut frame = whole.map_err(|_| FrameError::Truncated)??;
         let arrived = Instant::now();
 
-        self.counters.frames_received.one();
+        self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
         let frame = pack::unpack(frame, is_packed)?;
@@ -264,7 +264,7 @@ impl<H: Handler> Serving<H> {
             false => framed(self.handler.handle(request).await),
         };
         drop(permit);
-        self.counters.frames_sent.one();
+        self.counters.frames_sent.increment();
 
         let (length, body) = pack::pack(body, is_packed, &self.counters.packing_saved);
         let mut prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
@@ -282,7 +282,7 @@ impl<H: Handler> Serving<H> {
     /// Disconnects a misbehaving peer, unless the connection is already closed.
     fn fail(&self, code: CloseCode, reason: &str) {
         if self.quic.close_reason().is_none() {
-            self.counters.peers_disconnected.one();
+            self.counters.peers_disconnected.increment();
             tracing::warn!(peer = %self.peer.label(), reason, "peer disconnected");
             self.quic.close(code.code(), reason.as_bytes());
         }

@@ -28,10 +28,10 @@ use crate::net::tls::{ALPN, DUPLEX, TlsError, TlsMaterial, WallClock};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportSettings {
     /// Interval between keepalive probes while a request is awaiting a reply. Idle connections send a keepalive every
-    /// [`limits::QUIET_KEEP_ALIVE`].
+    /// [`limits::IDLE_KEEPALIVE_INTERVAL`].
     pub keep_alive: Duration,
     /// Time without incoming packets after which a connection with pending requests is closed. It also limits how long
-    /// a peer may leave replies unread. Idle connections time out after [`limits::QUIET_IDLE`].
+    /// a peer may leave replies unread. Idle connections time out after [`limits::IDLE_CONNECTION_TIMEOUT`].
     pub idle_timeout: Duration,
     /// Round-trip time assumed before the first measurement. A lost first packet is retransmitted after three times
     /// this value.
@@ -163,7 +163,7 @@ impl<'a> QuicSource<'a> {
 
     fn transport(&self, side: Side) -> Result<TransportConfig, TlsError> {
         let settings = self.settings;
-        let idle = IdleTimeout::try_from(settings.idle_timeout.max(limits::QUIET_IDLE))
+        let idle = IdleTimeout::try_from(settings.idle_timeout.max(limits::IDLE_CONNECTION_TIMEOUT))
             .map_err(|error| TlsError::Setup(format!("idle_timeout: {error}")))?;
 
         let mut mtu = MtuDiscoveryConfig::default();
@@ -179,7 +179,7 @@ impl<'a> QuicSource<'a> {
             .send_window(u64::try_from(limits::SEND_WINDOW).unwrap_or(u64::MAX))
             .congestion_controller_factory(Arc::new(TolerantConfig::default()))
             // Datagrams are only keepalive probes (see `keepalive`). They are never read; new ones evict old ones.
-            .datagram_receive_buffer_size(Some(limits::SIGNS_OF_LIFE_BYTES));
+            .datagram_receive_buffer_size(Some(limits::KEEPALIVE_BUFFER));
 
         // The client opens bidirectional streams for lanes and bulk requests. The server opens only unidirectional
         // streams, for large replies. `duplex` raises these limits when both sides send requests.

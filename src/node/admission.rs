@@ -174,7 +174,7 @@ impl Admission {
     }
 
     fn turn_away(&self, why: Overload) -> ServeError {
-        self.refused[why as usize].one();
+        self.refused[why as usize].increment();
         let waiting = self.waiting.get();
         ServeError::Overloaded(match why {
             Overload::Full => format!("this node has {waiting} requests waiting, as many as it takes"),

@@ -174,8 +174,8 @@ fn jobs(env: &Env) -> [Family; 2] {
     let mut worked = Family::new("dynamomini_job_working_seconds_total", "Time that background jobs have worked.");
     for job in env.jobs() {
         let labels = [("job", job.name)];
-        works = works.with(labels, Value::Gauge(f64::from(u8::from(job.works))));
-        worked = worked.with(labels, Value::Counter(job.worked.as_secs_f64()));
+        works = works.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
+        worked = worked.with(labels, Value::Counter(job.busy_time.as_secs_f64()));
     }
     [works, worked]
 }

@@ -99,7 +99,7 @@ impl Served {
 
         // These go to and fro in a cluster at rest, too.
         if !matches!(kind, RequestKind::Watch | RequestKind::Gossip | RequestKind::Layout | RequestKind::SyncRoots | RequestKind::Checkpoint) {
-            core.env.stir();
+            core.env.record_activity();
         }
 
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
@@ -143,7 +143,7 @@ impl Served {
             return;
         }
 
-        core.meters.slow_requests.one();
+        core.meters.slow_requests.increment();
         if let Some(left_out) = core.slow_log.may_log() {
             let took_ms = millis(took);
             tracing::warn!(

@@ -317,7 +317,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             tokio::task::yield_now().await;
         }
 
-        while self.output.len() < limits::REDIS_ANSWERS_BYTES
+        while self.output.len() < limits::REDIS_FLUSH_BYTES
             && let Some(Some(answered)) = self.under_way.next().now_or_never()
         {
             self.write_first(answered);
@@ -363,7 +363,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.stream.write_all(&self.output).await?;
         self.stream.flush().await?;
         self.output.clear();
-        self.output.shrink_to(limits::REDIS_ANSWERS_BYTES);
+        self.output.shrink_to(limits::REDIS_FLUSH_BYTES);
         Ok(())
     }
 
@@ -388,8 +388,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.unread = bytes;
         self.room.add(bytes);
 
-        if self.session.server.held.load(Ordering::Relaxed) > limits::REDIS_HELD_MAX {
-            let most = limits::REDIS_HELD_MAX;
+        if self.session.server.held.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
+            let most = limits::REDIS_BUFFERS_MAX;
             let text = format!("all connections together hold over {most} bytes of commands and answers");
             self.answer(Reply::Refusal(Refusal::err(text)));
             self.session.closes = true;

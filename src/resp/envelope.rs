@@ -52,7 +52,7 @@ pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Words)> {
     let (Header::V1(caller), mut rest) = blob::decode_prefix(encoded).ok()?;
     let mut arguments = Words::new();
     while !rest.is_empty() {
-        if arguments.len() == limits::REDIS_WORDS_MAX {
+        if arguments.len() == limits::REDIS_ARGS_MAX {
             return None;
         }
         let (Blob(argument), tail) = blob::decode_prefix(&rest).ok()?;

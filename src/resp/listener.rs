@@ -172,7 +172,7 @@ async fn welcome(
         return connection::serve(stream, session).await;
     };
 
-    let accepted = timeout(limits::HANDSHAKE_PATIENCE, tls.acceptor().accept(stream)).await;
+    let accepted = timeout(limits::HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await;
     let stream = accepted.map_err(|_| io::Error::other("the handshake took too long"))??;
     let shown = tls::identity(stream.get_ref().1).map_err(io::Error::other)?;
 

@@ -53,7 +53,7 @@ impl Parser {
                         return Ok(None);
                     };
 
-                    let most = if known { limits::REDIS_WORDS_MAX } else { limits::REDIS_WORDS_UNKNOWN_MAX };
+                    let most = if known { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
                     self.missing = match number(&line[1..]) {
                         Some(count) if count <= 0 => 0,
                         Some(count) => match usize::try_from(count) {
@@ -120,7 +120,7 @@ impl Parser {
         let Some(length) = length.filter(|length| *length <= limits::VALUE_MAX) else {
             return malformed("invalid bulk length");
         };
-        if !known && length > limits::REDIS_WORD_UNKNOWN_MAX {
+        if !known && length > limits::REDIS_UNAUTHENTICATED_ARG_MAX {
             return malformed("unauthenticated bulk length");
         }
 

@@ -184,8 +184,8 @@ impl Reply {
     /// The same with its size, or a refusal when it is too large.
     pub(super) fn within_bounds(self) -> (Self, usize) {
         match self.size() {
-            size if size > limits::REDIS_ANSWER_MAX => {
-                let most = limits::REDIS_ANSWER_MAX;
+            size if size > limits::REDIS_REPLY_MAX => {
+                let most = limits::REDIS_REPLY_MAX;
                 let text = format!("the answer would have {size} bytes, the limit is {most}: ask for less");
                 (Self::Refusal(Refusal::err(text)), 0)
             }

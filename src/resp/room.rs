@@ -44,7 +44,7 @@ impl Room {
     }
 
     fn server_has(&self, bytes: usize) -> bool {
-        self.server.held.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_HELD_MAX
+        self.server.held.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
     }
 
     /// Counts bytes that are held from now on.
@@ -85,7 +85,7 @@ impl Room {
         if bytes <= SMALL || self.server_has(bytes) {
             return Ok(());
         }
-        let most = limits::REDIS_HELD_MAX;
+        let most = limits::REDIS_BUFFERS_MAX;
         Err(Refusal(
             format!("UNAVAILABLE this node holds {most} bytes of commands and answers of Redis clients").into(),
         ))

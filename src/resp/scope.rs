@@ -152,8 +152,8 @@ impl CommandScope {
                 size += state.stored.len();
                 states.push(state);
             }
-            if size > limits::REDIS_ANSWER_MAX {
-                let limit = limits::REDIS_ANSWER_MAX;
+            if size > limits::REDIS_REPLY_MAX {
+                let limit = limits::REDIS_REPLY_MAX;
                 return Err(Refusal::err(format!("the values hold over {limit} bytes: ask for fewer keys")));
             }
         }
@@ -325,7 +325,7 @@ impl CommandScope {
 
     /// Sleeps before the next attempt. Returns false at once if the error is permanent or too little time is left.
     async fn wait_to_retry(&self, error: &ServeError, backoff: &mut Backoff, deadline: Instant) -> bool {
-        if !error.is_retryable() || Instant::now() + 2 * backoff.longest() > deadline {
+        if !error.is_retryable() || Instant::now() + 2 * backoff.max_delay() > deadline {
             return false;
         }
         tracing::debug!(%error, "a write of a Redis client failed; will retry");

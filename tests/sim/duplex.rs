@@ -111,7 +111,7 @@ fn it_outlasts_a_long_silence_and_large_replies_reach_both_sides() {
         [&one, &other].iter().for_each(|node| node.endpoint.serve(Slow(200_000)));
 
         let links = [link(&one, 2), link(&other, 1)];
-        sleep(2 * dynamomini::common::limits::QUIET_IDLE).await;
+        sleep(2 * dynamomini::common::limits::IDLE_CONNECTION_TIMEOUT).await;
         assert_eq!([&one, &other].map(|node| node.endpoint.counters().reconnects.get()), [0, 0]);
         for link in &links {
             assert_eq!(link.request_bytes(SETTLED, "small".into()).await.unwrap().len(), 200_000);

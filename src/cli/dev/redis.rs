@@ -115,7 +115,7 @@ async fn send(socket: &Path, line: &str) -> io::Result<String> {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{line}\r\nQUIT\r\n").as_bytes()).await?;
         let mut reply = String::new();
-        stream.take(limits::DEV_REDIS_ANSWER_MAX).read_to_string(&mut reply).await?;
+        stream.take(limits::DEV_REDIS_REPLY_MAX).read_to_string(&mut reply).await?;
         Ok(reply)
     };
     timeout(COMMAND_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))

@@ -22,14 +22,14 @@ impl Backoff {
     /// Records a failure and returns a random delay. The delay is at least a quarter of `min`, and its upper bound
     /// doubles with each failure from `min` to `max`.
     pub(crate) fn next(&mut self, rng: &mut StdRng) -> Duration {
-        let ceiling = self.longest();
+        let ceiling = self.max_delay();
         self.failures = self.failures.saturating_add(1);
         let floor = self.min.min(ceiling) / 4;
         rng.random_range(floor..=ceiling)
     }
 
     /// Returns the upper bound of the next delay.
-    pub(crate) fn longest(&self) -> Duration {
+    pub(crate) fn max_delay(&self) -> Duration {
         self.min.saturating_mul(1 << self.failures.min(20)).min(self.max)
     }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_up_to_the_maximum_and_begin_anew_after_a_reset() {
+    fn delays_grow_to_the_maximum_and_reset() {
         let min = Duration::from_millis(50);
         let max = Duration::from_secs(5);
         let mut longest = [Duration::ZERO; 12];

@@ -3,7 +3,7 @@
 //!
 //! In an idle process, the main cost of polling is waking up and loading the code into the CPU's caches. Pollers
 //! therefore take turns, at times when the process is awake anyway. After a period without activity the process is
-//! *calm*, and polling becomes less frequent.
+//! *idle*, and polling becomes less frequent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,26 +13,26 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// After this long without activity, the process is calm and polling slows down by `CALM_FACTOR`.
-const CALM_AFTER: Duration = Duration::from_secs(20);
-const CALM_FACTOR: u32 = 8;
+/// After this long without activity, the process is idle and polling slows down by `IDLE_SLOWDOWN`.
+const IDLE_AFTER: Duration = Duration::from_secs(20);
+const IDLE_SLOWDOWN: u32 = 8;
 
 /// State shared by all pollers of a process.
 #[derive(Debug, Default)]
-pub(super) struct Idle {
+pub(super) struct PollState {
     turn: Notify,
-    is_stirred: AtomicBool,
-    is_calm: AtomicBool,
-    /// Time at which activity was last observed. `None` until a `Turns` is created.
-    stirred_at: Mutex<Option<Instant>>,
+    has_activity: AtomicBool,
+    is_idle: AtomicBool,
+    /// Time at which activity was last observed. `None` until a `PollScheduler` is created.
+    last_activity: Mutex<Option<Instant>>,
 }
 
-impl Idle {
+impl PollState {
     /// Waits for a turn. If none is granted, times out two polling intervals after `due`.
-    pub(super) async fn wait(&self, due: Instant, pause: Duration) {
-        // Register before reading the calm flag, so that the end of a calm period cannot be missed.
+    pub(super) async fn wait(&self, due: Instant, interval: Duration) {
+        // Register before reading the idle flag, so that the end of an idle period cannot be missed.
         let turn = self.turn.notified();
-        let overdue = due + 2 * pause * self.slowed();
+        let overdue = due + 2 * interval * self.slowdown();
         tokio::select! {
             biased;
             () = turn => {}
@@ -45,66 +45,66 @@ impl Idle {
         self.turn.notify_one();
     }
 
-    pub(super) fn stir(&self) {
+    pub(super) fn record_activity(&self) {
         // Every request calls this, so avoid the write when the flag is already set.
-        if !self.is_stirred.load(Ordering::Relaxed) {
-            self.is_stirred.store(true, Ordering::SeqCst);
-            if self.is_calm.swap(false, Ordering::SeqCst) {
+        if !self.has_activity.load(Ordering::Relaxed) {
+            self.has_activity.store(true, Ordering::SeqCst);
+            if self.is_idle.swap(false, Ordering::SeqCst) {
                 self.turn.notify_waiters();
             }
         }
     }
 
-    /// Returns whether the process is calm, with no activity since `moment`.
-    pub(super) fn is_calm_since(&self, moment: Instant) -> bool {
-        self.is_calm.load(Ordering::SeqCst) && self.stirred_at().is_some_and(|at| at < moment)
+    /// Returns whether the process is idle, with no activity since `moment`.
+    pub(super) fn is_idle_since(&self, instant: Instant) -> bool {
+        self.is_idle.load(Ordering::SeqCst) && self.last_activity().is_some_and(|at| at < instant)
     }
 
-    fn stirred_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.stirred_at.lock()
+    fn last_activity(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_activity.lock()
     }
 
-    fn slowed(&self) -> u32 {
-        if self.is_calm.load(Ordering::SeqCst) { CALM_FACTOR } else { 1 }
+    fn slowdown(&self) -> u32 {
+        if self.is_idle.load(Ordering::SeqCst) { IDLE_SLOWDOWN } else { 1 }
     }
 }
 
 /// Grants turns to pollers. It should be driven by the one task that wakes up frequently anyway.
 #[derive(Debug)]
-pub struct Turns {
-    idle: Arc<Idle>,
-    pause: Duration,
+pub struct PollScheduler {
+    idle: Arc<PollState>,
+    interval: Duration,
     turn: Duration,
     last: Instant,
 }
 
-impl Turns {
-    pub(super) fn new(idle: Arc<Idle>, pause: Duration, turn: Duration) -> Self {
+impl PollScheduler {
+    pub(super) fn new(idle: Arc<PollState>, interval: Duration, turn: Duration) -> Self {
         let now = Instant::now();
-        *idle.stirred_at() = Some(now);
-        Self { idle, pause, turn, last: now }
+        *idle.last_activity() = Some(now);
+        Self { idle, interval, turn, last: now }
     }
 
-    /// Returns the current polling interval of each poller, which is longer while the process is calm.
-    pub fn pause(&self) -> Duration {
-        self.pause * self.idle.slowed()
+    /// Returns the current polling interval of each poller, which is longer while the process is idle.
+    pub fn interval(&self) -> Duration {
+        self.interval * self.idle.slowdown()
     }
 
     /// Reports that the process is awake, and grants one turn if one is due.
-    pub fn awake(&mut self, now: Instant) {
-        // Set the calm flag before checking for activity. A concurrent `stir` is then either seen below or clears the
-        // calm flag itself.
-        let is_calm = self.idle.stirred_at().is_some_and(|at| now >= at + CALM_AFTER);
-        self.idle.is_calm.store(is_calm, Ordering::SeqCst);
-        if self.idle.is_stirred.swap(false, Ordering::SeqCst) {
-            self.idle.is_calm.store(false, Ordering::SeqCst);
-            *self.idle.stirred_at() = Some(now);
+    pub fn on_wakeup(&mut self, now: Instant) {
+        // Set the idle flag before checking for activity. A concurrent `record_activity` is then either seen below or clears the
+        // idle flag itself.
+        let is_idle = self.idle.last_activity().is_some_and(|at| now >= at + IDLE_AFTER);
+        self.idle.is_idle.store(is_idle, Ordering::SeqCst);
+        if self.idle.has_activity.swap(false, Ordering::SeqCst) {
+            self.idle.is_idle.store(false, Ordering::SeqCst);
+            *self.idle.last_activity() = Some(now);
         }
 
-        let due = self.last + self.turn * self.idle.slowed();
+        let due = self.last + self.turn * self.idle.slowdown();
         if now >= due {
-            // Catch up on missed turns, one per wakeup, with a backlog of at most one `pause`.
-            self.last = due.max(now.checked_sub(self.pause).unwrap_or(now));
+            // Catch up on missed turns, one per wakeup, with a backlog of at most one `interval`.
+            self.last = due.max(now.checked_sub(self.interval).unwrap_or(now));
             self.idle.give_turn();
         }
     }
@@ -120,33 +120,33 @@ mod tests {
     const PAUSE: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn looks_are_rare_while_nothing_happens_and_are_made_at_once_when_something_does() {
+    async fn polling_slows_when_idle_and_resumes_on_activity() {
         let env = Env::real();
-        let mut turns = env.turns(PAUSE, PAUSE / 5);
-        tokio::time::sleep(CALM_AFTER).await;
-        turns.awake(Instant::now());
-        assert_eq!(turns.pause(), PAUSE * CALM_FACTOR);
+        let mut turns = env.poll_scheduler(PAUSE, PAUSE / 5);
+        tokio::time::sleep(IDLE_AFTER).await;
+        turns.on_wakeup(Instant::now());
+        assert_eq!(turns.interval(), PAUSE * IDLE_SLOWDOWN);
         env.idle_tick(PAUSE).await;
 
-        let mut looks = [(); 2].map(|()| Box::pin(env.idle_tick(PAUSE)));
+        let mut polls = [(); 2].map(|()| Box::pin(env.idle_tick(PAUSE)));
         for _ in 0..2 {
-            for look in &mut looks {
-                assert!(poll!(look).is_pending());
+            for poller in &mut polls {
+                assert!(poll!(poller).is_pending());
             }
             tokio::time::sleep(4 * PAUSE).await;
         }
 
-        let calm = Instant::now();
-        assert!(env.is_calm_since(calm));
-        env.stir();
-        for look in &mut looks {
-            assert!(poll!(look).is_ready());
+        let idle_since = Instant::now();
+        assert!(env.is_idle_since(idle_since));
+        env.record_activity();
+        for poller in &mut polls {
+            assert!(poll!(poller).is_ready());
         }
-        turns.awake(Instant::now());
-        assert_eq!(turns.pause(), PAUSE);
+        turns.on_wakeup(Instant::now());
+        assert_eq!(turns.interval(), PAUSE);
 
-        tokio::time::sleep(CALM_AFTER).await;
-        turns.awake(Instant::now());
-        assert!(env.is_calm_since(Instant::now()) && !env.is_calm_since(calm));
+        tokio::time::sleep(IDLE_AFTER).await;
+        turns.on_wakeup(Instant::now());
+        assert!(env.is_idle_since(Instant::now()) && !env.is_idle_since(idle_since));
     }
 }

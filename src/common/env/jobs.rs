@@ -5,7 +5,7 @@
 //! be safe to cancel at every await point. Use a plain task instead for work that must finish what it has accepted
 //! (such as the replica's loops), that serves a queue, or that is short-lived.
 //!
-//! A job counts as idle while it waits for a tick of its scope, for the background rate limiter, or in [`resting`].
+//! A job counts as idle while it waits for a tick of its scope, for the background rate limiter, or in [`wait_idle`].
 //! Waiting for a disk or for another node counts as busy.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 tokio::task_local! {
@@ -29,9 +29,9 @@ pub struct JobStatus {
     /// The job's name. Tasks with the same name are reported as one job.
     pub name: &'static str,
     /// Whether the job is currently busy.
-    pub works: bool,
+    pub is_busy: bool,
     /// The job's total busy time.
-    pub worked: Duration,
+    pub busy_time: Duration,
 }
 
 /// All jobs that were ever started, by name. Tasks with the same name share an entry.
@@ -47,86 +47,82 @@ struct State {
     parts: i32,
     /// Time at which `parts` last changed.
     since: Option<Instant>,
-    worked: Duration,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
+    busy_time: Duration,
 }
 
 impl State {
-    fn worked(&self) -> Duration {
+    fn busy_time(&self) -> Duration {
         let now = self.since.filter(|_| self.parts > 0).map_or(Duration::ZERO, |since| since.elapsed());
-        self.worked + now
+        self.busy_time + now
     }
 }
 
 impl Jobs {
     /// Wraps `work` so that it is accounted to the named job.
     pub(super) fn run<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
-        let job = lock(&self.0).entry(name).or_default().clone();
+        let job = self.0.lock().entry(name).or_default().clone();
         CURRENT.scope(job, counted(1, work))
     }
 
     pub(super) fn status(&self) -> Vec<JobStatus> {
         let status = |(name, job): (&&'static str, &Arc<Job>)| {
-            let state = lock(&job.0);
-            JobStatus { name, works: state.parts > 0, worked: state.worked() }
+            let state = job.0.lock();
+            JobStatus { name, is_busy: state.parts > 0, busy_time: state.busy_time() }
         };
-        lock(&self.0).iter().map(status).collect()
+        self.0.lock().iter().map(status).collect()
     }
 }
 
-/// Guard that adds `more`, which may be negative, to a job's count of busy parts until it is dropped.
-struct Parts {
+/// Guard that adds `delta`, which may be negative, to a job's count of busy parts until it is dropped.
+struct BusyGuard {
     job: Arc<Job>,
-    more: i32,
+    delta: i32,
 }
 
-impl Parts {
+impl BusyGuard {
     /// Adjusts the count of the current task's job. Returns `None` if the task is not a job.
-    fn count(more: i32) -> Option<Self> {
+    fn count(delta: i32) -> Option<Self> {
         let job = CURRENT.try_with(Arc::clone).ok()?;
-        job.add(more);
-        Some(Self { job, more })
+        job.add(delta);
+        Some(Self { job, delta })
     }
 }
 
-impl Drop for Parts {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.job.add(-self.more);
+        self.job.add(-self.delta);
     }
 }
 
 impl Job {
-    fn add(&self, more: i32) {
-        let mut state = lock(&self.0);
-        state.worked = state.worked();
+    fn add(&self, delta: i32) {
+        let mut state = self.0.lock();
+        state.busy_time = state.busy_time();
         state.since = Some(Instant::now());
-        state.parts += more;
+        state.parts += delta;
     }
 }
 
-async fn counted<T>(more: i32, work: impl Future<Output = T>) -> T {
-    let _parts = Parts::count(more);
+async fn counted<T>(delta: i32, work: impl Future<Output = T>) -> T {
+    let _guard = BusyGuard::count(delta);
     work.await
 }
 
 /// Awaits `wait`, counting the time as idle for the current job, if there is one.
-pub async fn resting<T>(wait: impl Future<Output = T>) -> T {
+pub async fn wait_idle<T>(wait: impl Future<Output = T>) -> T {
     counted(-1, wait).await
 }
 
 /// Sleeps for `length`, counting the time as idle.
 pub async fn pause(length: Duration) {
-    resting(sleep(length)).await;
+    wait_idle(sleep(length)).await;
 }
 
 /// Runs up to `most` parts of a job concurrently. The job counts as idle when all running parts are idle.
-pub fn at_once<F: Future>(parts: impl IntoIterator<Item = F>, most: usize) -> impl Stream<Item = F::Output> {
+pub fn run_concurrently<F: Future>(parts: impl IntoIterator<Item = F>, limit: usize) -> impl Stream<Item = F::Output> {
     // The caller only waits for the parts, so it counts as idle until the stream is dropped.
-    let waits = Parts::count(-1);
-    stream::iter(Begin(parts.into_iter())).buffer_unordered(most).inspect(move |_| {
+    let waits = BusyGuard::count(-1);
+    stream::iter(StartParts(parts.into_iter())).buffer_unordered(limit).inspect(move |_| {
         let _ = &waits;
     })
 }
@@ -134,7 +130,7 @@ pub fn at_once<F: Future>(parts: impl IntoIterator<Item = F>, most: usize) -> im
 /// A future that counts as a busy part of its job from its creation until it is dropped.
 struct Part<F> {
     work: Pin<Box<F>>,
-    _works: Option<Parts>,
+    _busy: Option<BusyGuard>,
 }
 
 impl<F: Future> Future for Part<F> {
@@ -147,14 +143,14 @@ impl<F: Future> Future for Part<F> {
 
 /// Wraps each future in a `Part`. With a closure instead of this type, the compiler cannot prove that futures which
 /// borrow are `Send`.
-struct Begin<I>(I);
+struct StartParts<I>(I);
 
-impl<F: Future, I: Iterator<Item = F>> Iterator for Begin<I> {
+impl<F: Future, I: Iterator<Item = F>> Iterator for StartParts<I> {
     type Item = Part<F>;
 
     fn next(&mut self) -> Option<Part<F>> {
         let work = Box::pin(self.0.next()?);
-        Some(Part { work, _works: Parts::count(1) })
+        Some(Part { work, _busy: BusyGuard::count(1) })
     }
 }
 
@@ -165,13 +161,13 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn only(env: &Env) -> (bool, Duration) {
+    fn only_job(env: &Env) -> (bool, Duration) {
         let [status] = env.jobs()[..] else { panic!("one job was started") };
-        (status.works, status.worked)
+        (status.is_busy, status.busy_time)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_time_at_work_counts_and_a_job_ends_where_it_stands() {
+    async fn only_busy_time_is_counted() {
         let env = Env::real().child();
         env.job("test", async {
             loop {
@@ -179,40 +175,40 @@ mod tests {
                 pause(3 * SECOND).await;
             }
         });
-        assert_eq!(only(&env), (false, Duration::ZERO), "it is seen before it begins");
+        assert_eq!(only_job(&env), (false, Duration::ZERO), "a job is listed before it starts");
         sleep(SECOND / 2).await;
-        assert_eq!(only(&env), (true, SECOND / 2));
+        assert_eq!(only_job(&env), (true, SECOND / 2));
         sleep(SECOND).await;
-        assert_eq!(only(&env), (false, SECOND));
+        assert_eq!(only_job(&env), (false, SECOND));
         sleep(3 * SECOND).await;
-        assert_eq!(only(&env), (true, SECOND * 3 / 2));
-        assert_eq!(env.shutdown(SECOND).await, 0, "it had to be dropped");
-        assert_eq!(only(&env), (false, SECOND * 3 / 2));
+        assert_eq!(only_job(&env), (true, SECOND * 3 / 2));
+        assert_eq!(env.shutdown(SECOND).await, 0, "the job must stop without being aborted");
+        assert_eq!(only_job(&env), (false, SECOND * 3 / 2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_of_several_parts_works_while_any_of_them_does() {
+    async fn job_is_busy_while_any_part_is() {
         let env = Env::real();
         env.job("test", async {
             let part = async |work: u32| {
                 sleep(work * SECOND).await;
                 pause(2 * SECOND).await;
             };
-            at_once([1, 2, 1].map(part), 2).collect::<Vec<()>>().await;
+            run_concurrently([1, 2, 1].map(part), 2).collect::<Vec<()>>().await;
             pause(SECOND).await;
         });
         // The third part starts after three seconds, when the first has finished.
-        let works = [true, true, false, true, false, false, false];
-        for (second, works) in works.into_iter().enumerate() {
+        let is_busy = [true, true, false, true, false, false, false];
+        for (second, is_busy) in is_busy.into_iter().enumerate() {
             sleep(SECOND / 2).await;
-            assert_eq!(only(&env).0, works, "in second {second}");
+            assert_eq!(only_job(&env).0, is_busy, "in second {second}");
             sleep(SECOND / 2).await;
         }
-        assert_eq!(only(&env), (false, 3 * SECOND));
+        assert_eq!(only_job(&env), (false, 3 * SECOND));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_no_job_rests_without_being_counted() {
+    async fn plain_tasks_are_not_counted() {
         pause(SECOND).await;
         assert_eq!(Env::real().jobs(), []);
     }

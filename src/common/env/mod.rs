@@ -11,7 +11,7 @@ mod backoff;
 mod idle;
 mod jobs;
 #[cfg(test)]
-pub(crate) mod still;
+pub(crate) mod frozen;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 pub(crate) use backoff::Backoff;
 use futures_util::FutureExt;
-pub use idle::Turns;
-pub use jobs::{JobStatus, at_once, pause, resting};
+pub use idle::PollScheduler;
+pub use jobs::{JobStatus, run_concurrently, pause, wait_idle};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::common::env::idle::Idle;
+use crate::common::env::idle::PollState;
 use crate::common::env::jobs::Jobs;
 
 /// Slot width of the tokio timer wheel level that holds timers due in between 64 ms and a few seconds.
@@ -82,8 +82,8 @@ impl World for RealWorld {}
 pub struct Env {
     world: Arc<dyn World>,
     /// The origin of tick times, initialized on first use.
-    born: Arc<OnceLock<Instant>>,
-    idle: Arc<Idle>,
+    origin: Arc<OnceLock<Instant>>,
+    idle: Arc<PollState>,
     jobs: Arc<Jobs>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -106,7 +106,7 @@ impl Env {
     pub fn new(world: Arc<dyn World>) -> Self {
         Self {
             world,
-            born: Arc::default(),
+            origin: Arc::default(),
             idle: Arc::default(),
             jobs: Arc::default(),
             tasks: TaskTracker::new(),
@@ -120,7 +120,7 @@ impl Env {
     pub fn child(&self) -> Self {
         Self {
             world: self.world.clone(),
-            born: self.born.clone(),
+            origin: self.origin.clone(),
             idle: self.idle.clone(),
             jobs: self.jobs.clone(),
             tasks: TaskTracker::new(),
@@ -132,15 +132,15 @@ impl Env {
     /// Spawns a task in this scope. The task should finish soon after [`Env::stopped`] completes, and is aborted if the
     /// scope's shutdown times out. `name` is used for tracing.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        // Box first: the wrappers would store the future three times, and be compiled again for each future type.
+        // Box first: the wrappers would otherwise store the future three times.
         self.spawn_boxed(name, Box::pin(task));
     }
 
     /// Like `spawn`, for a task that is already boxed.
     pub fn spawn_boxed(&self, name: &'static str, task: BoxTask) {
-        let killed = self.kill.clone().run_until_cancelled_owned(task).map(move |ended| {
-            if ended.is_none() {
-                tracing::debug!(task = name, "dropped at shutdown");
+        let killed = self.kill.clone().run_until_cancelled_owned(task).map(move |finished| {
+            if finished.is_none() {
+                tracing::debug!(task = name, "task aborted at shutdown");
             }
         });
         self.world.spawn(Box::pin(self.tasks.track_future(killed)));
@@ -172,36 +172,36 @@ impl Env {
     /// Turns are granted one at a time in FIFO order, when the process is awake anyway. Polling therefore causes no
     /// extra wakeups in an idle process and needs no second thread. If no turn is granted for much longer than `pause`,
     /// the wait times out.
-    pub async fn idle_tick(&self, pause: Duration) {
-        resting(self.idle.wait(self.next_tick(pause), pause)).await;
+    pub async fn idle_tick(&self, interval: Duration) {
+        wait_idle(self.idle.wait(self.next_tick(interval), interval)).await;
     }
 
     /// Creates the scheduler that grants turns to `idle_tick` callers. Each caller polls about once per `pause`, and
     /// turns are granted at a rate of at most one per `turn`.
-    pub fn turns(&self, pause: Duration, turn: Duration) -> Turns {
-        Turns::new(self.idle.clone(), pause, turn)
+    pub fn poll_scheduler(&self, interval: Duration, turn: Duration) -> PollScheduler {
+        PollScheduler::new(self.idle.clone(), interval, turn)
     }
 
-    /// Records activity, which may have changed the polled conditions. A calm process resumes polling at the normal
+    /// Records activity, which may have changed the polled conditions. An idle process resumes polling at the normal
     /// rate.
-    pub fn stir(&self) {
-        self.idle.stir();
+    pub fn record_activity(&self) {
+        self.idle.record_activity();
     }
 
-    /// Returns whether the process is calm (has had no activity for a while), with no activity since `moment`.
-    pub fn is_calm_since(&self, moment: Instant) -> bool {
-        self.idle.is_calm_since(moment)
+    /// Returns whether the process is idle (has had no activity for a while), with no activity since `moment`.
+    pub fn is_idle_since(&self, instant: Instant) -> bool {
+        self.idle.is_idle_since(instant)
     }
 
     /// Waits for the next multiple of `pause` since the time origin, which is at most `pause` away. This aligns
     /// periodic tasks, so that an idle process wakes once for all of them.
-    pub async fn tick(&self, pause: Duration) {
-        resting(sleep_until(self.next_tick(pause))).await;
+    pub async fn tick(&self, interval: Duration) {
+        wait_idle(sleep_until(self.next_tick(interval))).await;
     }
 
     /// Returns the instant that [`Env::tick`] would wait for.
-    pub fn next_tick(&self, pause: Duration) -> Instant {
-        self.tick_after(Instant::now(), pause)
+    pub fn next_tick(&self, interval: Duration) -> Instant {
+        self.tick_after(Instant::now(), interval)
     }
 
     /// Rounds a distant deadline up to a slot boundary of tokio's timer wheel.
@@ -214,17 +214,17 @@ impl Env {
     }
 
     /// Returns the first multiple of `pause` since the time origin that is later than `moment`.
-    fn tick_after(&self, moment: Instant, pause: Duration) -> Instant {
-        let born = self.born();
-        let pause_ms = pause.as_millis().max(1);
-        let beats = moment.saturating_duration_since(born).as_millis() / pause_ms + 1;
-        born + Duration::from_millis(u64::try_from(beats * pause_ms).unwrap_or(u64::MAX))
+    fn tick_after(&self, instant: Instant, interval: Duration) -> Instant {
+        let origin = self.origin();
+        let pause_ms = interval.as_millis().max(1);
+        let ticks = instant.saturating_duration_since(origin).as_millis() / pause_ms + 1;
+        origin + Duration::from_millis(u64::try_from(ticks * pause_ms).unwrap_or(u64::MAX))
     }
 
     /// Returns the time origin, which the first call sets. Call this just before creating the runtime, so that the
     /// runtime's timers have the same origin.
-    pub fn born(&self) -> Instant {
-        *self.born.get_or_init(Instant::now)
+    pub fn origin(&self) -> Instant {
+        *self.origin.get_or_init(Instant::now)
     }
 
     /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
@@ -264,15 +264,15 @@ impl Env {
 
     /// Stops the scope and waits for its tasks. Aborts the tasks that are still running after `patience`, and returns
     /// their number.
-    pub async fn shutdown(&self, patience: Duration) -> usize {
+    pub async fn shutdown(&self, grace: Duration) -> usize {
         self.stop();
-        if tokio::time::timeout(patience, self.tasks.wait()).await.is_ok() {
+        if tokio::time::timeout(grace, self.tasks.wait()).await.is_ok() {
             return 0;
         }
-        let left = self.tasks.len();
+        let remaining = self.tasks.len();
         self.kill.cancel();
         self.tasks.wait().await;
-        left
+        remaining
     }
 }
 
@@ -291,22 +291,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn beats_of_several_tasks_fall_together() {
+    async fn ticks_of_several_tasks_coincide() {
         let env = Env::real();
-        env.born();
+        env.origin();
         tokio::time::sleep(Duration::from_millis(130)).await;
-        let beats = [100, 200, 500].map(|ms| env.child().next_tick(Duration::from_millis(ms)) - env.born());
-        assert_eq!(beats, [200, 200, 500].map(Duration::from_millis));
+        let ticks = [100, 200, 500].map(|ms| env.child().next_tick(Duration::from_millis(ms)) - env.origin());
+        assert_eq!(ticks, [200, 200, 500].map(Duration::from_millis));
         env.tick(Duration::from_millis(500)).await;
-        assert_eq!(env.born().elapsed(), Duration::from_millis(500));
+        assert_eq!(env.origin().elapsed(), Duration::from_millis(500));
         env.tick(Duration::from_millis(500)).await;
-        assert_eq!(env.born().elapsed(), Duration::from_millis(1_000));
+        assert_eq!(env.origin().elapsed(), Duration::from_millis(1_000));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_due_late_is_waited_for_until_a_slot_of_the_runtime() {
+    async fn distant_timers_are_aligned_to_slots() {
         let env = Env::real();
-        let at = |ms| env.born() + Duration::from_millis(ms);
+        let at = |ms| env.origin() + Duration::from_millis(ms);
         assert_eq!(
             [3, 128, 129, 191, 192, 193].map(|ms| env.align_timer(at(ms))),
             [3, 128, 192, 192, 256, 256].map(at)
@@ -314,10 +314,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn looks_are_made_in_turn_when_the_process_is_awake_and_are_never_long_overdue() {
+    async fn pollers_take_turns_and_time_out() {
         let env = Env::real();
         let second = Duration::from_secs(1);
-        env.born();
+        env.origin();
         let child = env.child();
         let (mut first, mut other) = (std::pin::pin!(child.idle_tick(second)), std::pin::pin!(env.idle_tick(second)));
         assert!(futures_util::poll!(first.as_mut()).is_pending() && futures_util::poll!(other.as_mut()).is_pending());
@@ -328,15 +328,15 @@ mod tests {
         env.idle.give_turn();
         assert!(futures_util::poll!(other.as_mut()).is_ready());
         env.idle_tick(second).await;
-        assert_eq!(env.born().elapsed(), 4 * second);
+        assert_eq!(env.origin().elapsed(), 4 * second);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn shutdown_awaits_the_willing_and_drops_the_rest() {
+    async fn shutdown_aborts_tasks_that_do_not_stop() {
         let env = Env::real();
         let scope = env.clone();
-        env.spawn("willing", async move { scope.stopped().await });
-        env.spawn("stubborn", std::future::pending());
+        env.spawn("cooperative", async move { scope.stopped().await });
+        env.spawn("stuck", std::future::pending());
         assert_eq!(env.shutdown(Duration::from_secs(1)).await, 1);
     }
 

@@ -17,7 +17,7 @@ pub(super) fn bucket(nanos: u64) -> usize {
 
 /// Returns a bucket's upper bound in microseconds, or `None` for the overflow bucket.
 pub(crate) fn bound_us(bucket: usize) -> Option<u64> {
-    let octave = bucket.checked_sub(1).map(|at| at / 2);
+    let octave = bucket.checked_sub(1).map(|index| index / 2);
     match octave {
         _ if bucket >= BOUNDED => None,
         None => Some(FIRST_US),
@@ -43,14 +43,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_duration_falls_into_the_first_bucket_whose_bound_holds_it(nanos in prop_oneof![
+        fn duration_falls_into_the_first_bucket_that_fits(nanos in prop_oneof![
             0u64..100_000_000, 0u64..20_000_000_000, any::<u64>(),
-            (0..BOUNDED, 0..3u64).prop_map(|(at, by)| bound_us(at).unwrap() * 1_000 + by - 1),
+            (0..BOUNDED, 0..3u64).prop_map(|(index, by)| bound_us(index).unwrap() * 1_000 + by - 1),
         ]) {
-            let holds = |at: usize| bound_us(at).is_none_or(|bound| nanos <= bound * 1_000);
-            let at = bucket(nanos);
-            prop_assert!(holds(at), "{nanos} ns are not within bucket {at}");
-            prop_assert!(at == 0 || !holds(at - 1), "{nanos} ns belong into a bucket below {at}");
+            let holds = |index: usize| bound_us(index).is_none_or(|bound| nanos <= bound * 1_000);
+            let index = bucket(nanos);
+            prop_assert!(holds(index), "{nanos} ns are not within bucket {index}");
+            prop_assert!(index == 0 || !holds(index - 1), "{nanos} ns belong into a bucket below {index}");
         }
     }
 }

@@ -11,7 +11,7 @@ const TOKEN: u64 = 1_000;
 
 /// The refill rates and capacity of a budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct BudgetConfig {
     /// Thousandths of a token earned per operation.
     pub(crate) per_operation: u64,
     /// Thousandths of a token earned per second.
@@ -23,14 +23,14 @@ pub(crate) struct Rule {
 /// A lock-free token bucket. Concurrent use may lose earnings, but never creates extra tokens.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    rule: Rule,
+    rule: BudgetConfig,
     thousandths: AtomicU64,
     /// Time in milliseconds up to which the time-based refill has been credited.
     paid_until_ms: AtomicU64,
 }
 
 impl Budget {
-    pub(crate) fn new(rule: Rule) -> Self {
+    pub(crate) fn new(rule: BudgetConfig) -> Self {
         Self { rule, thousandths: AtomicU64::new(rule.burst * TOKEN), paid_until_ms: AtomicU64::new(0) }
     }
 
@@ -50,16 +50,16 @@ impl Budget {
         let paid_until = self.paid_until_ms.fetch_max(now_ms, Ordering::Relaxed);
         self.add(now_ms.saturating_sub(paid_until).saturating_mul(self.rule.per_second) / 1_000);
         let cost = tokens * TOKEN;
-        self.thousandths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |held| held.checked_sub(cost)).is_ok()
+        self.thousandths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(cost)).is_ok()
     }
 
     fn add(&self, thousandths: u64) {
-        let most = self.rule.burst * TOKEN;
+        let max = self.rule.burst * TOKEN;
         // The bucket is usually full, so the common case costs a single load.
-        if thousandths == 0 || self.thousandths.load(Ordering::Relaxed) >= most {
+        if thousandths == 0 || self.thousandths.load(Ordering::Relaxed) >= max {
             return;
         }
-        let add = |held: u64| Some(held.saturating_add(thousandths).min(most));
+        let add = |count: u64| Some(count.saturating_add(thousandths).min(max));
         // Cannot fail, because the closure always returns `Some`.
         let _before = self.thousandths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
@@ -71,10 +71,10 @@ mod tests {
 
     use super::*;
 
-    const RULE: Rule = Rule { per_operation: 100, per_second: 1_000, burst: 10 };
+    const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 1_000, burst: 10 };
 
     #[test]
-    fn a_burst_is_free_and_then_each_tenth_operation_earns_one() {
+    fn every_tenth_operation_earns_a_token() {
         let budget = Budget::new(RULE);
         assert_eq!((0..20).filter(|_| budget.take(1, 0)).count(), 10);
         for _ in 0..9 {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn time_earns_too_so_that_an_idle_client_is_not_stuck() {
+    fn elapsed_time_earns_tokens() {
         let budget = Budget::new(RULE);
         assert!(budget.take(10, 0) && !budget.take(1, 999));
         assert!(budget.take(1, 1_100) && !budget.take(1, 1_100));
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_is_spent_than_was_earned(steps in prop::collection::vec((any::<bool>(), 1_u64..4, 0_u64..50), 0..300)) {
+        fn spending_never_exceeds_earnings(steps in prop::collection::vec((any::<bool>(), 1_u64..4, 0_u64..50), 0..300)) {
             let budget = Budget::new(RULE);
             let mut now = 0;
             let mut earned = RULE.burst * TOKEN;

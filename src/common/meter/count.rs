@@ -22,7 +22,7 @@ impl Counter {
     }
 
     /// Adds one.
-    pub fn one(&self) {
+    pub fn increment(&self) {
         self.add(1);
     }
 }
@@ -44,16 +44,16 @@ impl Gauge {
     }
 
     /// Adds `much` until the returned guard is dropped. Returns `None` if the total would exceed `most`.
-    pub fn hold_within(&self, most: usize, much: usize) -> Option<GaugeGuard<'_>> {
-        let before = self.0.fetch_add(much, Ordering::Relaxed);
-        let held = GaugeGuard(self, much);
+    pub fn hold_within(&self, max: usize, amount: usize) -> Option<GaugeGuard<'_>> {
+        let before = self.0.fetch_add(amount, Ordering::Relaxed);
+        let count = GaugeGuard(self, amount);
         // If the limit is exceeded, dropping `held` undoes the addition.
-        (before.saturating_add(much) <= most).then_some(held)
+        (before.saturating_add(amount) <= max).then_some(count)
     }
 
     /// Subtracts an amount that was previously [kept](GaugeGuard::keep).
-    pub fn release(&self, much: usize) {
-        self.0.fetch_sub(much, Ordering::Relaxed);
+    pub fn release(&self, amount: usize) {
+        self.0.fetch_sub(amount, Ordering::Relaxed);
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gauge_counts_what_is_held() {
+    fn gauge_counts_live_guards() {
         let gauge = Gauge::default();
         let first = gauge.hold();
         let second = gauge.hold();
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_too_much_is_not_counted() {
+    fn rejected_amount_is_not_counted() {
         let gauge = Gauge::default();
         let some = gauge.hold_within(10, 7);
         assert!(some.is_some() && gauge.hold_within(10, 4).is_none());

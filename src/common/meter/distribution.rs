@@ -34,13 +34,13 @@ impl Distribution {
     /// process has restarted, and all samples are returned.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
-        let before = |at: usize| earlier.buckets.get(at).copied().unwrap_or(0);
+        let before = |index: usize| earlier.buckets.get(index).copied().unwrap_or(0);
         let grown = earlier.buckets.len() <= self.buckets.len()
-            && self.buckets.iter().enumerate().all(|(at, count)| *count >= before(at));
+            && self.buckets.iter().enumerate().all(|(index, count)| *count >= before(index));
         if !grown {
             return self.clone();
         }
-        let buckets = self.buckets.iter().enumerate().map(|(at, count)| count - before(at)).collect();
+        let buckets = self.buckets.iter().enumerate().map(|(index, count)| count - before(index)).collect();
         Self::new(buckets, self.sum_ns.saturating_sub(earlier.sum_ns))
     }
 
@@ -62,10 +62,10 @@ impl Distribution {
         let rank = u128::from(count) * u128::from(share.min(1_000));
         let rank = u64::try_from(rank.div_ceil(1_000)).unwrap_or(count).max(1);
         let mut before = 0_u64;
-        for (at, held) in self.buckets.iter().enumerate() {
+        for (index, held) in self.buckets.iter().enumerate() {
             if before.saturating_add(*held) >= rank {
-                let lower = at.checked_sub(1).and_then(bound_us).unwrap_or(0);
-                let upper = bound_us(at).unwrap_or(lower);
+                let lower = index.checked_sub(1).and_then(bound_us).unwrap_or(0);
+                let upper = bound_us(index).unwrap_or(lower);
                 let part = u128::from(upper - lower) * u128::from(rank - before) / u128::from((*held).max(1));
                 return Some(Duration::from_micros(lower + u64::try_from(part).unwrap_or(0)));
             }
@@ -78,11 +78,11 @@ impl Distribution {
     /// bucket always count as longer.
     pub fn longer_than(&self, duration: Duration) -> u64 {
         let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        let longer = |(at, held): (usize, &u64)| {
-            let lower = at.checked_sub(1).and_then(bound_us).unwrap_or(0);
-            let Some(upper) = bound_us(at) else { return *held };
+        let longer = |(index, count): (usize, &u64)| {
+            let lower = index.checked_sub(1).and_then(bound_us).unwrap_or(0);
+            let Some(upper) = bound_us(index) else { return *count };
             let part = upper.saturating_sub(us.max(lower));
-            u64::try_from(u128::from(*held) * u128::from(part) / u128::from(upper - lower)).unwrap_or(*held)
+            u64::try_from(u128::from(*count) * u128::from(part) / u128::from(upper - lower)).unwrap_or(*count)
         };
         self.buckets.iter().enumerate().map(longer).fold(0, u64::saturating_add)
     }
@@ -90,9 +90,9 @@ impl Distribution {
     /// Returns each bucket bound in ascending order, with the number of samples that do not exceed it.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut total = 0_u64;
-        (0..BOUNDED).filter_map(move |at| {
-            total = total.saturating_add(self.buckets.get(at).copied().unwrap_or(0));
-            Some((Duration::from_micros(bound_us(at)?), total))
+        (0..BOUNDED).filter_map(move |index| {
+            total = total.saturating_add(self.buckets.get(index).copied().unwrap_or(0));
+            Some((Duration::from_micros(bound_us(index)?), total))
         })
     }
 }
@@ -102,52 +102,52 @@ mod tests {
     use super::*;
     use crate::common::meter::Histogram;
 
-    fn of(micros: &[u64]) -> Distribution {
+    fn distribution_of(micros: &[u64]) -> Distribution {
         let histogram = Histogram::default();
         micros.iter().for_each(|us| histogram.record(Duration::from_micros(*us)));
         histogram.read()
     }
 
     #[test]
-    fn a_share_is_estimated_within_its_bucket() {
-        let spread: Vec<u64> = (1..=1_000).collect();
-        let read = of(&spread);
+    fn quantiles_are_interpolated() {
+        let samples: Vec<u64> = (1..=1_000).collect();
+        let read = distribution_of(&samples);
         for (share, exact) in [(500, 500), (990, 990), (1_000, 1_000)] {
             let estimate = u64::try_from(read.per_mille(share).unwrap().as_micros()).unwrap();
             assert!(estimate.abs_diff(exact) < exact / 16, "{share}: {estimate} for {exact}");
         }
-        assert_eq!(of(&[]).per_mille(500), None);
-        assert_eq!(of(&[60_000_000]).per_mille(500), Some(Duration::from_micros(8_388_608)));
+        assert_eq!(distribution_of(&[]).per_mille(500), None);
+        assert_eq!(distribution_of(&[60_000_000]).per_mille(500), Some(Duration::from_micros(8_388_608)));
     }
 
     #[test]
-    fn how_many_are_longer_is_estimated_within_a_bucket() {
-        let spread: Vec<u64> = (1..=1_000).collect();
-        let read = of(&spread);
+    fn tail_counts_are_interpolated() {
+        let samples: Vec<u64> = (1..=1_000).collect();
+        let read = distribution_of(&samples);
         for us in [0, 100, 500, 990, 2_000] {
             let estimate = read.longer_than(Duration::from_micros(us));
             let exact = 1_000_u64.saturating_sub(us);
             assert!(estimate.abs_diff(exact) < 30, "{us}: {estimate} for {exact}");
         }
-        assert_eq!(of(&[60_000_000]).longer_than(Duration::from_secs(9)), 1);
+        assert_eq!(distribution_of(&[60_000_000]).longer_than(Duration::from_secs(9)), 1);
     }
 
     #[test]
-    fn the_difference_of_two_readings_is_what_came_between() {
-        let (earlier, later) = (of(&[40, 1_000]), of(&[40, 40, 1_000, 90_000]));
-        assert_eq!(later.since(&earlier), of(&[40, 90_000]));
+    fn since_returns_the_new_samples() {
+        let (earlier, later) = (distribution_of(&[40, 1_000]), distribution_of(&[40, 40, 1_000, 90_000]));
+        assert_eq!(later.since(&earlier), distribution_of(&[40, 90_000]));
         assert_eq!(later.since(&later), Distribution::default());
-        assert_eq!(earlier.since(&later), earlier, "another life of the process counts from zero");
+        assert_eq!(earlier.since(&later), earlier, "a restarted process counts from zero");
         let mut both = earlier.clone();
         both.merge(&later.since(&earlier));
         assert_eq!(both, later);
     }
 
     #[test]
-    fn whatever_a_message_carries_is_read_without_a_fault() {
-        let strange = Distribution { buckets: vec![u64::MAX; 100], sum_ns: u64::MAX };
-        assert_eq!(strange.count(), u64::MAX);
-        assert!(strange.per_mille(999).is_some());
-        assert_eq!(strange.cumulative().count(), BOUNDED);
+    fn extreme_counts_do_not_overflow() {
+        let extreme = Distribution { buckets: vec![u64::MAX; 100], sum_ns: u64::MAX };
+        assert_eq!(extreme.count(), u64::MAX);
+        assert!(extreme.per_mille(999).is_some());
+        assert_eq!(extreme.cumulative().count(), BOUNDED);
     }
 }

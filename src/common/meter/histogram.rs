@@ -23,8 +23,8 @@ impl Default for Histogram {
 
 impl Histogram {
     /// Records one duration.
-    pub fn record(&self, took: Duration) {
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+    pub fn record(&self, elapsed: Duration) {
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(nanos)].fetch_add(1, Ordering::Relaxed);
         self.sum_ns.fetch_add(nanos, Ordering::Relaxed);
     }
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_recorded_is_read() {
+    fn snapshot_has_the_recorded_samples() {
         let histogram = Histogram::default();
         for us in [10, 40, 40, 20_000_000] {
             histogram.record(Duration::from_micros(us));

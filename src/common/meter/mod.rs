@@ -14,7 +14,7 @@ mod labels;
 pub mod quantity;
 mod recent;
 
-pub(crate) use budget::{Budget, Rule};
+pub(crate) use budget::{Budget, BudgetConfig};
 pub use count::{Counter, Gauge, GaugeGuard};
 pub use distribution::Distribution;
 pub use family::{Family, Sample, Value};

@@ -31,8 +31,8 @@ fn bucket(us: u64) -> usize {
     }
     let octave = us.ilog2() - STEP;
     let within = usize::try_from((us >> octave) - small).unwrap_or(0);
-    let at = ((usize::try_from(octave).unwrap_or(OCTAVES) + 1) << STEP) + within;
-    at.min(BUCKETS - 1)
+    let index = ((usize::try_from(octave).unwrap_or(OCTAVES) + 1) << STEP) + within;
+    index.min(BUCKETS - 1)
 }
 
 /// Returns a bucket's exclusive upper bound in microseconds.
@@ -51,11 +51,11 @@ fn percentile(counts: &[u64], share: f64) -> Option<u64> {
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rank")]
     let rank = ((total as f64 * share.clamp(0.0, 1.0)).ceil() as u64).max(1);
     let mut seen = 0;
-    let at = counts.iter().position(|count| {
+    let index = counts.iter().position(|count| {
         seen += count;
         seen >= rank
     })?;
-    Some(beyond(at))
+    Some(beyond(index))
 }
 
 /// A percentile of recent latencies. Old samples decay as new ones are recorded.
@@ -85,7 +85,7 @@ impl Recent {
     /// Recomputes the percentile, and halves all counts if `halve` is set. Concurrent updates may lose a few samples,
     /// which is harmless.
     fn refresh(&self, halve: bool) {
-        let counts: [u64; BUCKETS] = std::array::from_fn(|at| self.counts[at].load(Ordering::Relaxed).into());
+        let counts: [u64; BUCKETS] = std::array::from_fn(|index| self.counts[index].load(Ordering::Relaxed).into());
         self.percentile_us.store(percentile(&counts, self.share).unwrap_or(0), Ordering::Relaxed);
         if halve {
             for count in &self.counts {
@@ -116,8 +116,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_bucket_holds_what_is_below_its_bound_and_little_else(us in 0_u64..100_000_000) {
-            let at = bucket(us);
-            prop_assert!(us < beyond(at) && beyond(at) <= us + us / 4 + 1, "{us} in {at} below {}", beyond(at));
+            let index = bucket(us);
+            prop_assert!(us < beyond(index) && beyond(index) <= us + us / 4 + 1, "{us} in {index} below {}", beyond(index));
         }
     }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use crate::common::env::Env;
-use crate::common::env::still::at;
+use crate::common::env::frozen::at;
 use crate::config::settle::Inputs;
 use crate::model::types::ClusterName;
 use crate::net::certs::subject::parse_grant;

@@ -132,7 +132,7 @@ impl Peers {
     /// Reconciles the connections with the members in `view` and those known to gossip, excluding the local node.
     /// Connections are established in the background and kept for as long as the peer is a member.
     pub(crate) fn follow(&self, view: &ClusterView) {
-        self.env.stir();
+        self.env.record_activity();
         let mut known = self.known_mut();
         let mut wanted = known.addresses.clone();
         for (id, member) in view.members() {

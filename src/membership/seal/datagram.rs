@@ -99,7 +99,7 @@ impl Sealer {
     }
 
     /// Selects the key to encrypt with. As long as the current key is valid, the sealer switches to the preferred key
-    /// only after knowing it for [`limits::KEY_SETTLE`], which gives peers time to receive it.
+    /// only after knowing it for [`limits::KEY_ACTIVATION_DELAY`], which gives peers time to receive it.
     ///
     /// Call this periodically and whenever the keyring changes. `now` is monotonic time from any fixed origin.
     pub fn follow(&mut self, keyring: &Keyring, now: Duration) {
@@ -112,7 +112,7 @@ impl Sealer {
         if preferred == using {
             return;
         }
-        let settled = |id: KeyId| self.known.get(&id).is_some_and(|since| now >= *since + limits::KEY_SETTLE);
+        let settled = |id: KeyId| self.known.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
         let lost = using.is_none_or(|id| keyring.key(id).is_none());
         self.using = match preferred {
             Some(id) if lost || settled(id) => keyring.key(id).map(|key| {

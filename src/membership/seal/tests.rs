@@ -112,7 +112,7 @@ fn a_new_key_seals_only_once_it_has_settled_and_old_ones_open_until_removed() {
     sealer.follow(&ring, NOW);
     assert_eq!(sealer.key_id(), Some(key(1).id()), "others may not have it");
     let before = sealer.seal(b"old").unwrap();
-    sealer.follow(&ring, NOW + limits::KEY_SETTLE);
+    sealer.follow(&ring, NOW + limits::KEY_ACTIVATION_DELAY);
     assert_eq!(sealer.key_id(), Some(second));
     let after = sealer.seal(b"new").unwrap();
     assert_eq!(ring.remove(second), Err(KeyringError::InUse(second)));

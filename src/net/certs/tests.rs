@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use crate::common::env::Env;
-use crate::common::env::still::at;
+use crate::common::env::frozen::at;
 use crate::common::limits;
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::TlsFiles;

@@ -199,7 +199,7 @@ async fn many_peers_that_come_at_once_are_all_let_in() {
         async move { connect(&client, address).await.unwrap() }
     };
     // Exceed the number of concurrent handshakes allowed without address validation.
-    let count = limits::HANDSHAKES_UNPROVEN_MAX * 2;
+    let count = limits::UNVALIDATED_HANDSHAKES_MAX * 2;
     let connections = (0..count).map(connect).collect::<JoinSet<_>>().join_all().await;
     let let_in = u64::try_from(count).unwrap();
     until("the server let them in", || server.counters().handshakes_ok.get() == let_in).await;

@@ -93,7 +93,7 @@ async fn accept(listener: TcpListener, desk: Desk, env: Env) {
                 let desk = desk.clone();
                 env.spawn("admin/connection", async move {
                     // The timeout keeps a slow client from holding a connection slot indefinitely.
-                    if timeout(limits::ADMIN_PATIENCE, serve(stream, desk)).await.is_err() {
+                    if timeout(limits::ADMIN_CONNECTION_TIMEOUT, serve(stream, desk)).await.is_err() {
                         tracing::debug!("a connection to the admin listener took too long");
                     }
                     drop(permit);
@@ -111,7 +111,7 @@ async fn accept(listener: TcpListener, desk: Desk, env: Env) {
 async fn serve(stream: TcpStream, desk: Desk) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
-        .header_read_timeout(limits::ADMIN_HEADERS_PATIENCE)
+        .header_read_timeout(limits::ADMIN_HEADERS_TIMEOUT)
         .max_buf_size(limits::ADMIN_REQUEST_MAX)
         .max_headers(limits::ADMIN_HEADERS_MAX)
         // Scrapes are infrequent, so idle connections are not worth the limited connection slots.

@@ -113,7 +113,7 @@ mod tests {
     async fn an_hour_of_spells_is_kept_and_damage_is_forgotten_with_it() {
         let hour = Hour::new();
         let meters = Meters::default();
-        meters.records_damaged.one();
+        meters.records_damaged.increment();
         for number in 0..KEPT {
             meters.puts.count(number);
             meters.answered(RequestKind::Put, Outcome::Ok, Duration::from_millis(1));

@@ -79,7 +79,7 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
 fn settings(base: &Base) -> Vec<(String, String)> {
     let view = base.view();
     let mut settings = vec![("cluster.partitions".to_owned(), view.info().partitions.count().to_string())];
-    for (name, policy) in views::agreed(&view).into_iter().take(limits::SETTINGS_TOLD_MAX) {
+    for (name, policy) in views::agreed(&view).into_iter().take(limits::REPORTED_NAMESPACES_MAX) {
         let told = [
             ("r", policy.r.to_string()),
             ("w", policy.w.to_string()),

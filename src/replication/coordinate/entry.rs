@@ -397,7 +397,7 @@ impl Entry {
     async fn write_over(&self, missed: &Context, minted: &Minted) -> Result<Minted, ServeError> {
         let coordinator = &self.request.coordinator;
         let scope = self.scope();
-        coordinator.meters.replaced_again.one();
+        coordinator.meters.replaced_again.increment();
         // A late copy of what is replaced may come here, and must be known then.
         learn::learn(coordinator, &self.place.storage_key, None, self.owners(), self.request.terms.needed, scope).await;
 

@@ -27,7 +27,7 @@ impl Coordination {
         }
 
         coordinator.replica.decided(self.scope().deadline).await?;
-        coordinator.meters.stand_ins.one();
+        coordinator.meters.stand_ins.increment();
         Ok(false)
     }
 
@@ -70,7 +70,7 @@ impl Coordination {
             return Err(ServeError::Unavailable(text.to_owned()));
         }
 
-        coordinator.meters.forwarded.one();
+        coordinator.meters.forwarded.increment();
         let until = self.mode.until.or_else(|| self.expires_at(&item).map(Some));
         let request = PutRequest {
             items: vec![item],

@@ -295,7 +295,7 @@ async fn conclude(mut fast: Asking<'_>, ring: &Ring, candidates: Vec<(NodeId, Ro
                 return if state.is_empty() { fast.unless_only_fallbacks(owners(), state) } else { Ok(state) };
             }
         }
-        GetStep::Differ(_) => coordinator.meters.digest_mismatches.one(),
+        GetStep::Differ(_) => coordinator.meters.digest_mismatches.increment(),
         GetStep::GiveUp if level.is_confirmed() => {}
         GetStep::Wait | GetStep::GiveUp => return Err(fast.error(level.needed)),
     }
@@ -546,7 +546,7 @@ impl<'a> Asking<'a> {
     /// Asks one replica more than are needed, if there is one left.
     fn ask_another(&mut self, digest_only: bool, now: Instant) {
         if let Some(node) = self.quorum.more() {
-            self.coordinator.meters.hedges.one();
+            self.coordinator.meters.hedges.increment();
             self.add_question(node, digest_only, now);
         }
     }

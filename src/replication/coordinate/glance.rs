@@ -37,7 +37,7 @@ pub(crate) fn begin_get(coordinator: &Arc<Coordinator>, request: GetRequest, sco
         return coordinator.env.spawn("get", get.instrument(span));
     };
 
-    coordinator.meters.gets.one();
+    coordinator.meters.gets.increment();
     coordinator.read_hedge.began();
     Glance { coordinator: coordinator.clone(), namespace: request.namespace, look, scope, span, answer }.ask();
 }

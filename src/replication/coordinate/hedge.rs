@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::common::meter::{Budget, Recent, Rule};
+use crate::common::meter::{Budget, Recent, BudgetConfig};
 
 /// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow
 /// answers, while they are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.
@@ -16,7 +16,7 @@ const SHORTEST: u32 = 5;
 /// What an answer may take beyond the round trip, in parts of it.
 const TRIP_SHARE: u32 = 4;
 /// One for ten reads, and so many at once.
-const RULE: Rule = Rule { per_operation: 100, per_second: 0, burst: 50 };
+const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, burst: 50 };
 
 /// Patience with replicas that are read.
 #[derive(Debug)]

@@ -121,7 +121,7 @@ fn quorum_error(
     misses: &[Miss],
     may_appear: bool,
 ) -> ServeError {
-    base.meters.quorum_failures.one();
+    base.meters.quorum_failures.increment();
     let view = base.view();
     let missing = misses.iter().map(|miss| (view.name_of(miss.node), miss.why.clone())).collect();
     let got = got.into_iter().map(|node| view.name_of(node)).collect();

@@ -36,7 +36,7 @@ pub(crate) async fn scan(
     let policy = policy(&view, &request.namespace)?;
     let ring = ring(&view, &request.namespace)?;
     let needed = needed(&view, policy, Verb::Read, request.r)?;
-    coordinator.meters.scans.one();
+    coordinator.meters.scans.increment();
 
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
     let ScanRequest { namespace, prefix, cursor, keys_only, .. } = request;

@@ -153,7 +153,7 @@ impl Spread {
         }
 
         if send.hint.is_some() {
-            base.meters.stand_ins.one();
+            base.meters.stand_ins.increment();
         }
         state.waiting += 1;
 

@@ -15,7 +15,7 @@ use crate::wire::rpc::ReplicaWrite;
 pub(crate) fn tell(coordinator: &Arc<Coordinator>, storage_key: StorageKey) {
     let telling = tell_all(coordinator.clone(), storage_key);
     if coordinator.finish_later("tell-twins", &coordinator.in_flight.begin(), telling).is_none() {
-        coordinator.meters.late_twins.one();
+        coordinator.meters.late_twins.increment();
     }
 }
 

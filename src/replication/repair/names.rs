@@ -47,7 +47,7 @@ pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
         let names = replaced.lock().sent_twice.len();
         match proof {
             Ok(()) => replaced.lock().release(until),
-            Err(why) if names >= limits::SENT_TWICE_WARNED => {
+            Err(why) if names >= limits::RETRY_MARKERS_WARNING => {
                 tracing::warn!(
                     names,
                     why,

@@ -19,7 +19,7 @@ pub(crate) struct Asked {
 
 impl Asked {
     pub(crate) fn note(&mut self, request: RequestId, by_ms: u64) {
-        if self.recent.len() == limits::ASKED_REMEMBERED
+        if self.recent.len() == limits::SEND_TIMES_MAX
             && let Some((_, oldest_ms)) = self.recent.pop_front()
         {
             self.earlier_ms = self.earlier_ms.max(oldest_ms);
@@ -43,8 +43,8 @@ mod tests {
         let request = |sequence| RequestId { client: 1, sequence };
         let mut asked = Asked::default();
         asked.note(request(0), 50);
-        (1..).take(2 * limits::ASKED_REMEMBERED).for_each(|sequence| asked.note(request(sequence), 10));
+        (1..).take(2 * limits::SEND_TIMES_MAX).for_each(|sequence| asked.note(request(sequence), 10));
         assert_eq!([49, 50].map(|ms| asked.was_sent_by(request(0), ms)), [false, true]);
-        assert_eq!(asked.recent.len(), limits::ASKED_REMEMBERED);
+        assert_eq!(asked.recent.len(), limits::SEND_TIMES_MAX);
     }
 }

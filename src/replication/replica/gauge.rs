@@ -28,7 +28,7 @@ struct State {
 impl State {
     fn fresh(&self) -> Option<Option<StoreSize>> {
         let (at, size) = self.last?;
-        (at.elapsed() < limits::STORE_SIZE_FRESH).then_some(size)
+        (at.elapsed() < limits::STORE_SIZE_CACHE_TTL).then_some(size)
     }
 }
 
@@ -60,7 +60,7 @@ impl SizeGauge {
             let count = count();
             env.spawn("size", async move { gauge.on_count(count.await) });
         }
-        if timeout(limits::STORE_SIZE_PATIENCE, counted).await.is_err() {
+        if timeout(limits::STORE_SIZE_TIMEOUT, counted).await.is_err() {
             tracing::debug!("the storage did not tell its size in time");
         }
         self.lock().fresh().flatten()
@@ -100,7 +100,7 @@ mod tests {
         let sizes = futures_util::future::join_all((0..100).map(|_| read())).await;
         assert!(sizes.iter().all(|size| size.is_some_and(|size| size.keys == 1)), "{sizes:?}");
         assert_eq!(read().await.map(|size| size.keys), Some(1));
-        tokio::time::advance(limits::STORE_SIZE_FRESH).await;
+        tokio::time::advance(limits::STORE_SIZE_CACHE_TTL).await;
         assert_eq!(read().await.map(|size| size.keys), Some(2), "an old count was told");
     }
 
@@ -109,7 +109,7 @@ mod tests {
         let gauge = Arc::new(SizeGauge::default());
         let env = Env::real();
         let asked = Arc::new(AtomicU64::new(0));
-        let takes = limits::STORE_SIZE_PATIENCE * 5 / 2;
+        let takes = limits::STORE_SIZE_TIMEOUT * 5 / 2;
         for _ in 0..2 {
             assert_eq!(gauge.read(&env, || slow(&asked, takes)).await.map(|size| size.keys), None);
         }

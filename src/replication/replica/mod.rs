@@ -252,7 +252,7 @@ impl Replica {
             if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
                 return hint_record::storage_key(*target, storage_key);
             }
-            self.meters.hints_collapsed.one();
+            self.meters.hints_collapsed.increment();
             hint_record::storage_key(*target, &hint_record::all_of(storage_key.bucket))
         };
         targets.iter().map(place).collect()
@@ -272,7 +272,7 @@ impl Replica {
 
         self.meters.hints_kept.count(targets.len());
         if let Err(error) = self.hint_for(storage_key, &targets).await {
-            self.meters.hints_refused.one();
+            self.meters.hints_refused.increment();
             tracing::warn!(%error, "a hint could not be kept; anti-entropy has to find what the owner missed");
         }
     }
@@ -371,7 +371,7 @@ impl Replica {
 
     /// Counts and logs a record that cannot be read.
     pub(crate) fn note_unreadable(&self, partition: PartitionId, error: &RecordError) {
-        self.meters.records_damaged.one();
+        self.meters.records_damaged.increment();
         self.trees.suspect(partition);
         tracing::warn!(%partition, %error, "a record cannot be read; the other replicas repair it");
     }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use crate::common::env::resting;
+use crate::common::env::wait_idle;
 use crate::common::meter::Distribution;
 use crate::replication::stats::Meters;
 use crate::wire::properties::RequestKind;
@@ -146,7 +146,7 @@ impl Pace {
     pub(crate) async fn throttle_with(&self, haste: Haste, meters: &Meters, worked: Duration) {
         let until = self.count(haste, meters, worked);
         if until > Instant::now() {
-            resting(sleep_until(until)).await;
+            wait_idle(sleep_until(until)).await;
         }
     }
 

@@ -19,7 +19,7 @@
 //!    disks or given up the key meanwhile.
 //!
 //! A write may be replaced before its notice comes. For that moment the names of *all* replaced requests are kept in
-//! memory, for [`limits::REPLACED_LASTS`]. That is also all that helps with a client or a node of 0.1.0, which
+//! memory, for [`limits::REPLACED_RETENTION`]. That is also all that helps with a client or a node of 0.1.0, which
 //! know no notice.
 //!
 //! *Why nothing is lost by it.* A name is here only after the version that replaced its write was stored here, under
@@ -137,7 +137,7 @@ impl Replaced {
 
     /// Has the next batch store that this request was sent twice.
     pub(crate) fn give_notice(&mut self, name: Name) -> Result<(), ServeError> {
-        let most = limits::NOTICES_WAITING_MAX;
+        let most = limits::PENDING_RETRY_MARKERS_MAX;
         if self.notices.len() >= most {
             let text = format!("{most} repeated writes wait for the storage, the limit NOTICES_WAITING_MAX");
             return Err(ServeError::Overloaded(text));
@@ -184,7 +184,7 @@ impl Replaced {
         }
 
         let is_full = self.generations.front().is_none_or(|latest| latest.len() >= self.most);
-        if is_full || self.began[0].elapsed() >= limits::REPLACED_LASTS / (GENERATIONS - 1) {
+        if is_full || self.began[0].elapsed() >= limits::REPLACED_RETENTION / (GENERATIONS - 1) {
             self.generations.push_front(Names::default());
             self.generations.truncate(GENERATIONS as usize);
             self.began.push_front(Instant::now());
@@ -209,11 +209,11 @@ mod tests {
         assert!((1_000 - least..1_000).all(|name| replaced.has(name)) && !replaced.has(1_000 - least - 11));
         assert!(replaced.generations.iter().map(Names::len).sum::<usize>() <= 10 * GENERATIONS as usize);
         for _ in 1..GENERATIONS {
-            tokio::time::advance(limits::REPLACED_LASTS / (GENERATIONS - 1)).await;
+            tokio::time::advance(limits::REPLACED_RETENTION / (GENERATIONS - 1)).await;
             assert!(replaced.has(999));
             replaced.remember(vec![1]);
         }
-        tokio::time::advance(limits::REPLACED_LASTS).await;
+        tokio::time::advance(limits::REPLACED_RETENTION).await;
         replaced.remember(vec![1]);
         assert!(replaced.has(1) && !replaced.has(999));
         assert!(replaced.is_of(Epoch(1)) && !replaced.is_of(Epoch(2)));

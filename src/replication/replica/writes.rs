@@ -107,7 +107,7 @@ impl Writer {
     async fn write(&mut self, mut ops: Vec<Op>) {
         // A put whose coordinator has given up already would be a version that nobody spreads.
         ops.retain(|op| !op.is_abandoned());
-        self.meters.store_batches.one();
+        self.meters.store_batches.increment();
         self.meters.store_operations.count(ops.iter().map(Op::count).sum());
 
         let mut result = Ok(None);
@@ -116,7 +116,7 @@ impl Writer {
             if !matches!(result, Ok(None)) {
                 break;
             }
-            self.meters.epoch_retries.one();
+            self.meters.epoch_retries.increment();
         }
 
         self.acceptor.end_batch(match &result {

@@ -150,7 +150,7 @@ pub(crate) struct Meters {
 impl Meters {
     /// Counts an answered request.
     pub(crate) fn answered(&self, kind: RequestKind, outcome: Outcome, took: Duration) {
-        self.outcomes[kind as usize][outcome as usize].one();
+        self.outcomes[kind as usize][outcome as usize].increment();
         self.requests[kind as usize].record(took);
     }
 
@@ -163,7 +163,7 @@ impl Meters {
     pub(crate) fn stored<T, E>(&self, call: Call, took: Duration, result: &Result<T, E>) {
         self.storage[call as usize].record(took);
         if result.is_err() {
-            self.storage_errors[call as usize].one();
+            self.storage_errors[call as usize].increment();
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 
-use crate::common::env::{self, at_once};
+use crate::common::env::{self, run_concurrently};
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::NodeId;
@@ -88,7 +88,7 @@ async fn round(mover: &Arc<Mover>, view: &ClusterView) -> bool {
         gone
     };
 
-    let gone = at_once(trees.into_iter().map(one), limits::COPIES_AT_ONCE);
+    let gone = run_concurrently(trees.into_iter().map(one), limits::CONCURRENT_COPIES_MAX);
     let any = gone.fold(false, async |any, gone| any | gone).await;
     cleanup.rest();
 
@@ -154,7 +154,7 @@ async fn drop_records(mover: &Arc<Mover>, view: &ClusterView, tree: TreeId) -> R
     let members: Vec<NodeId> = view.others().collect();
     let copies = mover.replica.trees().copies();
     let mut dropped = 0;
-    let page = (limits::DROPPED_RECORDS, limits::SYNC_BYTES);
+    let page = (limits::BACKGROUND_DROP_STEP, limits::SYNC_BYTES);
     let mut walk = mover.replica.walk(tree.partition, page).paced(&mover.pace, &mover.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use crate::common::env::{at_once, pause};
+use crate::common::env::{run_concurrently, pause};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
@@ -86,7 +86,7 @@ async fn copy(mover: &Arc<Mover>, view: &Arc<ClusterView>) -> bool {
     };
 
     let open = gained.into_iter().filter(|want| !mover.ownership.copying.is_done(version, want.tree));
-    let mut outcomes = Box::pin(at_once(open.map(one), limits::COPIES_AT_ONCE));
+    let mut outcomes = Box::pin(run_concurrently(open.map(one), limits::CONCURRENT_COPIES_MAX));
     let mut all = true;
     while let Some(done) = outcomes.next().await {
         all &= done;

@@ -49,7 +49,7 @@ pub(super) async fn run(mover: Arc<Mover>) {
         let is_settled = leader.step(mover).await;
         let pause = if is_settled { SETTLED } else { TICK };
         let is_recent = |at: Instant| match is_settled {
-            true => mover.env.is_calm_since(at) && at.elapsed() < ASK_WHEN_CALM,
+            true => mover.env.is_idle_since(at) && at.elapsed() < ASK_WHEN_CALM,
             false => at.elapsed() <= PATIENCE,
         };
         if !heard.is_some_and(is_recent) {

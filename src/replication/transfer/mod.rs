@@ -287,7 +287,7 @@ impl OwnerChanges for Ownership {
 
 /// Returns the polling interval to use while there is no work.
 fn idle_pause(mover: &Mover) -> Duration {
-    if mover.env.is_calm_since(Instant::now()) { CALM } else { IDLE }
+    if mover.env.is_idle_since(Instant::now()) { CALM } else { IDLE }
 }
 
 /// Waits until the view differs from `view`, a task is paused or resumed, or the timeout `patience` expires.

@@ -96,7 +96,7 @@ impl Tasks {
                 kept.ended.retain(|ended| ended.id != task.id);
                 kept.ended.push_back(task);
             }
-            let over = kept.ended.len().saturating_sub(limits::TASKS_ENDED_MAX);
+            let over = kept.ended.len().saturating_sub(limits::FINISHED_TASKS_MAX);
             kept.ended.drain(..over);
         }
 

@@ -284,7 +284,7 @@ async fn keep(core: Weak<EngineCore>, env: Env) {
         let job: fn(&EngineCore) = tokio::select! {
             biased;
             () = env.stopped() => return,
-            () = env.tick(limits::STORE_UPKEEP) => {
+            () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
                 let Some(core) = core.upgrade() else { return };
                 let commits = core.commits.load(Ordering::Acquire);
                 // Nothing was written since, and nothing is wrong: a thread would wake up for nothing.

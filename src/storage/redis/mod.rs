@@ -309,8 +309,8 @@ async fn keep(link: Weak<Link>, env: Env) {
         timer
     };
 
-    let mut upkeep = timer(limits::STORE_UPKEEP);
-    let mut survey = timer(limits::REDIS_SURVEY_INTERVAL);
+    let mut upkeep = timer(limits::STORE_MAINTENANCE_INTERVAL);
+    let mut survey = timer(limits::REDIS_CHECK_INTERVAL);
     let mut evicted = None;
 
     loop {
@@ -329,7 +329,7 @@ async fn keep(link: Weak<Link>, env: Env) {
             link.look().await;
         }
         if link.epoch() != epoch {
-            env.stir();
+            env.record_activity();
         }
     }
 }

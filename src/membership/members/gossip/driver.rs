@@ -11,7 +11,7 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-use crate::common::env::{Backoff, Turns};
+use crate::common::env::{Backoff, PollScheduler};
 use crate::common::limits;
 use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::orders::Order;
@@ -107,7 +107,7 @@ struct Driver {
     file: StateFile,
     /// Whether the membership has changed since it was last saved.
     unsaved: bool,
-    turns: Turns,
+    turns: PollScheduler,
     /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
     looked: Option<Instant>,
     warnings: Warnings,
@@ -151,7 +151,7 @@ impl Driver {
             credentials: 0,
             file,
             unsaved: true,
-            turns: gossip.env.turns(limits::LOOK_EVERY, limits::LOOK_TURN),
+            turns: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
             looked: None,
             warnings: Warnings::default(),
             writing: Arc::new(Semaphore::new(1)),
@@ -170,7 +170,7 @@ impl Driver {
 
         loop {
             // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
-            let overdue = self.looked.map_or_else(Instant::now, |at| at + self.turns.pause()) + limits::LOOK_EVERY;
+            let overdue = self.looked.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();
@@ -180,7 +180,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 () = env.stopped() => break,
-                received = receive(&*socket, &mut buffer), if datagrams < limits::GOSSIP_DATAGRAMS_IN_A_ROW => {
+                received = receive(&*socket, &mut buffer), if datagrams < limits::GOSSIP_RECEIVE_BURST => {
                     datagrams += 1;
                     match received {
                         Ok((length, from)) => self.on_datagram(from, &buffer[..length]),
@@ -195,7 +195,7 @@ impl Driver {
                     None => break,
                 },
                 () = sleep_until(due) => {}
-                () = std::future::ready(()), if datagrams >= limits::GOSSIP_DATAGRAMS_IN_A_ROW => datagrams = 0,
+                () = std::future::ready(()), if datagrams >= limits::GOSSIP_RECEIVE_BURST => datagrams = 0,
             }
 
             self.keep_time();
@@ -217,8 +217,8 @@ impl Driver {
         self.apply_events();
 
         let now = Instant::now();
-        self.turns.awake(now);
-        if self.looked.is_none_or(|at| now >= at + self.turns.pause()) {
+        self.turns.on_wakeup(now);
+        if self.looked.is_none_or(|at| now >= at + self.turns.interval()) {
             self.looked = Some(now);
             self.learn();
             self.save_later();
@@ -243,13 +243,13 @@ impl Driver {
             }
         };
 
-        self.gossip.tally.opened.one();
+        self.gossip.tally.opened.increment();
         let (unknown, _) = self.gossip.notary.progress();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 
         if self.gossip.notary.progress().0 > unknown {
             // Some records could not be verified yet. Defer the message, and fetch the certificates from its sender.
-            if self.put_aside.len() >= limits::GOSSIP_PUT_ASIDE_MAX {
+            if self.put_aside.len() >= limits::GOSSIP_DEFERRED_MAX {
                 self.put_aside.pop_front();
             }
             self.put_aside.push_back((now, from, opened.message));
@@ -276,7 +276,7 @@ impl Driver {
             Order::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
             Order::Expect(node, process_id) => self.opener.expect(node, process_id, now),
             Order::Learnt => {
-                self.gossip.env.stir();
+                self.gossip.env.record_activity();
                 self.learn();
             }
             Order::Change(change) => match self.swim.update(now, change) {
@@ -356,17 +356,17 @@ impl Driver {
     fn send(&mut self, to: SocketAddr, message: &[u8]) {
         let tally = &self.gossip.tally;
         let Some(datagram) = self.sealer.seal(message) else {
-            tally.unsealed.one();
+            tally.unsealed.increment();
             return;
         };
 
         match self.socket.send(to, &datagram) {
             Ok(()) => {
-                tally.sent.one();
+                tally.sent.increment();
                 tally.sent_bytes.count(datagram.len());
             }
             Err(error) => {
-                tally.unsent.one();
+                tally.unsent.increment();
                 tracing::trace!(%to, %error, "a datagram of gossip was not sent");
             }
         }
@@ -382,7 +382,7 @@ impl Driver {
 
         self.gossip.env.spawn("gossip/probe-port", async move {
             if closed.await {
-                gossip.tally.closed_ports.one();
+                gossip.tally.closed_ports.increment();
                 gossip.order(Order::Closed(address)).await;
             }
             drop(permit);
@@ -400,7 +400,7 @@ impl Driver {
         let gossip = self.gossip.clone();
         let permit = gossip.streams.clone().try_acquire_owned().ok();
         if permit.is_none() {
-            gossip.tally.streams_crowded.one();
+            gossip.tally.streams_crowded.increment();
         }
 
         self.gossip.env.spawn("gossip/stream", async move {
@@ -426,7 +426,7 @@ impl Driver {
     fn apply_events(&mut self) {
         for event in self.swim.take_events() {
             self.unsaved = true;
-            self.gossip.env.stir();
+            self.gossip.env.record_activity();
             match event {
                 Event::Joined(record) | Event::Alive(record) => {
                     self.log_event(record.node(), "alive");

@@ -144,7 +144,7 @@ impl Founding {
             failures.dedup();
             let why = format!("no seed describes the cluster yet; asked for ever: {}", failures.join("; "));
             // Early failures are normal when nodes start together, so they are not reported.
-            if backoff.longest() >= NEWS && why != told && reasons.try_send(why.clone()).is_ok() {
+            if backoff.max_delay() >= NEWS && why != told && reasons.try_send(why.clone()).is_ok() {
                 told = why;
             }
 

@@ -145,7 +145,7 @@ impl Gossip {
                 return;
             }
         };
-        self.tally.greetings.one();
+        self.tally.greetings.increment();
 
         let Ok(gossip) = hello.gossip.parse() else { return };
         let (sent_ms, rtt) = asked;
@@ -233,7 +233,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
 
         for node in strangers.into_iter().chain(again) {
             let mut busy = under_way.lock();
-            if busy.len() >= limits::GREETINGS_AT_ONCE || !busy.insert(node) {
+            if busy.len() >= limits::GOSSIP_HANDSHAKES_MAX || !busy.insert(node) {
                 continue;
             }
             let want_all = gossip.tally.greetings.get() + busy.len() as u64 <= ASK_ALL;
@@ -252,7 +252,7 @@ pub(crate) async fn greet_all(gossip: Arc<Gossip>) {
         }
 
         let rest = async {
-            if in_vain < CALM { gossip.env.tick(TICK).await } else { gossip.env.idle_tick(limits::LOOK_EVERY).await }
+            if in_vain < CALM { gossip.env.tick(TICK).await } else { gossip.env.idle_tick(limits::POLL_INTERVAL).await }
         };
 
         tokio::select! {
@@ -283,7 +283,7 @@ pub(crate) async fn seek(gossip: Arc<Gossip>, seed: String) {
             complained = false;
             AGAIN
         } else {
-            if backoff.longest() >= SEED_PAUSE.1 && !std::mem::replace(&mut complained, true) {
+            if backoff.max_delay() >= SEED_PAUSE.1 && !std::mem::replace(&mut complained, true) {
                 tracing::warn!(seed, "nobody of the cluster answers at this seed; it is tried for ever");
             }
             let pause = backoff.next(&mut rng);

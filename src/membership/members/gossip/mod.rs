@@ -277,7 +277,7 @@ impl Gossip {
     pub(crate) fn tell(&self, order: Order) {
         match self.orders.try_send(order) {
             Ok(()) => {}
-            Err(TrySendError::Full(_)) => self.tally.orders_crowded.one(),
+            Err(TrySendError::Full(_)) => self.tally.orders_crowded.increment(),
             Err(TrySendError::Closed(_)) => tracing::debug!("gossip has ended"),
         }
     }
@@ -292,7 +292,7 @@ impl Gossip {
             self.order(order(reply)).await;
             answer.await.ok()
         };
-        tokio::time::timeout(limits::GOSSIP_ANSWER_PATIENCE, answer).await.ok().flatten()
+        tokio::time::timeout(limits::GOSSIP_QUERY_TIMEOUT, answer).await.ok().flatten()
     }
 
     /// Announces that this node is leaving, and waits up to `patience` for the announcement to spread.

@@ -123,7 +123,7 @@ impl CertificateNotary {
         let mine = self.mine();
         for encoded in credentials.iter().take(limits::CREDENTIALS_MAX) {
             let Ok(credential) = postcard::from_bytes::<Credential>(encoded) else {
-                self.refused.one();
+                self.refused.increment();
                 continue;
             };
 
@@ -135,7 +135,7 @@ impl CertificateNotary {
             match credential.check(&self.cluster, &mine.material, &self.provider, self.env.wall_ms()) {
                 Ok(vouched) => self.keep(vouched, Blob::copy(encoded)),
                 Err(error) => {
-                    self.refused.one();
+                    self.refused.increment();
                     tracing::debug!(%error, "a member's credential is not believed");
                 }
             }
@@ -146,7 +146,7 @@ impl CertificateNotary {
         let print = vouched.certificate.fingerprint;
         let mut state = self.lock();
         if state.vouched.len() >= limits::CREDENTIALS_MAX {
-            self.refused.one();
+            self.refused.increment();
             return;
         }
 
@@ -201,7 +201,7 @@ impl swim::Notary for CertificateNotary {
         let print = record.certificate.fingerprint;
         let mut state = self.lock();
         let Some((vouched, _)) = state.vouched.get(&print) else {
-            self.unknown.one();
+            self.unknown.increment();
             if state.lacking.len() >= limits::CREDENTIALS_WANTED_MAX {
                 // Bogus fingerprints are never resolved. Clear the full set, so that they cannot crowd out real ones.
                 state.lacking.clear();
@@ -212,7 +212,7 @@ impl swim::Notary for CertificateNotary {
 
         let good = vouched.node == record.name && vouched.key == *record.key && vouched.signed(bytes, signature);
         if !good {
-            self.forged.one();
+            self.forged.increment();
         }
         good
     }

@@ -37,7 +37,7 @@ impl Tally {
             Refused::Forged => &self.forged,
             Refused::OwnName => &self.own_name,
         };
-        count.one();
+        count.increment();
     }
 
     /// Returns the name and value of every counter.

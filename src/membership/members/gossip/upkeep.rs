@@ -70,7 +70,7 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
     let mut followed: Option<(Arc<ClusterView>, u64)> = None;
 
     loop {
-        gossip.env.idle_tick(limits::LOOK_EVERY).await;
+        gossip.env.idle_tick(limits::POLL_INTERVAL).await;
         gossip.keys.save(&gossip.env).await;
 
         let view = gossip.views.latest();
@@ -93,7 +93,7 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
 
         let found = worse(own.storage(), checked);
         if found != StorageHealth::Ok || told != Some(found) {
-            gossip.env.stir();
+            gossip.env.record_activity();
         }
 
         let better = told.is_some_and(|told| found.rank() < told.rank());

@@ -232,7 +232,7 @@ impl Batch<'_> {
                     sleep(BACKOFF_MIN).await;
                 }
                 Ok(Progress::Busy) | Err(Failure::Conflict) => {
-                    self.coordinator.meters.consensus_conflicts.one();
+                    self.coordinator.meters.consensus_conflicts.increment();
                     self.coordinator.queues.mark_contended(self.key);
                     if self.exposed == 0 && prefers_another(self.coordinator, round.owners().read) {
                         self.forward();
@@ -397,7 +397,7 @@ impl Batch<'_> {
             Err(Unconfirmed::Unsettled) => return Ok(Progress::NeedsFullRound),
         }
 
-        self.coordinator.meters.consensus_fast_rounds.one();
+        self.coordinator.meters.consensus_fast_rounds.increment();
         let unprepared = Unprepared { age_ms: millis(age), displaced: local.state.displaced_by(&state) };
         let decided = self.commit(round, round.propose(state, base, Some(unprepared)), id, outcomes).await;
         if decided.is_err() && self.undecided.is_empty() {
@@ -408,7 +408,7 @@ impl Batch<'_> {
 
     /// Runs both phases of Paxos.
     async fn full_round(&mut self, round: &Round) -> Result<Progress, Failure> {
-        self.coordinator.meters.consensus_full_rounds.one();
+        self.coordinator.meters.consensus_full_rounds.increment();
         let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
         let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::common::env::resting;
+use crate::common::env::wait_idle;
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -76,7 +76,7 @@ async fn wait_for_hints(base: &Base, view: &ClusterView) {
                 () = sleep(RECOUNT) => {}
             }
         };
-        resting(news).await;
+        wait_idle(news).await;
     }
     base.env.tick(TICK).await;
 }

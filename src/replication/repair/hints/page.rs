@@ -175,7 +175,7 @@ async fn deliver_message(
 
 /// Returns whether the records are large enough to justify first asking which of them the target already has.
 fn large(hints: &[Delivery]) -> bool {
-    hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_ASKED_BYTES
+    hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_PROBE_BYTES
 }
 
 /// Fetches the target's digests for these records. If the request fails, the map is empty.

@@ -43,7 +43,7 @@ pub(crate) async fn round(repairer: &Arc<Repairer>, keys: Vec<DeadRecord>) {
             tracing::debug!(asked, agreed, dropped, "dead records were proposed for dropping");
         }
         Err(why) => {
-            repairer.meters.reap_broken_off.one();
+            repairer.meters.reap_broken_off.increment();
             tracing::debug!(asked, why, "no dead records are dropped now");
         }
     }

@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::common::env::{at_once, pause, resting};
+use crate::common::env::{run_concurrently, pause, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::record;
@@ -48,7 +48,7 @@ const WALKED_AT_ONCE: usize = 16;
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &repairer;
     loop {
-        resting(repairer.replica.gate().until(|gate| gate.catching_up().is_some())).await;
+        wait_idle(repairer.replica.gate().until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
         let start_id = repairer.replica.gate().own().start_id;
         if let Err(why) = catch_up(repairer, began, start_id).await {
@@ -113,7 +113,7 @@ async fn check_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> R
         let open: Vec<(TreeId, Vec<NodeId>)> = trees.into_iter().map(|tree| (tree, open(tree))).collect();
 
         let checks = open.into_iter().map(|(tree, peers)| check_tree(repairer, tree, peers, began, &walks));
-        let mut checks = std::pin::pin!(at_once(checks, CHECKED_AT_ONCE));
+        let mut checks = std::pin::pin!(run_concurrently(checks, CHECKED_AT_ONCE));
         while let Some((tree, checked, left)) = checks.next().await {
             done.extend(checked.into_iter().map(|peer| (tree, peer)));
             if !left {
@@ -183,7 +183,7 @@ async fn fill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 
         let fills =
             open.into_iter().map(|(tree, peer)| async move { ((tree, peer), fill(repairer, peer, tree).await) });
-        let mut fills = std::pin::pin!(at_once(fills, FILLED_AT_ONCE));
+        let mut fills = std::pin::pin!(run_concurrently(fills, FILLED_AT_ONCE));
         while let Some((pair, done)) = fills.next().await {
             if done {
                 filled.insert(pair);

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
-use crate::common::env::{pause, resting};
+use crate::common::env::{pause, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::hash::ClusterHash;
@@ -53,7 +53,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             () = repairer.gossip.alone.cancelled() => {}
         }
     };
-    resting(is_known).await;
+    wait_idle(is_known).await;
 
     let mut told: BTreeMap<NodeId, Checkpoint> = BTreeMap::new();
     let mut checkpoint_at = Instant::now() + CHECKPOINT_EVERY;
@@ -68,7 +68,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         told.retain(|peer, _| repairer.peer(*peer).is_connected());
         tell(repairer, &mut told).await;
-        repairer.env.idle_tick(limits::LOOK_EVERY).await;
+        repairer.env.idle_tick(limits::POLL_INTERVAL).await;
     }
 }
 
@@ -186,7 +186,7 @@ async fn try_decide(base: &Base, seen: &Seen, is_complete: bool) -> Result<(), S
         None => base.replica.gate().enter(Phase::Serving, epoch, own),
         Some(reason) => {
             tracing::warn!(reason, "this node takes writes and answers no reads until it has caught up");
-            base.meters.catch_ups.one();
+            base.meters.catch_ups.increment();
             base.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
         }
     }
@@ -223,7 +223,7 @@ async fn fall(repairer: &Repairer, reason: &'static str, starts: u64) {
     match repairer.replica.keep_own_checkpoint(Own { checkpoint: own, epoch, served: false }).await {
         Ok(()) => {
             tracing::warn!(reason, "this node takes writes and answers no reads until it has caught up");
-            repairer.meters.catch_ups.one();
+            repairer.meters.catch_ups.increment();
             repairer.replica.gate().enter(Phase::CatchingUp(reason), epoch, own);
         }
         Err(error) => tracing::debug!(%error, "cannot save the catching-up state yet"),

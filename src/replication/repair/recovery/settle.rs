@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::{at_once, pause};
+use crate::common::env::{run_concurrently, pause};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
@@ -34,7 +34,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut abandoned = Ballot::NONE;
     let mut sample = (Instant::now(), Ballot::NONE);
     loop {
-        repairer.env.idle_tick(limits::LOOK_EVERY).await;
+        repairer.env.idle_tick(limits::POLL_INTERVAL).await;
         if sample.0.elapsed() >= ABANDONED_AFTER {
             abandoned = std::mem::replace(&mut sample, (Instant::now(), acceptor.highest())).1;
         }
@@ -72,7 +72,7 @@ async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), S
         let different = open.into_iter().filter(|pair| !equal.contains(pair));
         let fills =
             different.map(|(tree, owner)| async move { (!fill(repairer, owner, tree).await).then_some((tree, owner)) });
-        open = at_once(fills, FILLED_AT_ONCE).filter_map(std::future::ready).collect().await;
+        open = run_concurrently(fills, FILLED_AT_ONCE).filter_map(std::future::ready).collect().await;
 
         check()?;
         if open.is_empty() {

@@ -76,7 +76,7 @@ pub(crate) async fn records(
     let catches_up =
         || ServeError::Unavailable("this node catches up, and may hold what others have dropped".to_owned());
     let offered = repairer.replica.offers(request.tree).ok_or_else(catches_up)?;
-    bounded(request.held.len(), limits::SYNC_HELD_MAX)?;
+    bounded(request.held.len(), limits::SYNC_DIGESTS_MAX)?;
     bounded(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
     // This fails only if the semaphore is closed, which never happens.

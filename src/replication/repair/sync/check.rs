@@ -48,7 +48,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
             None => {
                 next_check = next_check.min(Instant::now() + limits::TREE_CHECK_INTERVAL / count);
-                repairer.env.idle_tick(limits::LOOK_EVERY).await;
+                repairer.env.idle_tick(limits::POLL_INTERVAL).await;
                 continue;
             }
         };
@@ -120,7 +120,7 @@ async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), St
 
     let mut unreadable = page.damaged;
     if page.damaged > 0 {
-        base.meters.records_damaged.one();
+        base.meters.records_damaged.increment();
         tracing::warn!(
             partition = %window.partition,
             places = page.damaged,
@@ -132,7 +132,7 @@ async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), St
         let Some((item, error)) = base.replica.trees().item(&copies, key, record) else { continue };
         if let Some(error) = error {
             unreadable += 1;
-            base.meters.records_damaged.one();
+            base.meters.records_damaged.increment();
             tracing::warn!(partition = %window.partition, %error, "a record cannot be read; the other owners repair it");
         }
         items.push(item);
@@ -143,10 +143,10 @@ async fn page(base: &Base, window: &Window) -> Result<(Vec<Item>, bool, u64), St
 fn finish(repairer: &Repairer, partition: PartitionId, page: Page, unreadable: u64) {
     let meters = &repairer.meters;
     match page {
-        Page::Built => meters.trees_built.one(),
-        Page::Right => meters.trees_checked.one(),
+        Page::Built => meters.trees_built.increment(),
+        Page::Right => meters.trees_checked.increment(),
         _ => {
-            meters.trees_corrected.one();
+            meters.trees_corrected.increment();
             tracing::warn!(%partition, unreadable, "a hash tree did not fit the storage and was replaced");
         }
     }

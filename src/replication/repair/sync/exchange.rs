@@ -226,7 +226,7 @@ impl Exchange<'_> {
         let until = walk(self.repairer, range, |found| {
             let size = found.key.len() + found.record.len();
             own.push(Own { key: found.key, tree_key: found.tree_key, digest: found.digest, size });
-            own.len() < limits::SYNC_HELD_MAX
+            own.len() < limits::SYNC_DIGESTS_MAX
         });
         let until = until.await?;
         Ok((own, until))
@@ -256,7 +256,7 @@ impl Exchange<'_> {
 
         let mut received = 0;
         // Merge in small batches, so that client requests can run in between.
-        for piece in page.records.chunks(limits::PIECE_RECORDS) {
+        for piece in page.records.chunks(limits::BACKGROUND_WRITE_STEP) {
             let mut applies = Vec::with_capacity(piece.len());
             for (key, record) in piece {
                 match repairer.places.storage_key_in(tree.partition, key.0.clone()) {

@@ -55,7 +55,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let due = repairer.sync.schedule().next(Instant::now(), usable);
         let Some((peer, mut trees)) = due else {
             repairer.pace.look(&repairer.meters);
-            repairer.env.idle_tick(limits::LOOK_EVERY).await;
+            repairer.env.idle_tick(limits::POLL_INTERVAL).await;
             continue;
         };
 

@@ -65,7 +65,7 @@ impl SyncState {
             owned: Mutex::new(Arc::from([])),
             known: Mutex::new(Arc::from([])),
             busy: Busy::default(),
-            answers: Semaphore::new(limits::SYNC_ANSWERS_MAX),
+            answers: Semaphore::new(limits::SYNC_CONCURRENT_PAGES_MAX),
             traffic: Mutex::default(),
             repair: Mutex::default(),
             refused: Mutex::default(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use crate::common::env::{Env, World};
 
 /// A world whose wall clock is fixed at the given milliseconds since the Unix epoch.
-struct At(u64);
+struct FrozenClock(u64);
 
-impl World for At {
+impl World for FrozenClock {
     fn wall_ms(&self) -> u64 {
         self.0
     }
@@ -15,5 +15,5 @@ impl World for At {
 
 /// Returns a real environment whose wall clock is fixed at `ms`.
 pub(crate) fn at(ms: u64) -> Env {
-    Env::new(Arc::new(At(ms)))
+    Env::new(Arc::new(FrozenClock(ms)))
 }
