@@ -67,7 +67,7 @@ impl Founded {
             node: NodeName::new("n1").unwrap(),
             layout: Layout::default(),
         };
-        Self { authority: Authority::new("the authority"), info: info.founding() }
+        Self { authority: Authority::new("the authority"), info: info.with_initial_layout() }
     }
 
     /// Whose storage that of a node is.

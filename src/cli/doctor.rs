@@ -13,7 +13,7 @@ use crate::doctor;
 use crate::doctor::{Answer, Finding};
 use crate::model::types::NodeName;
 use crate::node::admin;
-use crate::wire::examine::{NodeReport, ExamineRequest, ExamineReply};
+use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
 use crate::wire::rpc::ServeError;
 
 /// Arguments of `doctor`.

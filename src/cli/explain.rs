@@ -6,7 +6,7 @@ use crate::cli::table::{row, table};
 use crate::cli::{Context, output};
 use crate::client::{ClientError, Told};
 use crate::common::meter::quantity::latency;
-use crate::wire::examine::{PeerCall, Explained};
+use crate::wire::examine::{Explained, PeerCall};
 
 /// Prints the trace to standard error, even if the request failed, and returns the request's result.
 pub(crate) fn print<T>(context: &Context, traced: Told<T>) -> Result<T, ClientError> {

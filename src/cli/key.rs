@@ -16,7 +16,7 @@ use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::{Namespace, NodeName};
 use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::examine::{ExamineRequest, ExamineReply, StoredVersion, KeyContent, KeyState};
+use crate::wire::examine::{ExamineReply, ExamineRequest, KeyContent, KeyState, StoredVersion};
 
 /// Arguments of `key`.
 #[derive(Debug, clap::Args)]

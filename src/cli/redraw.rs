@@ -10,7 +10,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::cli::Context;
 use crate::client::{Client, ClientError};
-use crate::model::types::parse_span;
+use crate::model::types::parse_duration;
 use crate::wire::rpc::MemberInfo;
 use crate::wire::status::NodeStatus;
 
@@ -33,7 +33,7 @@ pub(crate) struct Frame {
 
 /// Parses a refresh interval.
 pub(crate) fn interval(text: &str) -> Result<Duration, String> {
-    let span = parse_span(text).map_err(|error| error.to_string())?;
+    let span = parse_duration(text).map_err(|error| error.to_string())?;
     if span < INTERVAL_MIN {
         return Err(format!("{text:?} is too short: the minimum is {} ms", INTERVAL_MIN.as_millis()));
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::types::{Invalid, parse_span};
+use crate::model::types::{Invalid, parse_duration};
 
 /// Whether to wait, and for how long.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -17,7 +17,7 @@ pub(crate) struct WaitFlags {
 
 /// Parses a non-zero timeout.
 pub(crate) fn within(text: &str) -> Result<Duration, Invalid> {
-    match parse_span(text)? {
+    match parse_duration(text)? {
         Duration::ZERO => Err(Invalid::new("maximum wait", text, "more than 0; omit it to wait without a limit")),
         span => Ok(span),
     }

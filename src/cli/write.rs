@@ -16,7 +16,7 @@ use crate::cli::{Context, Usage};
 use crate::client::{Client, Written};
 use crate::common::limits;
 use crate::config::ClientConfig;
-use crate::model::types::{Invalid, parse_span};
+use crate::model::types::{Invalid, parse_duration};
 
 /// The key and value to write, or a batch file.
 #[derive(Debug, clap::Args)]
@@ -83,7 +83,7 @@ impl QuorumFlags {
 
 /// Parses a non-zero TTL.
 pub(crate) fn ttl(text: &str) -> Result<Duration, Invalid> {
-    match parse_span(text)? {
+    match parse_duration(text)? {
         Duration::ZERO => Err(Invalid::new("time to live", text, "more than 0; omit it for no expiry")),
         span => Ok(span),
     }

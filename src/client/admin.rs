@@ -8,7 +8,7 @@ use crate::client::order::{Order, Targets};
 use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
-use crate::wire::examine::{ExamineRequest, ExamineReply};
+use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::gossip::{KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{ChangeRequest, Despite, LayoutReply, LayoutRequest, Shown};
 use crate::wire::rpc::{Reply, Request, ServeError};

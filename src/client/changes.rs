@@ -35,7 +35,7 @@ use crate::model::version::Dot;
 use crate::net::NetError;
 use crate::placement::view::ClusterView;
 use crate::wire::blob::{self, Blob};
-use crate::wire::changes::{ChangesReply, ChangesRequest, WatchPosition, NodeCursor, Continuation, RecordScan};
+use crate::wire::changes::{ChangesReply, ChangesRequest, Continuation, NodeCursor, RecordScan, WatchPosition};
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// Time allowed for a response beyond the long-poll duration.

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::client::{Client, ClientBuilder, ClientError};
 use crate::common::limits;
-use crate::model::types::{ClusterName, Consistency, Namespace, Zone, parse_span};
+use crate::model::types::{ClusterName, Consistency, Namespace, Zone, parse_duration};
 use crate::net::{TlsFiles, TlsMaterial};
 
 /// The schema of the configuration file.
@@ -62,7 +62,7 @@ impl Amount {
 
     fn span(self) -> Result<Duration, ClientError> {
         let text = self.text();
-        Ok(text.parse().map(Duration::from_millis).or_else(|_| parse_span(&text))?)
+        Ok(text.parse().map(Duration::from_millis).or_else(|_| parse_duration(&text))?)
     }
 }
 

@@ -8,7 +8,7 @@ use crate::client::choose::Pick;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
 use crate::model::types::Namespace;
 use crate::wire::blob::Blob;
-use crate::wire::examine::{ExamineRequest, ExamineReply, Explained, ExplainedOutcome, ExplainableRequest};
+use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Explained, ExplainedOutcome};
 use crate::wire::rpc::{self, Reply, Request, ServeError};
 
 /// Wraps a batch in an explain request. An explained failure is returned to the caller instead of being retried.

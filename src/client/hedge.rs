@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::client::metrics::Kind;
 use crate::common::limits;
-use crate::common::meter::{Budget, Recent, BudgetConfig};
+use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
 /// The percentile of recent latencies from which the hedging delay is derived.
 const PERCENTILE: f64 = 0.99;
@@ -64,8 +64,8 @@ pub(crate) struct Size {
 #[derive(Debug)]
 pub(crate) struct Patience {
     hedging: Option<Hedging>,
-    reads: Recent,
-    writes: Recent,
+    reads: RecentLatency,
+    writes: RecentLatency,
     hedges: Budget,
     retries: Budget,
 }
@@ -76,8 +76,8 @@ impl Patience {
         let burst = if percent > 0 { HEDGE_BURST } else { 0 };
         Self {
             hedging,
-            reads: Recent::new(PERCENTILE),
-            writes: Recent::new(PERCENTILE),
+            reads: RecentLatency::new(PERCENTILE),
+            writes: RecentLatency::new(PERCENTILE),
             hedges: Budget::new(BudgetConfig { per_operation: percent * 10, per_second: 0, burst }),
             retries: Budget::new(RETRIES),
         }
@@ -109,7 +109,7 @@ impl Patience {
             Kind::Write => &self.writes,
             Kind::Other => return Some(OTHER),
         };
-        let usual = recent.patience(Duration::ZERO);
+        let usual = recent.hedge_delay(Duration::ZERO);
         self.with(size).map(|patience| patience.max(usual))
     }
 
@@ -127,7 +127,7 @@ impl Patience {
             Kind::Read => &self.reads,
             Kind::Write => &self.writes,
         };
-        let usual = recent.patience(hedging.max).min(hedging.max).max(hedging.min);
+        let usual = recent.hedge_delay(hedging.max).min(hedging.max).max(hedging.min);
 
         // Allow the maximum delay once for the coordinator and once for each owner that it may be waiting for.
         let usual = if size.alone { hedging.max * ALONE } else { usual };

@@ -105,7 +105,7 @@ mod tests {
             node: "n1".parse().unwrap(),
             layout: crate::placement::layout::Layout::default(),
         }
-        .founding();
+        .with_initial_layout();
         let view = ClusterView::new(info).unwrap();
         let places = Places::new(&view);
         let ids: Vec<NodeId> = view.members().keys().copied().collect();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::model::types::{Condition, Consistency, Invalid};
 use crate::model::version::{Dot, Stamp};
-use crate::wire::rpc::{KeyRead, KeyContext, PutAck, SiblingInfo};
+use crate::wire::rpc::{KeyContext, KeyRead, PutAck, SiblingInfo};
 
 /// The versions of one key that a client has seen. A write that carries the context replaces exactly those versions.
 /// The context is opaque; use `Display` and `FromStr` to store it or pass it on the command line.

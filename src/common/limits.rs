@@ -565,14 +565,22 @@ const _: () = assert!(BATCH_BYTES_MAX + BATCH_KEYS_MAX * 64 <= FRAME_MAX, "a bat
 const _: () = assert!(STORE_CALL_MAX >= BATCH_KEYS_MAX, "a multi-get must fit one call to the storage");
 const _: () = assert!(STORE_CACHED_VALUE_MAX <= RECORD_MAX, "the cache limit must not exceed the record limit");
 const _: () = assert!(BATCH_BYTES_MAX / CLIENT_OPERATION_BYTES < CLIENT_OPERATIONS_MAX, "a batch must be admitted");
-const _: () = assert!(SYNC_BYTES <= COMPRESSED_FRAME_MAX && COMPRESSED_FRAME_MAX <= FRAME_MAX, "anti-entropy messages must be compressible");
+const _: () = assert!(
+    SYNC_BYTES <= COMPRESSED_FRAME_MAX && COMPRESSED_FRAME_MAX <= FRAME_MAX,
+    "anti-entropy messages must be compressible"
+);
 const _: () = assert!(LANE_FRAME_MAX < LANE_BUFFER_MAX, "a lane must hold more than one frame");
 const _: () = assert!(FRAME_MAX <= REQUEST_BYTES_PER_CONNECTION_MAX, "the largest request must be admitted");
-const _: () = assert!(3 * IDLE_KEEPALIVE_INTERVAL.as_secs() < IDLE_CONNECTION_TIMEOUT.as_secs(), "a connection must survive two lost keepalives");
+const _: () = assert!(
+    3 * IDLE_KEEPALIVE_INTERVAL.as_secs() < IDLE_CONNECTION_TIMEOUT.as_secs(),
+    "a connection must survive two lost keepalives"
+);
 const _: () = assert!(UNVALIDATED_HANDSHAKES_MAX < HANDSHAKES_MAX && HANDSHAKES_MAX < CONNECTIONS_MAX);
 const _: () = assert!(REPLAY_WINDOW.is_multiple_of(64) && GOSSIP_SENDERS_MAX >= MEMBERS_MAX);
-const _: () =
-    assert!(ADMIN_HEADERS_TIMEOUT.as_secs() < ADMIN_CONNECTION_TIMEOUT.as_secs(), "reading the headers must leave time for the response");
+const _: () = assert!(
+    ADMIN_HEADERS_TIMEOUT.as_secs() < ADMIN_CONNECTION_TIMEOUT.as_secs(),
+    "reading the headers must leave time for the response"
+);
 const _: () = assert!(PARTITIONS_MIN.is_power_of_two() && PARTITIONS_MAX.is_power_of_two());
 const _: () = assert!(RESTORED_BYTES + RECORD_MAX + RESTORED_RECORDS_MAX * (KEY_MAX + 64) <= FRAME_MAX);
 const _: () = assert!(RESTORED_RECORDS_MAX <= DROPPED_KEYS_MAX && RESTORED_RECORDS_MAX <= STORE_BATCH_MAX);
@@ -595,7 +603,10 @@ const _: () = assert!(TREE_LEAVES_MIN * PARTITIONS_MAX <= TREE_LEAVES_MAX, "all 
 const _: () = assert!(TREE_PAGE_MAX <= SCAN_PAGE_MAX && SYNC_RECORDS_MAX <= BATCH_KEYS_MAX);
 const _: () = assert!(BACKGROUND_WRITE_STEP <= SYNC_RECORDS_MAX && BACKGROUND_WRITE_STEP <= STORE_BATCH_MAX);
 const _: () = assert!(BACKGROUND_WRITE_STEP <= BACKGROUND_DROP_STEP && BACKGROUND_DROP_STEP <= STORE_BATCH_MAX);
-const _: () = assert!(SYNC_BYTES + RECORD_MAX + SYNC_DIGESTS_MAX * 16 <= FRAME_MAX, "a reply ends after the record that fills it");
+const _: () = assert!(
+    SYNC_BYTES + RECORD_MAX + SYNC_DIGESTS_MAX * 16 <= FRAME_MAX,
+    "a reply ends after the record that fills it"
+);
 const _: () = assert!(SYNC_ROOTS_MAX * 32 <= LANE_FRAME_MAX && SYNC_SUMS_MAX * 32 <= LANE_FRAME_MAX);
 const _: () = assert!(REAP_AFTER_MIN.as_secs() > DEADLINE_MAX.as_secs(), "no request is older than what is dropped");
 const _: () = assert!(SYNC_INTERVAL.as_secs() < SYNC_INTERVAL_UNCHANGED.as_secs());

@@ -15,7 +15,7 @@ use crate::config::settle::{Settled, Sourced};
 use crate::config::value::{HostPort, Value};
 use crate::config::{Problem, listener, redis};
 use crate::model::types::{
-    ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_span,
+    ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_duration,
 };
 use crate::net::TlsFiles;
 
@@ -482,7 +482,7 @@ fn namespaces(settled: &mut Settled) -> BTreeMap<Namespace, NamespacePolicy> {
         let Ok(name) = Namespace::new(&text) else { continue };
         let key = |field: &str| format!("namespaces.{text}.{field}");
         let (Some(r), Some(w)) = (consistency(settled, &key("r")), consistency(settled, &key("w"))) else { continue };
-        let ttl = settled.text(&key("ttl")).and_then(|text| parse_span(text).ok());
+        let ttl = settled.text(&key("ttl")).and_then(|text| parse_duration(text).ok());
 
         let policy = NamespacePolicy {
             n: u8::try_from(settled.number(&key("n"))).unwrap_or(u8::MAX),

@@ -10,7 +10,7 @@ use toml::de::DeValue;
 
 use crate::common::env::millis;
 use crate::config::settings::{Kind, closest};
-use crate::model::types::{Consistency, Invalid, parse_span};
+use crate::model::types::{Consistency, Invalid, parse_duration};
 
 /// A value that is valid for its setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +105,7 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
             Ok(number) => bounded(kind, number),
             Err(_) => Err(out_of_bounds(kind, text)),
         },
-        Kind::Millis(..) => match (text.parse(), parse_span(text)) {
+        Kind::Millis(..) => match (text.parse(), parse_duration(text)) {
             (Ok(number), _) => bounded(kind, number),
             (_, Ok(span)) => bounded(kind, millis(span)),
             _ => Err(out_of_bounds(kind, text)),
@@ -116,7 +116,7 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
             _ => Err(not_a_choice(text, &["true", "false"])),
         },
         Kind::Span if text == "never" => Ok(value),
-        Kind::Span => parse_span(text).map(|_| value).map_err(|invalid| Refusal::new(invalid.to_string(), "")),
+        Kind::Span => parse_duration(text).map(|_| value).map_err(|invalid| Refusal::new(invalid.to_string(), "")),
         Kind::Path | Kind::Secret if text.is_empty() => {
             Err(Refusal::new("is empty", "give it a value, or leave the key out"))
         }

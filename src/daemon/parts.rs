@@ -114,7 +114,7 @@ pub(super) fn listed(config: &NodeConfig) -> ClusterInfo {
         node: config.name.clone(),
         layout: Layout::default(),
     }
-    .founding()
+    .with_initial_layout()
 }
 
 pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {

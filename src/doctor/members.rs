@@ -3,7 +3,7 @@
 use crate::doctor::words::{names, span, verb};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::{NodeReport, PeerReport, ConnectFailure};
+use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
 /// The number of recent losses at which a member counts as flapping.

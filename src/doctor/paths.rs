@@ -4,7 +4,7 @@ use crate::doctor::members::UNREACHED_MS;
 use crate::doctor::words::{names, span};
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
 use crate::model::types::NodeName;
-use crate::wire::examine::{NodeReport, PeerReport, ConnectFailure};
+use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
 /// Gossip is reported as blocked once `DETOURS` consecutive probes have only succeeded indirectly and no datagram has

@@ -3,7 +3,7 @@
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
 use crate::doctor::{Answer, Finding, Kind, Severity, well};
-use crate::wire::examine::{NodeReport, DiskSpace, OpenFiles, StorageState};
+use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
 const FREE_LOW: u64 = 10;

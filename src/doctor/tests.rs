@@ -3,7 +3,8 @@
 use crate::doctor::{Answer, Finding, Kind, Severity, examine};
 use crate::model::types::NodeName;
 use crate::wire::examine::{
-    CertificateExpiry, NodeReport, SiblingWarning, DiskSpace, OpenFiles, PeerReport, RepairState, StorageState, ConnectFailure,
+    CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
+    StorageState,
 };
 use crate::wire::gossip::MemberState;
 

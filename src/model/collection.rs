@@ -35,13 +35,13 @@ pub enum Value {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CollectionError {
     /// The value was written in a newer format version.
-    #[error("the value is a collection of form {0}, which this version does not know: upgrade it")]
+    #[error("the value is a collection in format {0}, which this version does not support; upgrade to a newer version")]
     Newer(u8),
     /// The collection has too many members.
-    #[error("the collection would have {0} members, the limit is {most}", most = limits::COLLECTION_MEMBERS_MAX)]
+    #[error("the collection would have {0} members, the limit is {max}", max = limits::COLLECTION_MEMBERS_MAX)]
     Members(usize),
     /// The encoded collection would exceed the value size limit.
-    #[error("the collection would have {0} bytes, the limit is {most}", most = limits::VALUE_MAX)]
+    #[error("the collection would have {0} bytes, the limit is {max}", max = limits::VALUE_MAX)]
     Bytes(usize),
 }
 
@@ -51,7 +51,7 @@ impl Value {
     /// # Errors
     /// [`CollectionError::Newer`] if the value has a newer format version.
     pub fn decode(stored: &Bytes) -> Result<Self, CollectionError> {
-        Ok(Stored::new(stored)?.read())
+        Ok(EncodedValue::new(stored)?.read())
     }
 
     /// Encodes the value for storage. Callers delete the key instead of storing an empty collection.
@@ -74,23 +74,25 @@ impl Value {
             return Err(CollectionError::Bytes(size));
         }
 
-        let mut to = BytesMut::with_capacity(size);
-        to.put_slice(&MAGIC);
-        to.put_slice(&[VERSION, self.kind() as u8]);
-        put_length(&mut to, members);
+        let mut buffer = BytesMut::with_capacity(size);
+        buffer.put_slice(&MAGIC);
+        buffer.put_slice(&[VERSION, self.kind() as u8]);
+        put_length(&mut buffer, members);
         match self {
-            Self::String(bytes) => put_bytes(&mut to, bytes),
-            Self::Set(members) | Self::List(members) => members.iter().for_each(|member| put_bytes(&mut to, member)),
+            Self::String(bytes) => put_bytes(&mut buffer, bytes),
+            Self::Set(members) | Self::List(members) => {
+                members.iter().for_each(|member| put_bytes(&mut buffer, member))
+            }
             Self::Hash(fields) => fields.iter().for_each(|(field, value)| {
-                put_bytes(&mut to, field);
-                put_bytes(&mut to, value);
+                put_bytes(&mut buffer, field);
+                put_bytes(&mut buffer, value);
             }),
             Self::SortedSet(members) => members.iter().for_each(|(score, member)| {
-                to.put_f64(*score);
-                put_bytes(&mut to, member);
+                buffer.put_f64(*score);
+                put_bytes(&mut buffer, member);
             }),
         }
-        Ok(to.freeze())
+        Ok(buffer.freeze())
     }
 
     /// Returns the Redis type name.
@@ -113,13 +115,13 @@ impl Value {
         self.len() == 0
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> ValueKind {
         match self {
-            Self::String(_) => Kind::String,
-            Self::Hash(_) => Kind::Hash,
-            Self::Set(_) => Kind::Set,
-            Self::List(_) => Kind::List,
-            Self::SortedSet(_) => Kind::SortedSet,
+            Self::String(_) => ValueKind::String,
+            Self::Hash(_) => ValueKind::Hash,
+            Self::Set(_) => ValueKind::Set,
+            Self::List(_) => ValueKind::List,
+            Self::SortedSet(_) => ValueKind::SortedSet,
         }
     }
 
@@ -138,13 +140,13 @@ impl Value {
 }
 
 /// Compares sorted set entries by score, then by member.
-pub fn by_score(one: &(f64, Bytes), other: &(f64, Bytes)) -> Ordering {
-    order((one.0, &one.1), (other.0, &other.1))
+pub fn by_score(left: &(f64, Bytes), right: &(f64, Bytes)) -> Ordering {
+    order((left.0, &left.1), (right.0, &right.1))
 }
 
-fn order(one: (f64, &[u8]), other: (f64, &[u8])) -> Ordering {
+fn order(left: (f64, &[u8]), right: (f64, &[u8])) -> Ordering {
     // Unlike `total_cmp`, `partial_cmp` treats -0.0 and 0.0 as the same score.
-    one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
+    left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal).then_with(|| left.1.cmp(right.1))
 }
 
 /// Formats the type and the members on one line, escaping unprintable bytes.
@@ -166,23 +168,23 @@ impl fmt::Display for Value {
     }
 }
 
-fn put_length(to: &mut BytesMut, length: usize) {
+fn put_length(buffer: &mut BytesMut, length: usize) {
     let mut rest = length;
     while rest >= 0x80 {
-        to.put_u8(u8::try_from(rest & 0x7f).unwrap_or_default() | 0x80);
+        buffer.put_u8(u8::try_from(rest & 0x7f).unwrap_or_default() | 0x80);
         rest >>= 7;
     }
-    to.put_u8(u8::try_from(rest).unwrap_or_default());
+    buffer.put_u8(u8::try_from(rest).unwrap_or_default());
 }
 
-fn put_bytes(to: &mut BytesMut, bytes: &[u8]) {
-    put_length(to, bytes.len());
-    to.put_slice(bytes);
+fn put_bytes(buffer: &mut BytesMut, bytes: &[u8]) {
+    put_length(buffer, bytes.len());
+    buffer.put_slice(bytes);
 }
 
 /// The type of a value. The discriminants are part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ValueKind {
     /// A byte string.
     String = 0,
     /// Fields and their values.
@@ -195,8 +197,8 @@ pub enum Kind {
     SortedSet = 4,
 }
 
-impl Kind {
-    fn numbered(number: u8) -> Option<Self> {
+impl ValueKind {
+    fn from_discriminant(number: u8) -> Option<Self> {
         [Self::String, Self::Hash, Self::Set, Self::List, Self::SortedSet]
             .into_iter()
             .find(|kind| *kind as u8 == number)
@@ -217,8 +219,8 @@ impl Kind {
 /// A zero-copy view of an encoded value. Most commands on a large collection touch only a few members, and skipping the
 /// others is much faster than decoding a whole [`Value`].
 #[derive(Debug, Clone)]
-pub struct Stored {
-    kind: Kind,
+pub struct EncodedValue {
+    kind: ValueKind,
     count: usize,
     /// The encoded members without the header, or the contents of a string.
     bytes: Bytes,
@@ -235,15 +237,15 @@ pub struct Member<'a> {
     pub score: f64,
 }
 
-impl Stored {
+impl EncodedValue {
     /// Validates a stored value. Bytes that start like a collection but are malformed are treated as a string.
     ///
     /// # Errors
     /// [`CollectionError::Newer`] if the value has a newer format version.
     pub fn new(stored: &Bytes) -> Result<Self, CollectionError> {
         match stored.strip_prefix(&MAGIC) {
-            Some([VERSION, kind, form @ ..]) => {
-                let found = Kind::numbered(*kind).and_then(|kind| Self::checked(stored, kind, form));
+            Some([VERSION, kind, body @ ..]) => {
+                let found = ValueKind::from_discriminant(*kind).and_then(|kind| Self::validate(stored, kind, body));
                 Ok(found.unwrap_or_else(|| Self::string(stored.clone())))
             }
             Some([version, _, ..]) if *version > VERSION => Err(CollectionError::Newer(*version)),
@@ -252,19 +254,19 @@ impl Stored {
     }
 
     fn string(bytes: Bytes) -> Self {
-        Self { kind: Kind::String, count: 1, bytes }
+        Self { kind: ValueKind::String, count: 1, bytes }
     }
 
-    /// Validates `form`, the bytes that follow the kind. Returns `None` if they are malformed.
-    fn checked(stored: &Bytes, kind: Kind, form: &[u8]) -> Option<Self> {
-        let mut reader = Reader { kind, rest: form };
+    /// Validates `body`, the bytes that follow the kind. Returns `None` if they are malformed.
+    fn validate(stored: &Bytes, kind: ValueKind, body: &[u8]) -> Option<Self> {
+        let mut reader = Reader { kind, rest: body };
         let count = reader.length().filter(|count| *count <= limits::COLLECTION_MEMBERS_MAX)?;
         let members = stored.slice_ref(reader.rest);
         let mut last: Option<Member<'_>> = None;
         for _ in 0..count {
             let member = reader.member()?;
-            let is_behind = |last: Member<'_>| order((last.score, last.name), (member.score, member.name)).is_lt();
-            if kind == Kind::SortedSet && !last.is_none_or(is_behind) {
+            let is_sorted = |last: Member<'_>| order((last.score, last.name), (member.score, member.name)).is_lt();
+            if kind == ValueKind::SortedSet && !last.is_none_or(is_sorted) {
                 return None;
             }
             last = Some(member);
@@ -273,12 +275,12 @@ impl Stored {
             return None;
         }
         match kind {
-            Kind::String => last.filter(|_| count == 1).map(|only| Self::string(stored.slice_ref(only.name))),
+            ValueKind::String => last.filter(|_| count == 1).map(|only| Self::string(stored.slice_ref(only.name))),
             _ => Some(Self { kind, count, bytes: members }),
         }
     }
 
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ValueKind {
         self.kind
     }
 
@@ -294,7 +296,8 @@ impl Stored {
 
     /// Iterates over the members in stored order. Yields nothing for a string.
     pub fn members(&self) -> impl Iterator<Item = Member<'_>> {
-        let mut reader = Reader { kind: self.kind, rest: if self.kind == Kind::String { &[] } else { &self.bytes } };
+        let mut reader =
+            Reader { kind: self.kind, rest: if self.kind == ValueKind::String { &[] } else { &self.bytes } };
         std::iter::from_fn(move || reader.member())
     }
 
@@ -313,7 +316,7 @@ impl Stored {
 
     /// Returns the contents of a string, or `None` for a collection.
     pub fn into_string(self) -> Option<Bytes> {
-        (self.kind == Kind::String).then_some(self.bytes)
+        (self.kind == ValueKind::String).then_some(self.bytes)
     }
 
     /// Decodes the whole value.
@@ -326,13 +329,13 @@ impl Stored {
         }
         let members = self.members();
         match self.kind {
-            Kind::String => Value::String(self.bytes.clone()),
-            Kind::Hash => {
+            ValueKind::String => Value::String(self.bytes.clone()),
+            ValueKind::Hash => {
                 Value::Hash(all(self.count, members.map(|field| (self.part(field.name), self.part(field.value)))))
             }
-            Kind::Set => Value::Set(all(self.count, members.map(|member| self.part(member.name)))),
-            Kind::List => Value::List(all(self.count, members.map(|element| self.part(element.name)))),
-            Kind::SortedSet => {
+            ValueKind::Set => Value::Set(all(self.count, members.map(|member| self.part(member.name)))),
+            ValueKind::List => Value::List(all(self.count, members.map(|element| self.part(element.name)))),
+            ValueKind::SortedSet => {
                 Value::SortedSet(all(self.count, members.map(|member| (member.score, self.part(member.name)))))
             }
         }
@@ -341,15 +344,15 @@ impl Stored {
 
 /// A cursor over encoded members. Its methods return `None` at the end of the input or on malformed input.
 struct Reader<'a> {
-    kind: Kind,
+    kind: ValueKind,
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
     fn member(&mut self) -> Option<Member<'a>> {
-        let score = if self.kind == Kind::SortedSet { self.score()? } else { 0.0 };
+        let score = if self.kind == ValueKind::SortedSet { self.score()? } else { 0.0 };
         let name = self.bytes()?;
-        let value = if self.kind == Kind::Hash { self.bytes()? } else { &[] };
+        let value = if self.kind == ValueKind::Hash { self.bytes()? } else { &[] };
         Some(Member { name, value, score })
     }
 
@@ -408,12 +411,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_value_reads_back_as_it_was_written(value in value()) {
+        fn values_round_trip(value in value()) {
             prop_assert_eq!(Value::decode(&value.encode().unwrap()).unwrap(), value);
         }
 
         #[test]
-        fn whatever_is_stored_is_read_without_a_panic(value in value(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn corrupt_values_never_panic(value in value(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let mut stored = value.encode().unwrap().to_vec();
             if !stored.is_empty() {
                 let at = at.index(stored.len());
@@ -426,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_is_pinned_because_it_is_stored() {
+    fn encoding_is_stable() {
         let hash = Value::Hash(vec![(Bytes::from("f"), Bytes::from("v"))]);
         assert_eq!(hash.encode().unwrap(), Bytes::from_static(b"\x89DMc\x01\x01\x01\x01f\x01v"));
         let scores = Value::SortedSet(vec![(1.0, Bytes::from("a"))]);
@@ -435,20 +438,20 @@ mod tests {
         for string in strings {
             assert_eq!(Value::String(string.clone()).encode().unwrap(), string);
         }
-        let looks_so = Value::String(hash.encode().unwrap());
+        let lookalike = Value::String(hash.encode().unwrap());
         assert_eq!(
-            looks_so.encode().unwrap(),
+            lookalike.encode().unwrap(),
             Bytes::from_static(b"\x89DMc\x01\x00\x01\x0b\x89DMc\x01\x01\x01\x01f\x01v")
         );
     }
 
     #[test]
-    fn what_a_later_version_wrote_is_not_taken_for_a_string() {
+    fn newer_format_is_rejected() {
         assert_eq!(Value::decode(&Bytes::from_static(b"\x89DMc\x02\x01")), Err(CollectionError::Newer(2)));
     }
 
     #[test]
-    fn a_collection_shows_its_members() {
+    fn display_lists_the_members() {
         let list = Value::List(vec![Bytes::from("a b"), Bytes::from_static(b"\xff")]);
         assert_eq!(list.to_string(), "list of 2: a b, \\xff");
     }

@@ -124,13 +124,13 @@ impl ClusterHash {
 }
 
 /// A hasher builder for hash tables whose keys are already hashes.
-pub type AlreadyHashed = BuildHasherDefault<Unchanged>;
+pub type AlreadyHashed = BuildHasherDefault<IdentityHasher>;
 
 /// An identity hasher: it uses a `u64`, or the high half of a `u128`, directly as the hash.
 #[derive(Debug, Default)]
-pub struct Unchanged(u64);
+pub struct IdentityHasher(u64);
 
-impl Hasher for Unchanged {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_pinned_because_data_on_disk_depends_on_them() {
+    fn hashes_are_stable() {
         let hash = hash("demo");
         let got = [
             hash.position(&Namespace::default(), b"key"),
@@ -183,7 +183,7 @@ mod tests {
     ];
 
     #[test]
-    fn clusters_domains_and_part_borders_are_apart() {
+    fn clusters_and_part_boundaries_change_the_hash() {
         let (a, b) = (hash("a"), hash("b"));
         let ns = Namespace::default();
         assert_ne!(a.position(&ns, b"k"), b.position(&ns, b"k"));

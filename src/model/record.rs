@@ -1,9 +1,9 @@
-//! The stored form of one key: format version, checksum, causal context, versions, values.
+//! The stored format of one key: format version, checksum, causal context, versions and values.
 //!
-//! Layout: `[format: u8][checksum: u64 LE][body]`, where the body is a postcard header followed by the values one after
-//! another. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so a damaged or
-//! misplaced record is recognised on every read. The encoding is canonical: equal states are equal bytes, so the
-//! checksum is also the digest by which replicas compare what they hold.
+//! A record is `[format: u8][checksum: u64 LE][body]`. The body is a postcard header followed by the concatenated
+//! values. The checksum (keyed SipHash-1-3) covers the body, the namespaced key and the format, so every read detects a
+//! corrupt or misplaced record. The encoding is canonical: equal states have equal bytes. The checksum therefore also
+//! serves as the digest that replicas compare.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -12,25 +12,25 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
 
-/// The one format there is so far.
+/// The only format version so far.
 const FORMAT: u8 = 1;
 const PREFIX: usize = 1 + 8;
 
-/// Why stored bytes are not the record they should be. None of them is ever served.
+/// The reason why stored bytes are not a valid record. Such bytes are never served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// Bits were lost or the record belongs to another key; another replica has it.
-    #[error("the record's checksum does not match: it is damaged or misplaced")]
-    Damaged,
-    /// Written by a later version of the program.
-    #[error("the record has format {0}, this program knows up to {FORMAT}: upgrade this node")]
+    /// The record is corrupt or belongs to another key. It can be repaired from another replica.
+    #[error("record checksum mismatch: the record is corrupt or misplaced")]
+    Corrupt,
+    /// A newer release wrote the record.
+    #[error("the record has format {0}, but this version supports only up to {FORMAT}; upgrade this node")]
     UnknownFormat(u8),
-    /// The checksum holds but the content breaks the rules of a record: a defect of the writer.
+    /// The checksum matches but the content is invalid, which indicates a bug in the writer.
     #[error("the record's content is not valid")]
     Malformed,
 }
 
-/// The key under which a user's key is stored within its partition: namespace, a zero byte, key.
+/// Returns the key under which a user's key is stored: the namespace, a zero byte, and the key.
 pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(namespace.as_str().len() + 1 + key.len());
     bytes.put_slice(namespace.as_str().as_bytes());
@@ -39,7 +39,7 @@ pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// The namespace and key of a namespaced key. `None` when it is not one.
+/// Splits a namespaced key into its namespace and key. Returns `None` if it is malformed.
 pub fn split_namespaced_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
     let name = namespace_of(stored)?;
     Some((Namespace::new(name).ok()?, stored.slice(name.len() + 1..)))
@@ -57,13 +57,13 @@ pub fn split_storage_key(stored: &Bytes) -> Option<(Namespace, Bytes)> {
     split_namespaced_key(stored)
 }
 
-/// The name of the namespace in a namespaced key. `None` when it is not one.
+/// Returns the namespace of a namespaced key, or `None` if it is malformed.
 pub fn namespace_of(stored: &[u8]) -> Option<&str> {
     let zero = stored.iter().position(|byte| *byte == 0)?;
     std::str::from_utf8(&stored[..zero]).ok()
 }
 
-/// Where a namespaced key lies in the hash space. `None` when it is not one.
+/// Returns the position of a namespaced key in the hash space, or `None` if it is malformed.
 pub fn position(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     let name = namespace_of(stored)?;
     Some(hash.position_in(name, &stored[name.len() + 1..]))
@@ -76,22 +76,22 @@ struct Header {
 }
 
 #[derive(Serialize, Deserialize)]
-struct VersionHeader<Names> {
-    /// The dot's actor, by its place in the context, which covers every dot.
+struct VersionHeader<Requests> {
+    /// The index of the dot's actor in the context, which covers every dot.
     actor: u32,
     counter: u64,
     stamp: Stamp,
     request: RequestId,
     expires_at: Option<u64>,
     value_len: Option<u32>,
-    supersedes: Names,
+    supersedes: Requests,
 }
 
 /// Encodes the state of the key that is stored under `namespaced_key`.
 pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) -> Bytes {
-    let mut bytes = Vec::with_capacity(room_for(siblings));
+    let mut bytes = Vec::with_capacity(estimated_size(siblings));
     bytes.resize(PREFIX, 0);
-    let mut bytes = put_header(siblings, bytes).expect("plain numbers always encode into memory");
+    let mut bytes = put_header(siblings, bytes).expect("encoding integers into memory cannot fail");
     for value in siblings.versions().iter().filter_map(|version| version.value.as_ref()) {
         bytes.extend_from_slice(value);
     }
@@ -101,61 +101,60 @@ pub fn encode(hash: &ClusterHash, namespaced_key: &[u8], siblings: &Siblings) ->
     bytes.into()
 }
 
-/// About as many bytes as a record takes, and hardly ever fewer: it would be copied, and keep twice the memory.
-fn room_for(siblings: &Siblings) -> usize {
-    let names: usize = siblings.versions().iter().map(|version| version.supersedes.len()).sum();
-    let header = 24 * siblings.context().len() + 48 * siblings.versions().len() + 14 * names;
+/// Estimates the encoded size from above. A low estimate would reallocate the buffer and double its memory.
+fn estimated_size(siblings: &Siblings) -> usize {
+    let superseded: usize = siblings.versions().iter().map(|version| version.supersedes.len()).sum();
+    let header = 24 * siblings.context().len() + 48 * siblings.versions().len() + 14 * superseded;
     PREFIX + header + siblings.value_bytes()
 }
 
-/// Appends a [`Header`] piece by piece, so that nothing is copied for it.
+/// Appends the encoding of a [`Header`] without building one.
 fn put_header(siblings: &Siblings, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
     let context = siblings.context().entries();
-    let place = |actor| context.binary_search_by_key(&actor, |entry| entry.0).unwrap_or(usize::MAX);
-    let short = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let index_of = |actor| context.binary_search_by_key(&actor, |entry| entry.0).unwrap_or(usize::MAX);
+    let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let bytes = postcard::to_extend(context, bytes)?;
     let bytes = postcard::to_extend(&siblings.versions().len(), bytes)?;
     siblings.versions().iter().try_fold(bytes, |bytes, version| {
         let header = VersionHeader {
-            actor: short(place(version.dot.actor)),
+            actor: to_u32(index_of(version.dot.actor)),
             counter: version.dot.counter,
             stamp: version.stamp,
             request: version.request,
             expires_at: version.expires_at,
-            value_len: version.value.as_ref().map(|value| short(value.len())),
+            value_len: version.value.as_ref().map(|value| to_u32(value.len())),
             supersedes: &version.supersedes[..],
         };
         postcard::to_extend(&header, bytes)
     })
 }
 
-/// Checks and decodes a record; its values are slices of `record`.
+/// Verifies and decodes a record. The values are slices of `record`.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are not the record of this namespaced key.
+/// Fails if the bytes are not a valid record for this namespaced key.
 pub fn decode(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<Siblings, RecordError> {
     check(hash, namespaced_key, record)?;
     decode_checked(record)
 }
 
-/// Decodes a record of which it is known that it was checked, and has not changed since.
+/// Decodes a record whose checksum has already been verified.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are no record that this program knows.
+/// Fails if the record is malformed or has an unknown format.
 pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
     decode_with(record, true)
 }
 
-/// Decodes the beginning of a record that was checked, which ends somewhere behind its header. Values are given as
-/// empty ones.
+/// Decodes a prefix of a verified record that includes the whole header. All values are returned as empty.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are no beginning of a record that this program knows.
-pub fn decode_header(beginning: &Bytes) -> Result<Siblings, RecordError> {
-    decode_with(beginning, false)
+/// Fails if the header is malformed or has an unknown format.
+pub fn decode_header(prefix: &Bytes) -> Result<Siblings, RecordError> {
+    decode_with(prefix, false)
 }
 
-/// Bytes of a record before its values.
+/// Returns the size of a record without its values.
 pub fn header_bytes(record: &[u8], state: &Siblings) -> usize {
     record.len().saturating_sub(state.value_bytes())
 }
@@ -164,30 +163,30 @@ fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError
     match record.first() {
         Some(&FORMAT) if record.len() >= PREFIX => parse(record, has_values).ok_or(RecordError::Malformed),
         Some(&format) if format != FORMAT => Err(RecordError::UnknownFormat(format)),
-        _ => Err(RecordError::Damaged),
+        _ => Err(RecordError::Corrupt),
     }
 }
 
-/// Checks format and checksum without decoding.
+/// Verifies the format and the checksum without decoding the record.
 ///
 /// # Errors
-/// [`RecordError`] when the bytes are not the record of this namespaced key.
+/// Fails if the bytes are not a valid record for this namespaced key.
 pub fn check(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Result<(), RecordError> {
-    let format = *record.first().ok_or(RecordError::Damaged)?;
-    let stored = digest(record).ok_or(RecordError::Damaged)?;
+    let format = *record.first().ok_or(RecordError::Corrupt)?;
+    let stored = digest(record).ok_or(RecordError::Corrupt)?;
     if stored != checksum(hash, namespaced_key, format, &record[PREFIX..]) {
-        return Err(RecordError::Damaged);
+        return Err(RecordError::Corrupt);
     }
     if format == FORMAT { Ok(()) } else { Err(RecordError::UnknownFormat(format)) }
 }
 
-/// The format counts, from the first one on: a damaged number must not look like a later version's record, which nobody
-/// would repair.
+/// Computes the checksum. It depends on the format byte, because a corrupt format byte must not look like a record from
+/// a newer release, which would never be repaired. Format 1 adds zero.
 fn checksum(hash: &ClusterHash, namespaced_key: &[u8], format: u8, body: &[u8]) -> u64 {
     hash.checksum(namespaced_key, body).wrapping_add(u64::from(format.wrapping_sub(1)))
 }
 
-/// The digest of a record, as it was stored: equal for equal states. `None` when the bytes are too short.
+/// Returns a record's digest, which is equal for equal states, or `None` if the record is truncated.
 pub fn digest(record: &[u8]) -> Option<u64> {
     let bytes = record.get(1..PREFIX)?;
     bytes.try_into().ok().map(u64::from_le_bytes)
@@ -262,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_pinned_because_data_on_disk_depends_on_it() {
+    fn encoding_is_stable() {
         let record = encode(&hash(), b"default\0k", &siblings(&[Some(b"v".to_vec()), None]));
         let hex: String = record.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, PINNED, "changing the format needs a new format number");
@@ -271,32 +270,32 @@ mod tests {
     const PINNED: &str = "016170b5b07560b71e020109010209010200018080a41f05010001010001018080a81f05020102000076";
 
     #[test]
-    fn a_record_under_another_key_is_damaged() {
+    fn record_under_another_key_is_corrupt() {
         let record = encode(&hash(), b"a", &siblings(&[Some(vec![1])]));
-        assert_eq!(decode(&hash(), b"b", &record), Err(RecordError::Damaged));
+        assert_eq!(decode(&hash(), b"b", &record), Err(RecordError::Corrupt));
     }
 
     #[test]
-    fn a_later_format_is_named_not_guessed() {
+    fn newer_format_is_reported() {
         let mut record = encode(&hash(), b"a", &siblings(&[Some(vec![1])])).to_vec();
         record[0] = 9;
-        let whole = checksum(&hash(), b"a", 9, &record[PREFIX..]);
-        record[1..PREFIX].copy_from_slice(&whole.to_le_bytes());
+        let valid = checksum(&hash(), b"a", 9, &record[PREFIX..]);
+        record[1..PREFIX].copy_from_slice(&valid.to_le_bytes());
         assert_eq!(decode(&hash(), b"a", &record.into()), Err(RecordError::UnknownFormat(9)));
     }
 
     #[test]
-    fn a_bit_that_flips_is_damage_wherever_it_is() {
+    fn every_bit_flip_is_detected() {
         let record = encode(&hash(), b"a", &siblings(&[Some(vec![1]), None]));
         for at in 0..record.len() * 8 {
-            let mut bent = record.to_vec();
-            bent[at / 8] ^= 1 << (at % 8);
-            assert_eq!(check(&hash(), b"a", &bent.into()), Err(RecordError::Damaged), "bit {at}");
+            let mut flipped = record.to_vec();
+            flipped[at / 8] ^= 1 << (at % 8);
+            assert_eq!(check(&hash(), b"a", &flipped.into()), Err(RecordError::Corrupt), "bit {at}");
         }
     }
 
     #[test]
-    fn namespaced_keys_split_again() {
+    fn namespaced_keys_round_trip() {
         let ns = Namespace::new("orders").unwrap();
         let stored = namespaced_key(&ns, b"\0k\0");
         assert_eq!(position(&hash(), &stored), Some(hash().position(&ns, b"\0k\0")));
@@ -313,7 +312,7 @@ mod tests {
         }
 
         #[test]
-        fn no_damage_goes_unseen(at in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
+        fn flips_and_truncations_are_detected(at in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
             let record = encode(&hash(), b"k", &siblings(&[Some(vec![1, 2, 3]), None]));
             let mut flipped = record.to_vec();
             flipped[at.index(record.len())] ^= 1 << bit;
@@ -322,7 +321,7 @@ mod tests {
         }
 
         #[test]
-        fn junk_never_panics_even_with_a_right_checksum(body in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn random_body_with_valid_checksum_never_panics(body in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut record = vec![FORMAT];
             record.extend(hash().checksum(b"k", &body).to_le_bytes());
             record.extend(&body);

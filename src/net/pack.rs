@@ -30,7 +30,8 @@ pub(crate) fn pack(body: Bytes, is_packed: bool, saved: &Counter) -> (Option<u32
 }
 
 fn try_pack(body: Bytes) -> (u32, Bytes) {
-    let length = u32::try_from(body.len()).ok().filter(|_| (LEAST..=limits::COMPRESSED_FRAME_MAX).contains(&body.len()));
+    let length =
+        u32::try_from(body.len()).ok().filter(|_| (LEAST..=limits::COMPRESSED_FRAME_MAX).contains(&body.len()));
     if let Some(length) = length {
         let packed = lz4_flex::block::compress(&body);
         if packed.len() <= body.len() - body.len() / SAVED {

@@ -20,10 +20,10 @@ use crate::node::served::Asker;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
 use crate::wire::blob::Blob;
-use crate::wire::command::{KeyChange, CommandRequest, Effect, LiveValue, Expiry, Inputs, Interpreter};
+use crate::wire::command::{CommandRequest, Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
 use crate::wire::consensus::Applied;
 use crate::wire::rpc::{
-    KeyRead, GetRequest, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
+    GetRequest, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
     WriteMode,
 };
 

@@ -20,8 +20,8 @@ use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
 use crate::replication::base::Base;
 use crate::replication::stats::{Call, Meters, Outcome, Stage};
-use crate::wire::properties::RequestKind;
 use crate::wire::gossip::MemberState;
+use crate::wire::properties::RequestKind;
 use crate::wire::status::ProcessUsage;
 
 /// Reads all of them.

@@ -171,7 +171,7 @@ pub enum RenewError {
 /// The cluster as it is configured, by the later of its layout and the one that was known last.
 fn first_view(cluster: ClusterInfo, known: Option<Layout>) -> Result<ClusterView, StartError> {
     let later = known.filter(|known| known.version > cluster.layout.version);
-    let view = ClusterView::new(later.map_or_else(|| cluster.clone(), |known| cluster.by(known)))?;
+    let view = ClusterView::new(later.map_or_else(|| cluster.clone(), |known| cluster.with_layout(known)))?;
     overruled(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
     Ok(view)
 }

@@ -5,8 +5,8 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
 use crate::replication::base::Base;
-use crate::wire::properties::Callers;
 use crate::wire::consensus::Submission;
+use crate::wire::properties::Callers;
 use crate::wire::rpc::{Request, ServeError};
 
 /// Refuses what the certificate does not allow.

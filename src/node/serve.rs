@@ -19,13 +19,12 @@ use crate::node::{backup, merge, rights, status, tasks};
 use crate::replication::coordinate::scope::{RequestScope, Stages};
 use crate::replication::coordinate::{self, Fetch, Outcomes, Put, Reader, consensus};
 use crate::replication::repair::{reap, recovery, sync};
-use crate::wire::properties::RequestKind;
 use crate::wire::blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
+use crate::wire::properties::RequestKind;
 use crate::wire::rpc::{
-    Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef,
-    Traced,
+    Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
 };
 
 /// Serves every connection of a node.
@@ -281,8 +280,10 @@ impl Serve {
             return Err(ServeError::Limit("too many keys in one fetch".to_owned()));
         }
 
-        let storage_keys =
-            storage_keys.into_iter().map(|storage_key| core.places.storage_key_of(storage_key)).collect::<Result<Vec<_>, _>>()?;
+        let storage_keys = storage_keys
+            .into_iter()
+            .map(|storage_key| core.places.storage_key_of(storage_key))
+            .collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(until).await?;
         let fetched = coordinate::fetch(&core.coordinator, storage_keys, wanted, until).await;
         core.replica.still_reads(epoch).map(|()| Reply::Fetch(fetched))

@@ -98,7 +98,14 @@ impl Served {
         }
 
         // These go to and fro in a cluster at rest, too.
-        if !matches!(kind, RequestKind::Watch | RequestKind::Gossip | RequestKind::Layout | RequestKind::SyncRoots | RequestKind::Checkpoint) {
+        if !matches!(
+            kind,
+            RequestKind::Watch
+                | RequestKind::Gossip
+                | RequestKind::Layout
+                | RequestKind::SyncRoots
+                | RequestKind::Checkpoint
+        ) {
             core.env.record_activity();
         }
 

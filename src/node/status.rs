@@ -12,8 +12,8 @@ use crate::replication::replica::grade;
 use crate::replication::stats::Call;
 use crate::replication::transfer::tasks;
 use crate::storage::Health;
-use crate::wire::properties::RequestKind;
 use crate::wire::gossip::MembersReport;
+use crate::wire::properties::RequestKind;
 use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
 

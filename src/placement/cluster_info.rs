@@ -27,7 +27,7 @@ pub struct ClusterInfo {
 impl ClusterInfo {
     /// Returns this description with an initial layout, in which every member owns its share of the data.
     #[must_use]
-    pub fn founding(mut self) -> Self {
+    pub fn with_initial_layout(mut self) -> Self {
         let role = |member: &MemberInfo| {
             let MemberInfo { name, quic, zone, weight } = member.clone();
             (name.clone(), Role { quic, zone, weight, seat: name })
@@ -41,7 +41,7 @@ impl ClusterInfo {
 
     /// Returns this description with another layout and that layout's members. Known members keep their addresses.
     #[must_use]
-    pub fn by(&self, layout: Layout) -> Self {
+    pub fn with_layout(&self, layout: Layout) -> Self {
         let known: BTreeMap<&NodeName, &str> =
             self.members.iter().map(|member| (&member.name, &*member.quic)).collect();
         let member = |(name, role): (&NodeName, &Role)| MemberInfo {

@@ -349,7 +349,7 @@ mod tests {
             node: NodeName::new(node).unwrap(),
             layout: Layout::default(),
         }
-        .founding()
+        .with_initial_layout()
     }
 
     #[test]
@@ -370,7 +370,7 @@ mod tests {
         let next =
             stage.map(|stage| Next { since: 1, placement: named(["d", "e", "f", "g"]), stage, dead: BTreeSet::new() });
         info.layout.next = next;
-        ClusterView::new(info.by(info.layout.clone())).unwrap()
+        ClusterView::new(info.with_layout(info.layout.clone())).unwrap()
     }
 
     #[test]
@@ -431,8 +431,11 @@ mod tests {
             let stages = [Stage::Spreading, Stage::Reading].map(|stage| staged(stage, layout));
             stages.into_iter().chain(layout.completed())
         });
-        let views: Vec<ClusterView> =
-            layouts.into_iter().flatten().map(|layout| ClusterView::new(founded.by(layout)).unwrap()).collect();
+        let views: Vec<ClusterView> = layouts
+            .into_iter()
+            .flatten()
+            .map(|layout| ClusterView::new(founded.with_layout(layout)).unwrap())
+            .collect();
         for (from, to) in views.iter().flat_map(|from| views.iter().map(move |to| (from, to))) {
             let view = from.becoming(to.info().clone()).unwrap();
             assert_eq!((rings(&view), view.digest()), (rings(to), to.digest()));

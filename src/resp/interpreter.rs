@@ -6,7 +6,7 @@ use crate::resp::envelope::Caller;
 use crate::resp::reply::{Refusal, Reply};
 use crate::resp::update::{KeyState, UpdateContext, Write};
 use crate::resp::{envelope, table};
-use crate::wire::command::{KeyChange, Effect, Inputs};
+use crate::wire::command::{Effect, Inputs, KeyChange};
 use crate::wire::rpc::check_value;
 
 const UNSUPPORTED: Refusal =
@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
     use crate::common::limits;
-    use crate::wire::command::{LiveValue, Expiry};
+    use crate::wire::command::{Expiry, LiveValue};
 
     const NOW_MS: u64 = 1_000_000;
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };

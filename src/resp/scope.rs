@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::common::env::Backoff;
 use crate::common::limits;
-use crate::model::collection::{Kind, Stored, Value};
+use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::types::{Condition, Namespace};
 use crate::net::{Identity, Permission};
 use crate::node::Party;
@@ -27,9 +27,9 @@ use crate::resp::server::Server;
 use crate::resp::standing::Standing;
 use crate::resp::update::KeyState;
 use crate::wire::blob::Blob;
-use crate::wire::command::{CommandRequest, LiveValue, Expiry};
+use crate::wire::command::{CommandRequest, Expiry, LiveValue};
 use crate::wire::rpc::{
-    KeyRead, GetRequest, KeyContext, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
+    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
 };
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
@@ -108,7 +108,7 @@ impl CommandScope {
     }
 
     /// Reads a key that must be absent or hold a value of the given type.
-    pub(super) async fn find(&self, key: &Bytes, kind: Kind) -> Result<Option<Stored>, Refusal> {
+    pub(super) async fn find(&self, key: &Bytes, kind: ValueKind) -> Result<Option<EncodedValue>, Refusal> {
         let found = self.read(key).await?.value;
         if found.as_ref().is_some_and(|found| found.kind() != kind) { Err(Refusal::WRONG_TYPE) } else { Ok(found) }
     }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use crate::model::collection::{Stored, Value};
+use crate::model::collection::{EncodedValue, Value};
 use crate::resp::reply::{Refusal, Reply};
-use crate::wire::command::{LiveValue, Expiry};
+use crate::wire::command::{Expiry, LiveValue};
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
@@ -48,7 +48,7 @@ impl UpdateContext {
 #[derive(Debug, Default)]
 pub(super) struct KeyState {
     /// The decoded value, or `None` if the key is absent.
-    pub(super) value: Option<Stored>,
+    pub(super) value: Option<EncodedValue>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(super) expires_at: Option<u64>,
     /// The value as it is stored; empty if the key is absent.
@@ -59,7 +59,7 @@ impl KeyState {
     /// Decodes an entry. Fails if a later version wrote the value in a format that this version does not know.
     pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, Refusal> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
-        Ok(Self { value: Some(Stored::new(&value)?), expires_at, stored: value })
+        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at, stored: value })
     }
 
     /// Returns the expiry that a write must carry to preserve the key's TTL.

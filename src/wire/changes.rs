@@ -187,7 +187,10 @@ mod tests {
         assert!(includes(7, 2, 3, 100) && !includes(7, 2, 3, 101));
         assert!(includes(7, 2, 2, 900), "written before the last start");
         assert!(!includes(7, 2, 4, 10) && !includes(7, 3, 0, 10), "the clock was set back while the node was down");
-        assert!(includes(8, 9, 9, 1 << 16) && !includes(8, 1, 0, 2 << 16), "without a cursor, only the timestamp counts");
+        assert!(
+            includes(8, 9, 9, 1 << 16) && !includes(8, 1, 0, 2 << 16),
+            "without a cursor, only the timestamp counts"
+        );
     }
 
     #[test]
@@ -198,7 +201,8 @@ mod tests {
         assert!(moment.is_valid());
         assert_eq!(moment.node_cursors().iter().map(|node_cursor| node_cursor.node.0).collect::<Vec<_>>(), [3, 5, 9]);
         assert_eq!(moment.cursor(NodeId(9)), Some(&node_cursor(9, 1, 0, 5)));
-        let unsorted = WatchPosition { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
+        let unsorted =
+            WatchPosition { since: Stamp(1), node_cursors: vec![node_cursor(2, 1, 0, 0), node_cursor(1, 1, 0, 0)] };
         assert!(!unsorted.is_valid());
     }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
 use crate::model::types::{Bucket, Condition, Consistency, Namespace};
-use crate::model::version::{Context, Dot, RequestId, Stamp, names};
+use crate::model::version::{Context, Dot, RequestId, Stamp, request_ids};
 use crate::wire::blob::Blob;
 
 /// A write of one or more keys.
@@ -108,7 +108,7 @@ impl KeyContext {
 
     /// Records the request ID of the latest write that was read or made, using [`names::record_write`].
     pub fn record_write(&mut self, write: RequestId) {
-        names::note(&mut self.wrote, write);
+        request_ids::push(&mut self.wrote, write);
     }
 
     /// Clears the "sent twice" flag of each request ID. Protocol 1 nodes would treat a flagged ID as a different ID.

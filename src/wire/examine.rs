@@ -10,9 +10,9 @@ use crate::common::meter::Distribution;
 use crate::model::types::{Namespace, NodeName};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
-use crate::wire::gossip::MemberState;
-use crate::wire::data::{KeyRead, GetRequest, PutAck, PutRequest};
+use crate::wire::data::{GetRequest, KeyRead, PutAck, PutRequest};
 use crate::wire::error::ServeError;
+use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
 /// A request for diagnostics.
@@ -348,7 +348,15 @@ mod tests {
 
     #[test]
     fn other_reply_encodings_are_stable() {
-        let interval = TrafficInterval { ago_ms: 1, length_ms: 2, puts: 3, gets: 4, scans: 5, failures: 6, ..TrafficInterval::default() };
+        let interval = TrafficInterval {
+            ago_ms: 1,
+            length_ms: 2,
+            puts: 3,
+            gets: 4,
+            scans: 5,
+            failures: 6,
+            ..TrafficInterval::default()
+        };
         assert_eq!(hex(&ExamineReply::Hour(vec![interval])), "010101020304050600000000");
         let dot = Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter: 3 };
         let version = StoredVersion { dot, stamp: Stamp::default(), expires_at: Some(4), bytes: None };

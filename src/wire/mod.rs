@@ -3,7 +3,6 @@
 //! Start with [`rpc`], which lists every request and reply. The other modules define the payloads of one subsystem each
 //! and do not import `rpc`. [`normalize`] maps the request variants of all protocol versions to one form.
 
-pub mod properties;
 pub mod backup;
 pub mod blob;
 pub mod changes;
@@ -18,6 +17,7 @@ pub mod gossip;
 pub mod hints;
 pub mod layout;
 pub mod normalize;
+pub mod properties;
 pub mod reap;
 pub mod recovery;
 mod replica;

@@ -13,7 +13,7 @@ use crate::wire::rpc::Request;
 /// A request without the differences between protocol versions.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Normalized {
-    /// `Put`, `Set`, `Until` or `Retry`.
+    /// `PutOutcome`, `Set`, `Until` or `Retry`.
     Write(ClientWrite),
     /// `Apply`, `Replace` or `Together`.
     Merge {
@@ -51,7 +51,9 @@ pub struct ClientWrite {
 impl Request {
     /// Converts this request to its normal form.
     pub fn normalize(self) -> Normalized {
-        let write = |put, replaces, until, age| Normalized::Write(ClientWrite { put, mode: WriteMode { replaces, until }, age });
+        let write = |put, replaces, until, age| {
+            Normalized::Write(ClientWrite { put, mode: WriteMode { replaces, until }, age })
+        };
         let without_traces = |keys: Vec<(TraceId, StorageKeyRef)>| keys.into_iter().map(|(_, key)| key).collect();
         match self {
             Self::Put(put) => write(put, false, None, None),
@@ -67,7 +69,9 @@ impl Request {
                 Normalized::Merge { writes, traces, reports_uncovered: true }
             }
             Self::Fetch { slots, digest_only } => Normalized::Fetch { keys: slots, digest_only, confirmed: false },
-            Self::Digests(keys) => Normalized::Fetch { keys: without_traces(keys), digest_only: true, confirmed: false },
+            Self::Digests(keys) => {
+                Normalized::Fetch { keys: without_traces(keys), digest_only: true, confirmed: false }
+            }
             Self::Confirm { keys, digest_only } => {
                 Normalized::Fetch { keys: without_traces(keys), digest_only, confirmed: true }
             }
@@ -117,7 +121,8 @@ mod tests {
 
     #[test]
     fn every_write_mode_survives_encoding_as_a_request() {
-        let put = PutRequest { namespace: Namespace::default(), items: Vec::new(), w: None, sloppy: None, retry: false };
+        let put =
+            PutRequest { namespace: Namespace::default(), items: Vec::new(), w: None, sloppy: None, retry: false };
         for replaces in [false, true] {
             for until in [None, Some(None), Some(Some(7))] {
                 let mode = WriteMode { replaces, until };

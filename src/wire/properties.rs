@@ -89,8 +89,8 @@ pub struct RequestProperties {
 impl Request {
     /// Returns the properties of this request.
     pub fn properties(&self) -> RequestProperties {
+        use AwaitedBy::{GarbageCollection, Nobody, OwnershipChanges};
         use Callers::{Admins, All, Granted, Members};
-        use AwaitedBy::{OwnershipChanges, Nobody, GarbageCollection};
         let (protocol, kind, awaited_by, callers, cost) = match self {
             Self::Put(put) => (1, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1)),
             Self::Set(put) | Self::Until(UntilRequest { put, .. }) => {
@@ -116,14 +116,20 @@ impl Request {
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Together(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
-            Self::Fetch { slots: storage_keys, .. } => (1, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1)),
-            Self::Digests(storage_keys) => (2, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1)),
+            Self::Fetch { slots: storage_keys, .. } => {
+                (1, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
+            }
+            Self::Digests(storage_keys) => {
+                (2, RequestKind::Fetch, GarbageCollection, Members, storage_keys.len().max(1))
+            }
             Self::WasReplaced { .. } => (2, RequestKind::Fetch, GarbageCollection, Members, 0),
             Self::FetchPage(_) => (1, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Reserve(_) => (1, RequestKind::Reserve, OwnershipChanges, Members, 1),
             Self::Release { .. } => (1, RequestKind::Release, GarbageCollection, Members, 0),
             Self::Retry(retry) => (3, RequestKind::Put, OwnershipChanges, Granted, retry.put.items.len().max(1)),
-            Self::Submit(Submission { operation: Operation::Read, .. }) => (3, RequestKind::Get, OwnershipChanges, Members, 1),
+            Self::Submit(Submission { operation: Operation::Read, .. }) => {
+                (3, RequestKind::Get, OwnershipChanges, Members, 1)
+            }
             Self::Submit(_) => (3, RequestKind::Put, OwnershipChanges, Members, 1),
             Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
             Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),

@@ -4,12 +4,6 @@
 //! golden-byte tests enforce that. Deadlines are carried by the lanes, not by the messages. Payloads that belong to one
 //! subsystem are defined in the sibling module named after it.
 
-pub use crate::wire::data::{
-    KeyRead, GetRequest, KeyContext, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor, ScanReply, ScanRequest,
-    SiblingInfo, UntilRequest, WriteMode,
-};
-pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
-pub use crate::wire::replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
 use serde::{Deserialize, Serialize};
 
 use crate::model::types::TraceId;
@@ -19,11 +13,17 @@ use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
-use crate::wire::examine::{ExamineRequest, ExamineReply, ExplainedOutcome, ExplainableRequest};
+pub use crate::wire::data::{
+    GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor, ScanReply, ScanRequest,
+    SiblingInfo, UntilRequest, WriteMode,
+};
+pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
+use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyOrder, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::reap::{ReapAnswer, ReapOrder};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
+pub use crate::wire::replica::{Fetched, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
     RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,

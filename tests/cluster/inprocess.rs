@@ -183,7 +183,7 @@ impl Cluster {
             node: NodeName::new("n1").unwrap(),
             layout: Layout::default(),
         }
-        .founding();
+        .with_initial_layout();
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::new("the authority");
         let mut cluster = Self {
@@ -232,7 +232,7 @@ impl Cluster {
             gossip.gossip = address.to_owned();
         }
         let parts = Parts {
-            cluster: ClusterInfo { node: name, ..self.info.clone() }.founding(),
+            cluster: ClusterInfo { node: name, ..self.info.clone() }.with_initial_layout(),
             engine,
             endpoint: Endpoint::bind(bind, &env).unwrap(),
             links: links(),
@@ -301,7 +301,7 @@ impl Cluster {
 
     /// Tells all running nodes who the members are.
     fn tell(&self) {
-        let info = self.info.clone().founding();
+        let info = self.info.clone().with_initial_layout();
         for member in &self.members {
             if let Some((node, _)) = &member.running {
                 node.update(ClusterInfo { node: member.name.clone(), ..info.clone() }).unwrap();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dynamomini::client::PutOptions;
 use dynamomini::model::version::RequestId;
 use dynamomini::wire::blob::Blob;
-use dynamomini::wire::rpc::{KeyRead, GetRequest, KeyContext, PutAck, PutItem, PutRequest, Reply, Request};
+use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request};
 use futures_util::{StreamExt, stream};
 
 use crate::inprocess::{Cluster, Setup, Wire, namespace};

@@ -162,7 +162,7 @@ impl Cluster {
             node: "n1".parse().unwrap(),
             layout: Layout::default(),
         }
-        .founding();
+        .with_initial_layout();
         let authority = Authority::new("simulated");
         let running = BTreeMap::new();
         let (hosts, kept, asked) = (BTreeMap::new(), BTreeMap::new(), Cell::new(0));

@@ -176,7 +176,7 @@ async fn change_owners(cluster: &Cluster) {
 /// Waits until all owners are equal by the layout that there is now.
 async fn converged_by_layout(cluster: &Cluster) {
     let give_up = cluster.simulation.elapsed() + PATIENCE;
-    let view = ClusterView::new(cluster.info.by(cluster.layout_of(1).layout)).unwrap();
+    let view = ClusterView::new(cluster.info.with_layout(cluster.layout_of(1).layout)).unwrap();
     while let Some(difference) = difference_by(cluster, &view).await {
         assert!(cluster.simulation.elapsed() < give_up, "after {PATIENCE:?} still: {difference}");
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -311,7 +311,7 @@ fn wide(
     let actor = |node| Actor { node: NodeId(node), epoch: Epoch(1) };
     let mut context = Context::new();
     actors.clone().for_each(|node| context.add(Dot { actor: actor(node), counter: 1 }));
-    let mut state = Siblings::seen(context.clone());
+    let mut state = Siblings::from_context(context.clone());
     if let Some(value) = value {
         let request = RequestId { client: 1, sequence: 1 };
         let value = Some(Bytes::from_static(value.as_bytes()));

@@ -330,7 +330,7 @@ fn wide(cluster: &Cluster, storage_key: &StorageKey, from: u64) -> Bytes {
         context.add(Dot { actor: Actor { node: NodeId(node), epoch: Epoch(1) }, counter: 1 });
     }
     let hash = ClusterHash::new(&cluster.info.cluster);
-    record::encode(&hash, &storage_key.key, &Siblings::seen(context))
+    record::encode(&hash, &storage_key.key, &Siblings::from_context(context))
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::cli::bench::{check, load, run};
 use crate::cli::connect::Connect;
 use crate::cli::{Context, Usage};
 use crate::common::limits;
-use crate::model::types::{Invalid, parse_span};
+use crate::model::types::{Invalid, parse_duration};
 
 /// Operations under way unless something else is said: in a closed loop, and in an open one, where they are only a
 /// bound.
@@ -99,7 +99,7 @@ struct LoadArgs {
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Time at the beginning that is not measured.
-    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = parse_span)]
+    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
     /// Operations a second, whatever the cluster does: an open loop.
     #[arg(long, value_name = "NUMBER/s", value_parser = rate)]
@@ -121,7 +121,7 @@ fn count(most: usize) -> clap::builder::RangedU64ValueParser<u64> {
 }
 
 fn some_time(text: &str) -> Result<Duration, Invalid> {
-    match parse_span(text)? {
+    match parse_duration(text)? {
         Duration::ZERO => Err(Invalid::new("duration", text, "more than 0")),
         span => Ok(span),
     }

@@ -8,10 +8,10 @@
 //! any that remain.
 
 mod backoff;
-mod idle;
-mod jobs;
 #[cfg(test)]
 pub(crate) mod frozen;
+mod idle;
+mod jobs;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(crate) use backoff::Backoff;
 use futures_util::FutureExt;
 pub use idle::PollScheduler;
-pub use jobs::{JobStatus, run_concurrently, pause, wait_idle};
+pub use jobs::{JobStatus, pause, run_concurrently, wait_idle};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;

@@ -20,4 +20,4 @@ pub use distribution::Distribution;
 pub use family::{Family, Sample, Value};
 pub use histogram::Histogram;
 pub(crate) use labels::labels;
-pub(crate) use recent::{Recent, micros};
+pub(crate) use recent::{RecentLatency, micros};

@@ -36,7 +36,7 @@ fn bucket(us: u64) -> usize {
 }
 
 /// Returns a bucket's exclusive upper bound in microseconds.
-fn beyond(bucket: usize) -> u64 {
+fn upper_bound(bucket: usize) -> u64 {
     let small = 1_usize << STEP;
     if bucket < small {
         return bucket as u64 + 1;
@@ -46,32 +46,32 @@ fn beyond(bucket: usize) -> u64 {
     ((small + within + 1) as u64) << octave
 }
 
-fn percentile(counts: &[u64], share: f64) -> Option<u64> {
+fn percentile(counts: &[u64], quantile: f64) -> Option<u64> {
     let total: u64 = counts.iter().sum();
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rank")]
-    let rank = ((total as f64 * share.clamp(0.0, 1.0)).ceil() as u64).max(1);
+    let rank = ((total as f64 * quantile.clamp(0.0, 1.0)).ceil() as u64).max(1);
     let mut seen = 0;
     let index = counts.iter().position(|count| {
         seen += count;
         seen >= rank
     })?;
-    Some(beyond(index))
+    Some(upper_bound(index))
 }
 
 /// A percentile of recent latencies. Old samples decay as new ones are recorded.
 #[derive(Debug)]
-pub(crate) struct Recent {
-    share: f64,
+pub(crate) struct RecentLatency {
+    quantile: f64,
     counts: [AtomicU32; BUCKETS],
     samples: AtomicU32,
     percentile_us: AtomicU64,
 }
 
-impl Recent {
-    /// Creates an empty tracker for the quantile `share`, between 0 and 1.
-    pub(crate) fn new(share: f64) -> Self {
+impl RecentLatency {
+    /// Creates an empty tracker for the quantile `quantile`, between 0 and 1.
+    pub(crate) fn new(quantile: f64) -> Self {
         let counts = std::array::from_fn(|_| AtomicU32::new(0));
-        Self { share, counts, samples: AtomicU32::new(0), percentile_us: AtomicU64::new(0) }
+        Self { quantile, counts, samples: AtomicU32::new(0), percentile_us: AtomicU64::new(0) }
     }
 
     pub(crate) fn record(&self, latency: Duration) {
@@ -86,7 +86,7 @@ impl Recent {
     /// which is harmless.
     fn refresh(&self, halve: bool) {
         let counts: [u64; BUCKETS] = std::array::from_fn(|index| self.counts[index].load(Ordering::Relaxed).into());
-        self.percentile_us.store(percentile(&counts, self.share).unwrap_or(0), Ordering::Relaxed);
+        self.percentile_us.store(percentile(&counts, self.quantile).unwrap_or(0), Ordering::Relaxed);
         if halve {
             for count in &self.counts {
                 count.store(count.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
@@ -96,8 +96,8 @@ impl Recent {
 
     /// Returns how long to wait before a response counts as late. Until there are enough samples, this is half of
     /// `longest`.
-    pub(crate) fn patience(&self, longest: Duration) -> Duration {
-        self.percentile().map_or(longest / 2, |usual| usual.mul_f64(FACTOR))
+    pub(crate) fn hedge_delay(&self, max: Duration) -> Duration {
+        self.percentile().map_or(max / 2, |usual| usual.mul_f64(FACTOR))
     }
 
     /// Returns the percentile, or `None` until there are enough samples.
@@ -115,15 +115,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bucket_holds_what_is_below_its_bound_and_little_else(us in 0_u64..100_000_000) {
+        fn bucket_bound_is_tight(us in 0_u64..100_000_000) {
             let index = bucket(us);
-            prop_assert!(us < beyond(index) && beyond(index) <= us + us / 4 + 1, "{us} in {index} below {}", beyond(index));
+            prop_assert!(us < upper_bound(index) && upper_bound(index) <= us + us / 4 + 1, "{us} in {index} below {}", upper_bound(index));
         }
     }
 
     #[test]
-    fn the_percentile_of_late_follows_a_change() {
-        let recent = Recent::new(0.99);
+    fn percentile_follows_recent_samples() {
+        let recent = RecentLatency::new(0.99);
         assert_eq!(recent.percentile(), None);
         (0..10_000).for_each(|_| recent.record(Duration::from_millis(100)));
         assert!(recent.percentile().unwrap() >= Duration::from_millis(100));

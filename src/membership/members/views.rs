@@ -89,7 +89,7 @@ impl Views {
 
     /// Adopts `layout` if it is newer than the current one, and returns whether it was adopted.
     pub(crate) fn adopt(&self, layout: Layout) -> Result<bool, ViewError> {
-        self.change(|info| (layout.version > info.layout.version).then(|| info.by(layout)))
+        self.change(|info| (layout.version > info.layout.version).then(|| info.with_layout(layout)))
     }
 
     /// Updates a member's data plane address, and returns whether the view changed.

@@ -34,7 +34,7 @@ impl Invalid {
 ///
 /// # Errors
 /// Fails if the unit is missing or unknown, or if the number is not an integer or is too large.
-pub(crate) fn parse_span(text: &str) -> Result<Duration, Invalid> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let unit_ms: Option<u64> = match unit.trim() {
@@ -48,9 +48,8 @@ pub(crate) fn parse_span(text: &str) -> Result<Duration, Invalid> {
     };
 
     let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
-    span.map(Duration::from_millis).ok_or_else(|| {
-        Invalid::new("span of time", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d")
-    })
+    span.map(Duration::from_millis)
+        .ok_or_else(|| Invalid::new("duration", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d"))
 }
 
 /// Defines a validated name type that is cheap to clone.
@@ -103,9 +102,9 @@ macro_rules! name {
     };
 }
 
-fn is_label(text: &str, longest: usize) -> bool {
+fn is_label(text: &str, max_len: usize) -> bool {
     !text.is_empty()
-        && text.len() <= longest
+        && text.len() <= max_len
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_')
 }
 
@@ -415,10 +414,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked_when_built() {
+    fn names_are_validated() {
         assert!(NodeName::new("n1").is_ok());
         for bad in ["", "N1", "a.b", "-a", "a-", "a_b", &"x".repeat(64)] {
-            assert!(NodeName::new(bad).is_err(), "{bad:?} was taken");
+            assert!(NodeName::new(bad).is_err(), "{bad:?} was accepted");
         }
         assert_eq!(
             Namespace::new("a/b").unwrap_err().to_string(),
@@ -427,11 +426,11 @@ mod tests {
     }
 
     #[test]
-    fn spans_need_a_unit() {
-        assert_eq!(parse_span("30s").unwrap(), Duration::from_secs(30));
-        assert_eq!(parse_span("2w").unwrap(), Duration::from_secs(14 * 86_400));
+    fn durations_need_a_unit() {
+        assert_eq!(parse_duration("30s").unwrap(), Duration::from_secs(30));
+        assert_eq!(parse_duration("2w").unwrap(), Duration::from_secs(14 * 86_400));
         for bad in ["30", "s", "", "1.5h", "-1s", "30 years", "99999999999999999w"] {
-            assert!(parse_span(bad).is_err(), "{bad:?} was taken");
+            assert!(parse_duration(bad).is_err(), "{bad:?} was accepted");
         }
     }
 

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_cut_the_hash_space_evenly() {
+    fn partitions_divide_the_hash_space_evenly() {
         let partitions = Partitions::new(1024).unwrap();
         assert_eq!(partitions.of(0).number(), 0);
         assert_eq!(partitions.of(u64::MAX).number(), 1023);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_is_cut_is_the_two_that_come_of_it() {
+    fn split_partition_equals_its_halves() {
         let (before, after) = (Partitions::new(16).unwrap(), Partitions::new(32).unwrap());
         assert_eq!(before.halved(), Some(after));
         assert_eq!(Partitions::new(limits::PARTITIONS_MAX).unwrap().halved(), None);

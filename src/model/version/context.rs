@@ -1,104 +1,104 @@
-//! The causal context: for each actor, how many of its writes have been seen.
+//! Causal contexts, which record how many of each actor's writes have been seen.
 
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
 use crate::model::version::dot::{Actor, Dot};
 
-/// How two contexts (or the states under them) relate.
+/// The causal order of two contexts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Causality {
-    /// The left one has seen less than the right one.
+    /// The right context includes the left one, and more.
     Before,
-    /// The left one has seen all that the right one has, and more.
+    /// The left context includes the right one, and more.
     After,
-    /// Both have seen the same.
+    /// The contexts are equal.
     Equal,
-    /// Each has seen something that the other has not.
+    /// Each context covers a write that the other does not.
     Concurrent,
 }
 
-/// A version vector: sorted by actor, without zero counts, so that equal contexts are equal bytes.
+/// A version vector. It is sorted by actor and has no zero counts, so equal contexts have equal encodings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Context(Vec<(Actor, u64)>);
 
 impl Context {
-    /// The context that has seen nothing.
+    /// Creates an empty context.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes entries from outside. `None` unless they are sorted by actor, free of zero and of absurd counts, and
-    /// within the limit.
+    /// Creates a context from untrusted entries. Returns `None` if the result would not be [valid](Self::is_valid).
     pub fn from_entries(entries: Vec<(Actor, u64)>) -> Option<Self> {
         let context = Self(entries);
         context.is_valid().then_some(context)
     }
 
-    /// Whether a context that came from outside has the one canonical form.
+    /// Returns whether the context is within the size limit, sorted by actor, and free of zero or implausibly large
+    /// counts.
     pub fn is_valid(&self) -> bool {
-        // Counters of half the range cannot be reached by counting; taking one would let a client exhaust an actor.
+        // No counter reaches half of the range by counting. Accepting one would let a client exhaust an actor's dots.
         self.0.len() <= limits::CONTEXT_ACTORS_MAX
             && self.0.is_sorted_by(|a, b| a.0 < b.0)
             && self.0.iter().all(|(_, count)| (1..=u64::MAX / 2).contains(count))
     }
 
-    /// Whether nothing has been seen.
+    /// Returns whether the context covers no write.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The number of actors.
+    /// Returns the number of actors.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Actors and counts in order.
+    /// Returns the actors and their counts, sorted by actor.
     pub fn entries(&self) -> &[(Actor, u64)] {
         &self.0
     }
 
-    /// How many writes of this actor have been seen.
+    /// Returns the highest counter of this actor that the context covers.
     pub fn count(&self, actor: Actor) -> u64 {
-        self.0.binary_search_by_key(&actor, |entry| entry.0).map_or(0, |at| self.0[at].1)
+        self.0.binary_search_by_key(&actor, |entry| entry.0).map_or(0, |index| self.0[index].1)
     }
 
-    /// Whether the write with this dot has been seen.
+    /// Returns whether the context covers the write with this dot.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.counter <= self.count(dot.actor)
     }
 
-    /// Marks a write, and all before it of the same actor, as seen.
+    /// Extends the context to cover a dot, and with it all earlier dots of the same actor.
     pub fn add(&mut self, dot: Dot) {
         match self.0.binary_search_by_key(&dot.actor, |entry| entry.0) {
-            Ok(at) => self.0[at].1 = self.0[at].1.max(dot.counter),
-            Err(at) => self.0.insert(at, (dot.actor, dot.counter)),
+            Ok(index) => self.0[index].1 = self.0[index].1.max(dot.counter),
+            Err(index) => self.0.insert(index, (dot.actor, dot.counter)),
         }
     }
 
     /// Lowers the count of an actor to at most `count`.
     pub(crate) fn limit(&mut self, actor: Actor, count: u64) {
         match self.0.binary_search_by_key(&actor, |entry| entry.0) {
-            Ok(at) if count == 0 => drop(self.0.remove(at)),
-            Ok(at) => self.0[at].1 = self.0[at].1.min(count),
+            Ok(index) if count == 0 => drop(self.0.remove(index)),
+            Ok(index) => self.0[index].1 = self.0[index].1.min(count),
             Err(_) => {}
         }
     }
 
-    /// Marks as seen what `other` has seen.
+    /// Extends the context to cover everything that `other` covers.
     pub fn merge(&mut self, other: &Self) {
         for &(actor, counter) in &other.0 {
             self.add(Dot { actor, counter });
         }
     }
 
-    /// Whether all that `other` has seen has been seen here.
+    /// Returns whether this context covers everything that `other` covers.
     pub fn includes(&self, other: &Self) -> bool {
         other.0.iter().all(|&(actor, counter)| counter <= self.count(actor))
     }
 
-    /// How this context relates to `other`.
+    /// Returns the causal order of this context and `other`.
     pub fn compare(&self, other: &Self) -> Causality {
         match (other.includes(self), self.includes(other)) {
             (true, true) => Causality::Equal,

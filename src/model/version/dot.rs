@@ -1,4 +1,4 @@
-//! Dots: the unique names of writes.
+//! The identifiers of writes: dots, which coordinators assign, and request IDs, which clients assign.
 
 use std::fmt;
 
@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Epoch, NodeId};
 
-/// Who issues dots: a node in one life of its storage. The epoch changes whenever the storage may have forgotten
-/// writes, so a counter that starts again can never name an old write anew.
+/// An issuer of dots: a node in one epoch of its store. The epoch changes whenever the store may have lost writes, so a
+/// counter that restarts never reuses a dot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     /// The node that coordinated the write.
     pub node: NodeId,
-    /// The life of its storage.
+    /// The epoch of the node's store.
     pub epoch: Epoch,
 }
 
@@ -27,12 +27,12 @@ impl fmt::Display for Actor {
     }
 }
 
-/// The unique name of one write to one key: the `counter`-th of this actor, counted from 1.
+/// The unique identifier of one write to a key: an actor and its counter, which starts at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// Who issued it.
+    /// The actor that issued the dot.
     pub actor: Actor,
-    /// The actor's count for this key.
+    /// The actor's counter for this key.
     pub counter: u64,
 }
 
@@ -42,35 +42,35 @@ impl fmt::Display for Dot {
     }
 }
 
-/// The client's own name for one request, the same in every retry, so that a write that was applied but whose
-/// reply was lost is recognised when it is tried again.
+/// The ID that a client assigns to a write. It is the same in every retry, so that a write whose reply was lost is not
+/// applied again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId {
-    /// A random number of the client's session.
+    /// A random number that identifies the client instance.
     pub client: u64,
-    /// The count of requests in that session.
+    /// The sequence number of the request within that client.
     pub sequence: u64,
 }
 
 impl RequestId {
-    /// Set in the sequence where the request was sent more than once. Clients count from 0 and never come this far.
-    const TWICE: u64 = 1 << 63;
+    /// The bit of `sequence` that marks a retried request. Clients count from 0 and never reach it.
+    const RETRY_FLAG: u64 = 1 << 63;
 
-    /// The name, with the note that the request was sent more than once: see [`crate::model::version::names`].
+    /// Returns this ID with the retry flag set. [`crate::model::version::request_ids`] explains the flag.
     #[must_use]
     pub fn sent_twice(self) -> Self {
-        Self { sequence: self.sequence | Self::TWICE, ..self }
+        Self { sequence: self.sequence | Self::RETRY_FLAG, ..self }
     }
 
-    /// Whether that is noted.
+    /// Returns whether the retry flag is set.
     pub fn is_sent_twice(self) -> bool {
-        self.sequence & Self::TWICE != 0
+        self.sequence & Self::RETRY_FLAG != 0
     }
 
-    /// The name alone, as its client gave it.
+    /// Returns this ID without the retry flag.
     #[must_use]
     pub fn plain(self) -> Self {
-        Self { sequence: self.sequence & !Self::TWICE, ..self }
+        Self { sequence: self.sequence & !Self::RETRY_FLAG, ..self }
     }
 }
 

@@ -1,27 +1,27 @@
-//! Hybrid logical clock (Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks", OPODIS 2014):
-//! stamps near the wall clock that never run backwards and always exceed the stamps that were seen.
+//! A hybrid logical clock (Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks", OPODIS 2014). Its
+//! timestamps stay close to the wall clock, never decrease, and exceed every timestamp that the clock has observed.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A stamp: milliseconds since the Unix epoch in the upper 48 bits, a logical count in the lower 16.
+/// A hybrid timestamp: milliseconds since the Unix epoch in the upper 48 bits, and a logical counter in the lower 16.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// The first stamp of a millisecond.
+    /// Returns the first timestamp of a millisecond.
     pub fn at(wall_ms: u64) -> Self {
         Self(wall_ms.min(u64::MAX >> 16) << 16)
     }
 
-    /// The physical part in milliseconds since the Unix epoch.
+    /// Returns the physical part, in milliseconds since the Unix epoch.
     pub fn wall_ms(self) -> u64 {
         self.0 >> 16
     }
 
-    /// The next stamp.
+    /// Returns the next timestamp.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -42,30 +42,30 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that lets stamps of others lead its own wall clock by at most `drift_ms`.
+    /// Creates a clock that follows remote timestamps up to `drift_ms` ahead of the local wall clock.
     pub fn new(drift_ms: u64) -> Self {
         Self { last: Stamp::default(), drift_ms }
     }
 
-    /// A stamp later than all that were issued or taken.
+    /// Returns a timestamp that is later than every timestamp issued or observed so far.
     pub fn tick(&mut self, wall_ms: u64) -> Stamp {
         self.last = self.last.next().max(Stamp::at(wall_ms));
         self.last
     }
 
-    /// Issues nothing from now on that is not later than this stamp, which the node itself has spoken of.
-    pub fn pass(&mut self, stamp: Stamp) {
+    /// Ensures that all future timestamps are later than `stamp`, regardless of the drift limit.
+    pub fn advance_to(&mut self, stamp: Stamp) {
         self.last = self.last.max(stamp);
     }
 
-    /// Takes a stamp of another node. Returns false, and leaves the clock, when the stamp leads the wall clock by
-    /// more than the allowed drift: one node with a wrong clock must not drag all others into the future.
+    /// Observes a timestamp from another node. Returns `false` and ignores it if it exceeds the drift limit, so that
+    /// one wrong clock cannot drag all other clocks into the future.
     pub fn observe(&mut self, stamp: Stamp, wall_ms: u64) -> bool {
-        let sane = stamp.wall_ms() <= wall_ms.saturating_add(self.drift_ms);
-        if sane {
+        let is_plausible = stamp.wall_ms() <= wall_ms.saturating_add(self.drift_ms);
+        if is_plausible {
             self.last = self.last.max(stamp);
         }
-        sane
+        is_plausible
     }
 }
 
@@ -74,19 +74,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_rise_though_the_wall_clock_jumps_back() {
+    fn stamps_increase_when_the_wall_clock_jumps_back() {
         let mut clock = Clock::new(1_000);
         let first = clock.tick(5_000);
         let second = clock.tick(4_000);
         assert!(second > first);
         assert_eq!(second.wall_ms(), 5_000);
         assert_eq!(clock.tick(6_000), Stamp::at(6_000));
-        clock.pass(Stamp::at(9_000));
+        clock.advance_to(Stamp::at(9_000));
         assert!(clock.tick(7_000) > Stamp::at(9_000));
     }
 
     #[test]
-    fn a_stamp_from_the_far_future_is_not_taken() {
+    fn far_future_stamp_is_ignored() {
         let mut clock = Clock::new(1_000);
         assert!(clock.observe(Stamp::at(10_900), 10_000));
         assert!(!clock.observe(Stamp::at(11_100), 10_000));

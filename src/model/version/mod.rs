@@ -4,13 +4,13 @@
 //! Causality Tracking for Eventually Consistent Stores", DAIS 2014), kept as a causal context plus the surviving
 //! (dot, version) pairs. A plain vector clock would multiply siblings when clients interleave; this does not.
 //!
-//! Nothing here reads a clock or knows a node: stamps, actors and the present time are arguments.
+//! This module reads no clock: timestamps, actors and the current time are arguments.
 
 mod context;
 mod dot;
 mod hlc;
-pub mod names;
 mod register;
+pub mod request_ids;
 mod siblings;
 #[cfg(test)]
 mod tests;
@@ -19,4 +19,4 @@ pub use context::{Causality, Context};
 pub use dot::{Actor, Dot, RequestId};
 pub use hlc::{Clock, Stamp};
 pub use register::{Ballot, NewValue};
-pub use siblings::{NewVersion, Put, Siblings, Version};
+pub use siblings::{NewVersion, PutOutcome, Siblings, Version};

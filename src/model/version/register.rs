@@ -84,7 +84,7 @@ impl Siblings {
 
     /// Checks whether a request is applied if this record is chosen.
     pub fn applies(&self, request: RequestId) -> bool {
-        self.has_done(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
+        self.has_applied(request) || self.proposal().is_some_and(|proposal| proposal.own_requests().contains(&request))
     }
 
     /// Returns the record that replaces all versions of this one with a new value. `ballot` must exceed
@@ -186,7 +186,7 @@ mod tests {
     fn put_after(read: &Siblings, into: &mut Siblings, request: u64) {
         let value = Some(Bytes::from(request.to_string()));
         let new =
-            NewVersion { request: id(request), after: read.writes_seen(), stamp: Stamp(1), expires_at: None, value };
+            NewVersion { request: id(request), after: read.requests_seen(), stamp: Stamp(1), expires_at: None, value };
         into.put(read.context(), new, WRITER, 0);
     }
 
@@ -224,8 +224,8 @@ mod tests {
     fn list_keeps_latest_requests() {
         let last = limits::SUPERSEDED_MAX as u64 + 1;
         let state = (1..=last).fold(Siblings::new(), |state, number| propose(&state, number, number));
-        assert!(!state.lists_all_requests() && !state.has_done(id(1)) && state.has_done(id(2)));
-        assert_eq!(state.writes_seen(), [id(last)]);
+        assert!(!state.lists_all_requests() && !state.has_applied(id(1)) && state.has_applied(id(2)));
+        assert_eq!(state.requests_seen(), [id(last)]);
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Laws of causality, and the stories that plain vector clocks get wrong.
+//! Tests the laws of causality, and the scenarios that plain vector clocks get wrong.
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::model::types::{Epoch, NodeId};
-use crate::model::version::{Actor, Causality, Context, Dot, NewVersion, Put, RequestId, Siblings, Stamp};
+use crate::model::version::{Actor, Causality, Context, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp};
 
 fn actor(node: u64) -> Actor {
     Actor { node: NodeId(node), epoch: Epoch(1) }
@@ -25,7 +25,7 @@ fn values(siblings: &Siblings) -> Vec<Bytes> {
 }
 
 #[test]
-fn two_puts_under_one_context_are_siblings_and_their_joint_context_leaves_one() {
+fn concurrent_puts_are_siblings_until_resolved() {
     let (mut a, mut b) = (Siblings::new(), Siblings::new());
     a.put(&Context::new(), write(1, "first"), actor(1), 0);
     b.merge(&a);
@@ -34,8 +34,8 @@ fn two_puts_under_one_context_are_siblings_and_their_joint_context_leaves_one() 
     b.put(&seen, write(3, "right"), actor(2), 0);
     a.merge(&b);
     assert_eq!(values(&a), ["left", "right"]);
-    let joint = a.context().clone();
-    b.put(&joint, write(4, "joined"), actor(2), 0);
+    let merged_context = a.context().clone();
+    b.put(&merged_context, write(4, "joined"), actor(2), 0);
     a.merge(&b);
     assert_eq!(values(&a), ["joined"]);
 }
@@ -48,7 +48,9 @@ fn interleaved_clients_do_not_multiply_siblings() {
     for turn in 0..100 {
         for context in [&mut alice, &mut bob] {
             let sequence = turn * 2 + state.context().count(actor(1)) % 2;
-            let Put::Added(dot) = state.put(context, write(sequence, "x"), actor(1), 0) else { panic!("repeated") };
+            let PutOutcome::Added(dot) = state.put(context, write(sequence, "x"), actor(1), 0) else {
+                panic!("repeated")
+            };
             context.add(dot);
         }
         assert!(state.versions().len() <= 2, "{} siblings after turn {turn}", state.versions().len());
@@ -56,8 +58,8 @@ fn interleaved_clients_do_not_multiply_siblings() {
 }
 
 #[test]
-fn of_two_writes_that_replace_each_other_the_later_stays() {
-    for (left, right, stays) in [(1, 2, "right"), (2, 1, "left"), (1, 1, "right")] {
+fn later_of_two_concurrent_overwrites_wins() {
+    for (left, right, winner) in [(1, 2, "right"), (2, 1, "left"), (1, 1, "right")] {
         let (mut a, mut b) = (Siblings::new(), Siblings::new());
         a.put(&Context::new(), NewVersion { stamp: Stamp::at(left), ..write(7, "left") }, actor(1), 0);
         b.put(&Context::new(), NewVersion { stamp: Stamp::at(right), ..write(8, "right") }, actor(2), 0);
@@ -67,24 +69,24 @@ fn of_two_writes_that_replace_each_other_the_later_stays() {
             None => own.clone(),
         };
         let (a, b) = (replace(&a), replace(&b));
-        assert_eq!(values(&merged(&a, &b)), [stays]);
-        assert_eq!(merged(&a, &b).unseen_by(&a), None, "it stays, or was replaced");
+        assert_eq!(values(&merged(&a, &b)), [winner]);
+        assert_eq!(merged(&a, &b).unseen_by(&a), None, "the write either survives or was replaced");
     }
 }
 
 #[test]
-fn a_write_that_was_done_before_replaces_only_what_was_there_by_then() {
-    let (mut first, mut twin) = (Siblings::new(), Siblings::new());
+fn duplicate_overwrite_replaces_only_earlier_versions() {
+    let (mut first, mut duplicate) = (Siblings::new(), Siblings::new());
     let put = |state: &mut Siblings, sequence, at, node| {
         let new = NewVersion { stamp: Stamp::at(at), ..write(sequence, "x") };
-        let Put::Added(dot) = state.put(&Context::new(), new, actor(node), 0) else { panic!("repeated") };
+        let PutOutcome::Added(dot) = state.put(&Context::new(), new, actor(node), 0) else { panic!("repeated") };
         dot
     };
     let [earlier, _, _] = [(7, 1), (8, 2), (9, 3)].map(|(sequence, at)| put(&mut first, sequence, at, sequence));
-    put(&mut twin, 8, 4, 2);
+    put(&mut duplicate, 8, 4, 2);
     let mut only = Context::new();
     only.add(earlier);
-    assert_eq!(merged(&first, &twin).unseen_by(&twin), Some(only));
+    assert_eq!(merged(&first, &duplicate).unseen_by(&duplicate), Some(only));
 }
 
 #[test]
@@ -92,13 +94,13 @@ fn a_repeated_request_changes_nothing() {
     let mut state = Siblings::new();
     let first = state.put(&Context::new(), write(1, "x"), actor(1), 0);
     let before = state.clone();
-    let Put::Added(dot) = first else { panic!("{first:?}") };
-    assert_eq!(state.put(&Context::new(), write(1, "x"), actor(1), 0), Put::Repeated(dot));
+    let PutOutcome::Added(dot) = first else { panic!("{first:?}") };
+    assert_eq!(state.put(&Context::new(), write(1, "x"), actor(1), 0), PutOutcome::Repeated(dot));
     assert_eq!(state, before);
 }
 
 #[test]
-fn a_request_coordinated_twice_is_read_once() {
+fn duplicates_are_read_once() {
     let (mut a, mut b) = (Siblings::new(), Siblings::new());
     a.put(&Context::new(), write(1, "x"), actor(1), 0);
     b.put(&Context::new(), write(1, "x"), actor(2), 0);
@@ -107,10 +109,8 @@ fn a_request_coordinated_twice_is_read_once() {
     assert_eq!(a.versions().len(), 2);
 }
 
-/// The reply of a put was late, its retry went to another coordinator, and the writer went on under the context of one
-/// of the two: the other must not come back as a sibling, neither when it is here already nor when it comes later.
 #[test]
-fn a_request_coordinated_twice_counts_once_against_the_limits_of_a_key() {
+fn duplicates_count_once_against_limits() {
     let (mut a, mut b) = (Siblings::new(), Siblings::new());
     a.put(&Context::new(), write(1, "twice"), actor(1), 0);
     b.put(&Context::new(), write(1, "twice"), actor(2), 0);
@@ -120,7 +120,7 @@ fn a_request_coordinated_twice_counts_once_against_the_limits_of_a_key() {
 }
 
 #[test]
-fn a_request_coordinated_twice_is_superseded_under_either_of_its_dots() {
+fn superseding_one_duplicate_hides_the_other() {
     let (mut a, mut b) = (Siblings::new(), Siblings::new());
     a.put(&Context::new(), write(1, "old"), actor(1), 0);
     let seen = a.context().clone();
@@ -131,19 +131,19 @@ fn a_request_coordinated_twice_is_superseded_under_either_of_its_dots() {
     assert_eq!(values(&b), ["new"]);
     a.put(&seen, write(2, "new"), actor(1), 0);
     a.merge(&late);
-    assert_eq!(values(&a), ["new"], "the twin came after its successor");
+    assert_eq!(values(&a), ["the duplicate arrived after its successor"], "the twin came after its successor");
     assert_eq!(a.latest(0).and_then(|version| version.value.clone()), Some(Bytes::from_static(b"new")));
     let before = a.clone();
     assert!(
-        matches!(a.put(&Context::new(), write(1, "old"), actor(1), 0), Put::Repeated(_)),
+        matches!(a.put(&Context::new(), write(1, "old"), actor(1), 0), PutOutcome::Repeated(_)),
         "a retry of the old write"
     );
     assert_eq!(a, before);
 }
 
-/// A node stood still with a put in its queue, and takes it up when the key was written many times.
+/// A paused node coordinates a queued put after the key has been overwritten many times.
 #[test]
-fn the_late_twin_of_a_write_that_was_sent_twice_is_recognised_after_any_number_of_writes() {
+fn delayed_duplicate_is_detected_after_many_writes() {
     let mut state = Siblings::new();
     let first = write(1, "old");
     state.put(&Context::new(), NewVersion { request: first.request.sent_twice(), ..first.clone() }, actor(2), 0);
@@ -159,14 +159,13 @@ fn the_late_twin_of_a_write_that_was_sent_twice_is_recognised_after_any_number_o
     assert_eq!(late.versions(), state.versions());
     assert!(
         late.context().covers(Dot { actor: actor(1), counter: 1 }),
-        "it counts as seen, so that it goes everywhere"
+        "the context must cover the duplicate, so that its removal spreads"
     );
 }
 
-/// The second attempt was made, and answered, before the first was taken up: the value is gone when the earlier one
-/// says.
+/// The retry was coordinated before the first attempt, and has the earlier expiry.
 #[test]
-fn of_twins_the_one_that_expires_first_counts() {
+fn earliest_expiry_of_duplicates_wins() {
     let mut state = Siblings::new();
     for (node, expires_at) in [(1, 500), (2, 100), (3, 300)] {
         let mut late = Siblings::new();
@@ -190,7 +189,7 @@ fn expiry_and_tombstones_hide_values_but_keep_the_context() {
 }
 
 #[test]
-fn stamps_of_one_key_rise_even_when_a_coordinator_lags() {
+fn stamps_increase_despite_a_lagging_coordinator() {
     let mut state = Siblings::new();
     state.put(&Context::new(), write(9_000, "early"), actor(1), 0);
     state.put(&Context::new(), write(1, "late"), actor(2), 0);
@@ -260,14 +259,14 @@ proptest! {
     }
 
     #[test]
-    fn every_reachable_state_is_canonical_and_loses_nothing_unseen(steps in prop::collection::vec(step(), 0..40)) {
+    fn reachable_states_are_canonical_and_lose_no_write(steps in prop::collection::vec(step(), 0..40)) {
         let [a, b, c] = run(&steps);
         let all = merged(&merged(&a, &b), &c);
         for state in [&a, &b, &c, &all] {
             let again = Siblings::from_parts(state.context().clone(), state.versions().to_vec());
             prop_assert_eq!(again.as_ref(), Some(state));
         }
-        // What survives nowhere was superseded somewhere: some state covers its dot without holding it.
+        // A version disappears only if some replica superseded it, that is, covers its dot without holding it.
         for state in [&a, &b, &c] {
             for version in state.versions() {
                 let kept = all.versions().contains(version);
@@ -297,14 +296,14 @@ proptest! {
 }
 
 #[test]
-fn a_write_that_two_coordinated_has_been_seen_with_either_of_its_versions() {
+fn seeing_one_duplicate_covers_both() {
     let (mut a, mut b) = (Siblings::new(), Siblings::new());
     a.put(&Context::new(), write(1, "x"), actor(1), 0);
     let read = a.context().clone();
     b.put(&Context::new(), write(1, "x"), actor(2), 0);
     a.merge(&b);
-    assert_eq!(a.unseen(&read, &[]).count(), 0, "its twin is the same write");
-    // The writer deletes it where only one of the two is; the other comes later and stays hidden.
+    assert_eq!(a.unseen(&read, &[]).count(), 0, "the duplicate is the same write");
+    // The delete reaches a replica with only one duplicate. The other arrives later and stays hidden.
     let mut deleted = Siblings::new();
     deleted.put(&Context::new(), write(1, "x"), actor(1), 0);
     let delete = NewVersion { value: None, after: vec![RequestId { client: 1, sequence: 1 }], ..write(2, "") };
@@ -313,22 +312,22 @@ fn a_write_that_two_coordinated_has_been_seen_with_either_of_its_versions() {
     deleted.merge(&b);
     assert_eq!(deleted.versions().len(), 2);
     assert!(deleted.live(0).next().is_none() && deleted.unseen(&seen, &[]).next().is_none());
-    assert!(deleted.has_done(RequestId { client: 1, sequence: 1 }), "it was done, and superseded");
-    assert!(!deleted.has_done(RequestId { client: 1, sequence: 3 }));
+    assert!(deleted.has_applied(RequestId { client: 1, sequence: 1 }), "the request was applied and then superseded");
+    assert!(!deleted.has_applied(RequestId { client: 1, sequence: 3 }));
 }
 
 #[test]
-fn a_coordinator_that_has_not_heard_of_what_was_read_hides_its_twin_all_the_same() {
-    let (mut read, mut twin, mut behind) = (Siblings::new(), Siblings::new(), Siblings::new());
+fn stale_coordinator_still_hides_duplicates() {
+    let (mut read, mut duplicate, mut behind) = (Siblings::new(), Siblings::new(), Siblings::new());
     read.put(&Context::new(), write(1, "first"), actor(1), 0);
     let seen = read.context().clone();
     read.put(&seen, write(2, "second"), actor(1), 0);
-    let writes = read.writes_seen();
+    let writes = read.requests_seen();
     assert_eq!(writes, [1, 2].map(|sequence| RequestId { client: 1, sequence }));
     behind.put(&read.context().clone(), NewVersion { after: writes, ..write(3, "third") }, actor(2), 0);
-    // The attempts at the first two that were thought lost.
-    twin.put(&Context::new(), write(1, "first"), actor(3), 0);
-    behind.merge(&twin);
+    // The attempts of the first two writes that seemed lost arrive now.
+    duplicate.put(&Context::new(), write(1, "first"), actor(3), 0);
+    behind.merge(&duplicate);
     let mut late = Siblings::new();
     late.put(&Context::new(), write(2, "second"), actor(4), 0);
     behind.merge(&late);

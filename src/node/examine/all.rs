@@ -15,7 +15,7 @@ use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::own;
 use crate::node::examine::rounds::{Activity, Examination};
-use crate::wire::examine::{NodeReport, ExamineRequest, ExamineReply, TrafficInterval};
+use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
 /// How long the answers of one round are told.

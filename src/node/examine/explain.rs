@@ -9,7 +9,7 @@ use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::replication::coordinate::scope::Stages;
-use crate::wire::examine::{PeerCall, ExamineRequest, ExamineReply, Explained};
+use crate::wire::examine::{ExamineReply, ExamineRequest, Explained, PeerCall};
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// A request that is being explained; forgotten when this is dropped.
@@ -79,8 +79,11 @@ mod tests {
     #[test]
     fn only_administrators_have_requests_explained() {
         let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
-        let wrapped =
-            || Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(ExplainableRequest::Get(get.clone())))));
+        let wrapped = || {
+            Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(ExplainableRequest::Get(
+                get.clone(),
+            )))))
+        };
         let (plain, explained) = unwrapped(&Identity::admin("a").unwrap(), wrapped());
         assert_eq!((plain.unwrap().request, explained), (Request::Get(get.clone()), true));
         assert_eq!(unwrapped(&Identity::Node("n1".parse().unwrap()), wrapped()), (wrapped(), false));

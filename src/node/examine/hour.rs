@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::common::meter::Distribution;
 use crate::replication::stats::Meters;
-use crate::wire::properties::RequestKind;
 use crate::wire::examine::TrafficInterval;
+use crate::wire::properties::RequestKind;
 
 /// The length of a spell.
 pub(super) const LENGTH: Duration = Duration::from_secs(30);
@@ -93,7 +93,10 @@ impl Hour {
     /// All of it, oldest first.
     pub(crate) fn spells(&self) -> Vec<TrafficInterval> {
         let state = self.state();
-        let aged = |(at, _, spell): &(Instant, u64, TrafficInterval)| TrafficInterval { ago_ms: millis(at.elapsed()), ..spell.clone() };
+        let aged = |(at, _, spell): &(Instant, u64, TrafficInterval)| TrafficInterval {
+            ago_ms: millis(at.elapsed()),
+            ..spell.clone()
+        };
         state.spells.iter().map(aged).collect()
     }
 

@@ -7,7 +7,7 @@ use crate::replication::base::Base;
 use crate::replication::replica::hint_record;
 use crate::replication::replica::places::{Owners, Places};
 use crate::storage::StorageKey;
-use crate::wire::examine::{StoredVersion, KeyContent, KeyState};
+use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
 use crate::wire::rpc::{self, ServeError};
 use crate::wire::sync::TreeId;
 

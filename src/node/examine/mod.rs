@@ -18,7 +18,7 @@ pub(crate) use rounds::Rounds;
 pub use rounds::{Activity, Examination};
 
 use crate::node::core::Core;
-use crate::wire::examine::{ExamineRequest, ExamineReply};
+use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::rpc::{Request, ServeError};
 
 /// Answers what somebody wants to know. Who may ask what is checked before.

@@ -71,7 +71,8 @@ async fn storage(core: &Core) -> StorageState {
 fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
     let is_late = |link: &&ChainLink| now_s > renewed_by(link.begins_s, link.ends_s);
-    let told = |link: &ChainLink| CertificateExpiry { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
+    let told =
+        |link: &ChainLink| CertificateExpiry { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
     chain.iter().filter(is_late).map(told).collect()
 }
 

@@ -25,10 +25,10 @@ pub struct Report {
 pub struct Watch {
     /// The latest report of each member that responded.
     pub reports: BTreeMap<NodeName, Report>,
-    /// The members that the failure detector considers failed. Any other member that does not respond blocks the
+    /// The members that the failure detector considers down. Any other member that does not respond blocks the
     /// change.
     pub failed: Vec<NodeName>,
-    /// The failed members that must fetch data before they can serve reads.
+    /// The down members that must fetch data before they can serve reads.
     pub gaining: BTreeSet<NodeName>,
 }
 
@@ -36,24 +36,28 @@ pub struct Watch {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Obstacle {
     /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
-    #[error("{0} has not taken over the layout yet; if that lasts, see `dynamomini members`")]
+    #[error("{0} has not adopted the layout yet; if this persists, check `dynamomini members`")]
     Behind(NodeName),
     /// Too many owners are down. They could still form a quorum under the old layout, and may hold data that no other
     /// owner has.
     #[error(
-        "{0} is down, and with the others that are, too many owners of a partition: they might go on by the old layout, and hold what nobody else has; start it again, or, if it is gone for good, `dynamomini cluster remove {0}`"
+        "{0} is down, and too many owners of a partition are down with it: they may still use the old layout and \
+         hold data that no other node has. Restart it, or run `dynamomini cluster remove {0}` if it is permanently \
+         lost"
     )]
     Down(NodeName),
     /// A next owner that must fetch data is down.
     #[error(
-        "{0} is to fetch data and is down: start it again; if it is gone for good, the change goes on without it after `dynamomini cluster remove {0}` or `dynamomini cluster replace {0} NEW`, and is given up by `dynamomini cluster cancel`"
+        "{0} has data to fetch but is down. Restart it. If it is permanently lost, run `dynamomini cluster remove \
+         {0}` or `dynamomini cluster replace {0} NEW` to continue without it, or `dynamomini cluster cancel` to \
+         abandon the change"
     )]
     OwnerDown(NodeName),
     /// A next owner has not finished fetching its data.
     #[error("{0} is copying")]
     Copying(NodeName),
     /// No majority agreed on the next stage. The string gives the reason.
-    #[error("{0}; start those again that are down")]
+    #[error("{0}; restart the nodes that are down")]
     NoMajority(String),
 }
 
@@ -74,11 +78,11 @@ pub enum Progress {
 ///
 /// `is_crowd` returns whether the given members could serve requests on their own under the previous layout, that is,
 /// whether they form a read or write quorum for some partition.
-pub fn advance(layout: &Layout, watch: &Watch, is_crowd: impl Fn(&[&NodeName]) -> bool) -> Progress {
+pub fn advance(layout: &Layout, view: &Watch, forms_quorum: impl Fn(&[&NodeName]) -> bool) -> Progress {
     let expected: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
     let (down, up): (Vec<&NodeName>, Vec<&NodeName>) =
-        expected.into_iter().partition(|name| watch.failed.contains(name));
-    let report = |name: &NodeName| watch.reports.get(name).copied().unwrap_or_default();
+        expected.into_iter().partition(|name| view.failed.contains(name));
+    let report = |name: &NodeName| view.reports.get(name).copied().unwrap_or_default();
     let lagging = |reached: fn(&Report) -> u64| -> Vec<NodeName> {
         up.iter().filter(|name| reached(&report(name)) < layout.version).map(|name| (*name).clone()).collect()
     };
@@ -92,25 +96,25 @@ pub fn advance(layout: &Layout, watch: &Watch, is_crowd: impl Fn(&[&NodeName]) -
     }
     let Some(next) = &layout.next else { return Progress::Settled };
     // Members that appear to be down may only be partitioned away, and they have not confirmed this layout.
-    if is_crowd(&down) {
+    if forms_quorum(&down) {
         return Progress::Wait(down.into_iter().cloned().map(Obstacle::Down).collect());
     }
     if next.stage == Stage::Copying {
         let owns = |name: &&NodeName| next.placement.roles.get(*name).is_some_and(|role| role.weight > 0);
-        // A failed member that has nothing to fetch does not block the change, because it already owns its partitions.
-        let gone = down.iter().filter(|name| watch.gaining.contains(**name));
-        let gone = gone.map(|name| Obstacle::OwnerDown((*name).clone()));
+        // A down member that has nothing to fetch does not block the change, because it already owns its partitions.
+        let down_owners = down.iter().filter(|name| view.gaining.contains(**name));
+        let down_owners = down_owners.map(|name| Obstacle::OwnerDown((*name).clone()));
         let copies = |name: &&&NodeName| report(name).copied < layout.version;
         let busy = up.iter().filter(|name| owns(name)).filter(copies).map(|name| Obstacle::Copying((*name).clone()));
-        let obstacles: Vec<Obstacle> = gone.chain(busy).collect();
+        let obstacles: Vec<Obstacle> = down_owners.chain(busy).collect();
         if !obstacles.is_empty() {
             return Progress::Wait(obstacles);
         }
     }
-    Progress::Advance(Box::new(after(layout, next)))
+    Progress::Advance(Box::new(next_stage(layout, next)))
 }
 
-fn after(layout: &Layout, next: &Next) -> Layout {
+fn next_stage(layout: &Layout, next: &Next) -> Layout {
     let stage = if next.stage == Stage::Spreading { Stage::Copying } else { Stage::Reading };
     layout.completed().unwrap_or_else(|| layout.followed_by(Some(Next { stage, ..next.clone() })))
 }

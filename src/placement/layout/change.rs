@@ -27,14 +27,14 @@ pub enum Change {
         /// The leaving member.
         name: NodeName,
     },
-    /// Removes a permanently failed member. The other members restore its replicas from their own copies.
+    /// Removes a permanently lost member. The other members restore its replicas from their own copies.
     Remove {
-        /// The failed member.
+        /// The lost member.
         name: NodeName,
     },
-    /// Replaces a permanently failed member. The new node gets exactly its partitions, and no other data moves.
+    /// Replaces a permanently lost member. The new node gets exactly its partitions, and no other data moves.
     Replace {
-        /// The failed member.
+        /// The lost member.
         old: NodeName,
         /// The replacement node.
         new: NodeName,
@@ -75,37 +75,39 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
     /// The change would have no effect.
-    #[error("there is nothing to change: {0}")]
+    #[error("nothing to change: {0}")]
     Nothing(String),
     /// The named node is not a member.
-    #[error("{0} owns no share of this cluster: see `dynamomini ring`")]
+    #[error("{0} is not a member of the layout; see `dynamomini ring`")]
     NotAMember(NodeName),
     /// The named node is already a member.
-    #[error("{0} has a share already")]
+    #[error("{0} is already a member of the layout")]
     Member(NodeName),
     /// The change would violate a limit.
     #[error("{0}")]
     Limit(String),
     /// The change would leave no member that owns data.
-    #[error("{0} is the last member that owns data: without it nobody would")]
+    #[error("{0} is the last member that owns data")]
     Last(NodeName),
     /// The previous change is in its final stage and must complete first.
     #[error(
-        "the change before it is being completed: ask again in a few seconds (`dynamomini cluster show` says what it waits for)"
+        "the previous change is still completing; retry in a few seconds (`dynamomini cluster show` shows what it \
+         is waiting for)"
     )]
     Busy,
     /// The change cannot be imposed without a majority. The string gives the reason.
     #[error("--without-majority is not possible: {0}")]
     NotWithoutMajority(String),
     /// The change would endanger data or might never complete. The strings give the reasons.
-    #[error("refused, since it is not safe: {}; --force does it all the same", .0.join("; "))]
+    #[error("the change is unsafe: {}; use --force to apply it anyway", .0.join("; "))]
     Unsafe(Vec<String>),
     /// The named namespace does not exist.
-    #[error("there is no namespace {0}: a new one is added in every node's configuration")]
+    #[error("namespace {0} does not exist; to create it, add it to every node's configuration")]
     NotANamespace(Namespace),
     /// A namespace's configured read or write quorum would exceed its replica count.
     #[error(
-        "namespace {namespace} is configured with {letter} = {level}, which is above {n} copies: change namespaces.{namespace} in every node's configuration first, to `quorum` for example"
+        "namespace {namespace} is configured with {letter} = {level}, which exceeds {n} copies; first change \
+         namespaces.{namespace} in every node's configuration, for example to `quorum`"
     )]
     Above {
         /// The namespace.
@@ -122,7 +124,8 @@ pub enum ChangeError {
 impl ChangeError {
     fn limit() -> Self {
         Self::Limit(format!(
-            "at most {} members with weights up to {} and addresses up to {} bytes are possible, each place taken once",
+            "the layout allows at most {} members, weights up to {}, addresses up to {} bytes, and one member per \
+             seat",
             limits::MEMBERS_MAX,
             limits::WEIGHT_MAX,
             limits::GOSSIP_ADDRESS_MAX,
@@ -132,9 +135,10 @@ impl ChangeError {
 
 /// Rejects a node name that another member uses as its seat.
 fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), ChangeError> {
-    let holder = roles.iter().find(|(of, role)| role.seat == *name && *of != name);
-    let taken =
-        |(holder, _)| format!("{holder} was put in the place of {name} and has it still: give the node another name");
+    let holder = roles.iter().find(|(member, role)| role.seat == *name && *member != name);
+    let taken = |(holder, _)| {
+        format!("the name {name} is still in use as the seat of its replacement, {holder}; give the node another name")
+    };
     holder.map_or(Ok(()), |holder| Err(ChangeError::Limit(taken(holder))))
 }
 
@@ -142,16 +146,17 @@ fn check_copies(n: u8) -> Result<(), ChangeError> {
     if (1..=limits::REPLICAS_MAX).contains(&usize::from(n)) {
         return Ok(());
     }
-    Err(ChangeError::Limit(format!("{n} copies of each key are not possible: choose 1 to {}", limits::REPLICAS_MAX)))
+    Err(ChangeError::Limit(format!("invalid replication factor {n}: choose 1 to {}", limits::REPLICAS_MAX)))
 }
 
 /// Doubles the partition count. Does nothing if there are already at least `partitions` partitions.
-fn cut(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeError> {
+fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), ChangeError> {
     let before = placement.partitions;
     if partitions > before && before.halved() != Some(partitions) {
         let before = before.count();
         let after = partitions.count();
-        let text = format!("{before} partitions are cut into twice as many at a time, not into {after}");
+        let text =
+            format!("a split doubles the partition count, so {before} partitions cannot become {after} in one step");
         return Err(ChangeError::Limit(text));
     }
     placement.partitions = before.max(partitions);
@@ -170,7 +175,7 @@ impl Change {
             return Err(ChangeError::Busy);
         }
         if *self == Self::Cancel {
-            let nothing = || ChangeError::Nothing("no change is under way".to_owned());
+            let nothing = || ChangeError::Nothing("no change is in progress".to_owned());
             return layout.next.as_ref().map(|_| layout.followed_by(None)).ok_or_else(nothing);
         }
         let mut dead = layout.next.as_ref().map_or_else(BTreeSet::new, |next| next.dead.clone());
@@ -223,11 +228,11 @@ impl Change {
                 check_copies(*n)?;
                 placement.copies.insert(namespace.clone(), *n);
             }
-            Self::Split { partitions } => cut(&mut placement, *partitions)?,
+            Self::Split { partitions } => split(&mut placement, *partitions)?,
             Self::Cancel => {}
         }
         if placement == *layout.last_placement() && layout.next.as_ref().is_none_or(|next| dead == next.dead) {
-            return Err(ChangeError::Nothing("it is like that already".to_owned()));
+            return Err(ChangeError::Nothing("the layout already has this state".to_owned()));
         }
         let since = layout.next.as_ref().map_or(layout.version + 1, |next| next.since);
         let next = (placement != layout.current).then_some(Next { since, placement, stage: Stage::Spreading, dead });
@@ -235,7 +240,7 @@ impl Change {
     }
 
     /// Returns a layout that marks the member removed or replaced by this change as dead, while the previous change is
-    /// in its final stage. Otherwise the failed member could block that change forever.
+    /// in its final stage. Otherwise the lost member could block that change forever.
     ///
     /// # Errors
     /// Returns [`ChangeError::Nothing`] if the layout does not wait for the member, or is not in the `Reading` stage.

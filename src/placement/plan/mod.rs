@@ -125,12 +125,12 @@ impl Plan {
         match (change.apply(&completed), change.give_up(layout)) {
             // The member is already leaving, so it only needs to be marked dead.
             (Err(ChangeError::NotAMember(_)), Ok(given_up)) => Self::from(view, given_up, change, facts),
-            (next, _) => Self::from(&view.becoming(view.info().by(completed))?, next?, change, facts),
+            (next, _) => Self::from(&view.becoming(view.info().with_layout(completed))?, next?, change, facts),
         }
     }
 
     fn from(view: &ClusterView, next: Layout, change: &Change, facts: &Facts) -> Result<Self, PlanError> {
-        let planned = view.becoming(view.info().by(next.clone()))?;
+        let planned = view.becoming(view.info().with_layout(next.clone()))?;
         let rings = rings(&planned);
         let changes = next.differences();
         let per_copy = bytes_per_copy(&planned, facts);

@@ -25,7 +25,7 @@ fn view(nodes: &[(&str, &str)]) -> ClusterView {
         node: name(nodes[0].0),
         layout: Layout::default(),
     };
-    ClusterView::new(info.founding()).unwrap()
+    ClusterView::new(info.with_initial_layout()).unwrap()
 }
 
 fn facts(alive: &[&str]) -> Facts {
@@ -77,7 +77,7 @@ fn what_is_dangerous_is_named() {
     assert!(danger(&THREE, &all[..3], &join("n4")).contains("n4 does not answer: start it first"));
     let reading =
         |layout: Layout| Layout { next: layout.next.map(|next| Next { stage: Stage::Reading, ..next }), ..layout };
-    let by = |layout: Layout| ClusterView::new(view(&THREE).info().by(layout)).unwrap();
+    let by = |layout: Layout| ClusterView::new(view(&THREE).info().with_layout(layout)).unwrap();
     let nearly = by(reading(join("n4").apply(view(&THREE).layout()).unwrap()));
     let plan = Plan::of(&nearly, &remove("n3"), &facts(&["n1", "n2", "n4"])).unwrap();
     assert_eq!((plan.dangers.join(" "), plan.changes), (String::new(), vec![remove("n3")]), "by what is nearly done");
@@ -99,7 +99,7 @@ fn a_replace_moves_one_node_s_share_and_nothing_else() {
 #[test]
 fn a_plan_while_a_change_is_under_way_shows_both() {
     let first = join("n4").apply(view(&THREE).layout()).unwrap();
-    let under_way = ClusterView::new(view(&THREE).info().by(first)).unwrap();
+    let under_way = ClusterView::new(view(&THREE).info().with_layout(first)).unwrap();
     let plan = Plan::of(&under_way, &join("n5"), &facts(&["n1", "n2", "n3", "n4", "n5"])).unwrap();
     assert_eq!(plan.changes.len(), 2);
     assert!(plan.notes.iter().any(|note| note.contains("joins it")), "{:?}", plan.notes);

@@ -34,7 +34,9 @@ use crate::replication::replica::journal::Since;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::changes::{ChangesReply, ChangesRequest, JournalOffset, WatchPosition, NodeCursor, Continuation, Watermark, RecordScan};
+use crate::wire::changes::{
+    ChangesReply, ChangesRequest, Continuation, JournalOffset, NodeCursor, RecordScan, WatchPosition, Watermark,
+};
 use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
 
 /// Wait after a change for those that come with it: under load, answers are then few and long.
@@ -100,7 +102,11 @@ async fn tell_until(
 ) -> Result<ChangesReply, ServeError> {
     let ChangesRequest { namespace: _, prefix: _, known, reading, keys_only } = &request;
     let Some(known) = known else {
-        return Ok(ChangesReply { items: Vec::new(), onward: Continuation::Told(now(coordinator)), lacks_deletes: false });
+        return Ok(ChangesReply {
+            items: Vec::new(),
+            onward: Continuation::Told(now(coordinator)),
+            lacks_deletes: false,
+        });
     };
     if !known.is_valid() {
         return Err(ServeError::Invalid("what is known is not in order".to_owned()));
@@ -201,7 +207,11 @@ impl Teller<'_> {
         let begun = begun.filter(|place| self.coordinator.replica.changes_since(*place, b"").is_some());
         let then = NodeCursor { place: begun.unwrap_or(then.place), ..then };
         let cursor = ScanCursor { bucket: Bucket(0), after: None };
-        ChangesReply { items: Items::new(), onward: Continuation::Read(RecordScan { then, cursor }), lacks_deletes: false }
+        ChangesReply {
+            items: Items::new(),
+            onward: Continuation::Read(RecordScan { then, cursor }),
+            lacks_deletes: false,
+        }
     }
 
     /// Checks whether the asker knows this state. Siblings may have been reported one by one, so they never count as

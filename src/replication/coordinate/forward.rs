@@ -56,12 +56,7 @@ impl Coordination {
     /// Hands the write to another owner, and to the next where it certainly was not executed. Where it may have been,
     /// only the client goes on elsewhere: it knows whether it still waits, and this node could bring a write that the
     /// client has replaced since.
-    pub(super) async fn forward(
-        &self,
-        item: PutItem,
-        replaces: bool,
-        owners: &[NodeId],
-    ) -> Result<PutAck, ServeError> {
+    pub(super) async fn forward(&self, item: PutItem, replaces: bool, owners: &[NodeId]) -> Result<PutAck, ServeError> {
         let coordinator = &self.coordinator;
         let scope = self.scope();
         if self.is_forwarded {
@@ -82,7 +77,9 @@ impl Coordination {
             let is_old = coordinator.peer(owner).is_old();
             let until = until.filter(|_| !is_old);
             if is_old {
-                put.items.iter_mut().for_each(|item| item.context = std::mem::take(&mut item.context).without_retry_flags());
+                put.items
+                    .iter_mut()
+                    .for_each(|item| item.context = std::mem::take(&mut item.context).without_retry_flags());
             }
             WriteMode { replaces, until }.request(put)
         };

@@ -20,7 +20,7 @@ use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, empty};
 use crate::model::record;
 use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, TraceId};
-use crate::model::version::{Siblings, Version, names};
+use crate::model::version::{Siblings, Version, request_ids};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
@@ -35,7 +35,7 @@ use crate::replication::stats::Stage;
 use crate::storage::{Held, StorageKey};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission};
-use crate::wire::rpc::{self, Fetched, KeyRead, GetRequest, KeyContext, ReplicaWrite, ServeError, SiblingInfo, Verb};
+use crate::wire::rpc::{self, Fetched, GetRequest, KeyContext, KeyRead, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
 /// Keys of one request that are read at the same time.
 const AT_ONCE: usize = 16;
@@ -137,8 +137,8 @@ pub(crate) fn found(conflict: ConflictPolicy, place: &Place, state: &Siblings, w
         ConflictPolicy::LastWriteWins => state.latest(wall_ms).map(info).into_iter().collect(),
     };
 
-    let mut wrote = state.writes_seen();
-    names::trim(&mut wrote);
+    let mut wrote = state.requests_seen();
+    request_ids::trim(&mut wrote);
     let context = KeyContext { position: place.position, context: state.context().clone(), wrote };
     KeyRead { siblings, context }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::common::meter::{Budget, Recent, BudgetConfig};
+use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
 /// The share of answers of late that are not slow: all but what the budget pays for. If it left out fewer, slow
 /// answers, while they are fewer than could be hedged, would be the yardstick, and nothing would be hedged any more.
@@ -21,7 +21,7 @@ const RULE: BudgetConfig = BudgetConfig { per_operation: 100, per_second: 0, bur
 /// Patience with replicas that are read.
 #[derive(Debug)]
 pub(crate) struct ReadHedge {
-    recent: Recent,
+    recent: RecentLatency,
     budget: Budget,
     longest: Duration,
 }
@@ -29,7 +29,7 @@ pub(crate) struct ReadHedge {
 impl ReadHedge {
     /// After `longest` another replica is asked in any case.
     pub(crate) fn new(longest: Duration) -> Self {
-        Self { recent: Recent::new(PERCENTILE), budget: Budget::new(RULE), longest }
+        Self { recent: RecentLatency::new(PERCENTILE), budget: Budget::new(RULE), longest }
     }
 
     /// A read of one key begins.
@@ -44,7 +44,7 @@ impl ReadHedge {
 
     /// How long to wait for replicas, the farthest of which is a round trip of `trip` away, before one counts as slow.
     pub(crate) fn patience(&self, trip: Duration) -> Duration {
-        self.recent.patience(self.longest).clamp(self.longest / SHORTEST, self.longest(trip))
+        self.recent.hedge_delay(self.longest).clamp(self.longest / SHORTEST, self.longest(trip))
     }
 
     /// How long to wait for them at most: before a round trip has passed, nobody can have answered.

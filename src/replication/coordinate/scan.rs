@@ -227,7 +227,7 @@ pub(crate) async fn page(
 
     let page = page.map_err(|error| crate::replication::replica::storage_error(&error))?;
     if page.damaged > 0 {
-        base.replica.note_unreadable(request.partition, &RecordError::Damaged);
+        base.replica.note_unreadable(request.partition, &RecordError::Corrupt);
         return Err(ServeError::Unavailable("the storage's files have a damaged place there".to_owned()));
     }
 

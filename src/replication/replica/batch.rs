@@ -13,7 +13,7 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
-use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, Put, RequestId, Siblings, Stamp, Version};
+use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::asked::Asked;
 use crate::replication::replica::forgotten::Forgotten;
@@ -173,7 +173,7 @@ impl Cell {
             Some(Ok(state)) => (Some(state), None),
             Some(Err(newer @ RecordError::UnknownFormat(_))) => (None, Some(newer)),
             // A damaged record counts as absent and is overwritten.
-            Some(Err(RecordError::Damaged | RecordError::Malformed)) | None => (None, None),
+            Some(Err(RecordError::Corrupt | RecordError::Malformed)) | None => (None, None),
         };
 
         let before = match stored.bytes.as_deref().map(record::digest) {
@@ -300,7 +300,7 @@ struct Gone {
 
 impl Gone {
     fn since(before: Option<&Siblings>, now: &Siblings) -> Self {
-        let sent_twice = before.map_or_else(Vec::new, |before| now.names_dropped_since(before));
+        let sent_twice = before.map_or_else(Vec::new, |before| now.retries_evicted_since(before));
         Self { replaced: now.replaced_since(before), sent_twice }
     }
 }
@@ -338,7 +338,7 @@ impl Batch<'_, '_> {
         }
 
         // What was dropped here lately has been seen: whatever is left of it on its way comes to nothing.
-        let forgotten = || self.minter.forgotten.seen(storage_key).map(Siblings::seen);
+        let forgotten = || self.minter.forgotten.seen(storage_key).map(Siblings::from_context);
         let dropped = if cell.state.is_none() { forgotten() } else { None };
         Ok((cell, dropped))
     }
@@ -358,7 +358,7 @@ impl Batch<'_, '_> {
         let was_replaced = mint.was_replaced || is_named && cell.before != Before::Unreadable;
         let mut state = cell.state.clone().or(dropped).unwrap_or_default();
 
-        if was_replaced && !state.has_done(mint.request) {
+        if was_replaced && !state.has_applied(mint.request) {
             let latest = state.last().map(|latest| Named::Done { dot: latest.dot, may_replace: false });
             return latest.ok_or_else(|| {
                 let text = "the write was done before, and what replaced it is not stored here any more";
@@ -370,7 +370,7 @@ impl Batch<'_, '_> {
         let ahead_ms = stamp.wall_ms().saturating_sub(self.minter.wall_ms);
         let until = Stamp::at(mint.extent.until_ms.saturating_add(ahead_ms));
         let is_late = mint.replaces_all && stamp > until;
-        if !mint.has_asked && !state.has_done(mint.request) && (is_late || self.is_behind(mint, &state)) {
+        if !mint.has_asked && !state.has_applied(mint.request) && (is_late || self.is_behind(mint, &state)) {
             return Ok(Named::Behind);
         }
 
@@ -399,8 +399,8 @@ impl Batch<'_, '_> {
             value: mint.value.clone(),
         };
         let (dot, is_new) = match state.put(&seen, new, actor, floor) {
-            Put::Added(dot) => (dot, true),
-            Put::Repeated(dot) => (dot, false),
+            PutOutcome::Added(dot) => (dot, true),
+            PutOutcome::Repeated(dot) => (dot, false),
         };
 
         if is_new {

@@ -121,7 +121,7 @@ mod tests {
         let dot = |counter| Dot { actor: Actor { node: NodeId(1), epoch: Epoch(2) }, counter };
         let mut context = Context::new();
         context.add(dot(1));
-        let held = Siblings::seen(context);
+        let held = Siblings::from_context(context);
         let versions = [(dot(1), Stamp(3)), (dot(2), Stamp(5)), (dot(3), Stamp(6))];
         assert_eq!(dropped(&versions, Some(&held), Stamp(5)), [dot(2)]);
         assert_eq!(dropped(&versions, Some(&Siblings::new()), Stamp(9)), [dot(1), dot(2), dot(3)]);

@@ -124,6 +124,6 @@ pub(crate) fn decode_one(
 /// How many of the stored records cannot be read. Overwriting one forgets what this node named in it, so the caller
 /// must renew the epoch first.
 pub(crate) fn damaged(stored: &[Stored]) -> usize {
-    let damaged = |stored: &&Stored| matches!(stored.state, Some(Err(RecordError::Damaged | RecordError::Malformed)));
+    let damaged = |stored: &&Stored| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
     stored.iter().filter(damaged).count()
 }

@@ -241,7 +241,7 @@ impl Writer {
         let start_floor = self.gate.start_floor();
         let batch = self.journal.begin(epoch, start_floor, || self.env.wall_ms());
         // Whoever was told that all up to then is known must not miss what is named from now on.
-        self.clock.pass(batch.promised);
+        self.clock.advance_to(batch.promised);
 
         let mut plan = {
             let replaced = self.replaced.lock();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use crate::common::env::{run_concurrently, pause};
+use crate::common::env::{pause, run_concurrently};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
@@ -265,7 +265,7 @@ mod tests {
             node: "n1".parse().unwrap(),
             layout: Layout::default(),
         }
-        .founding();
+        .with_initial_layout();
         let mut placement = info.layout.current.clone();
         placement.copies.insert(Namespace::default(), next);
         info.layout.next = Some(Next { since: 1, placement, stage: Stage::Copying, dead: BTreeSet::new() });

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::collection::{Kind, Stored, Value};
+use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::commands::strings;
 use crate::resp::parse::Words;
@@ -13,7 +13,7 @@ use crate::resp::words::{ScanOptions, float, integer};
 
 type Field = (Bytes, Bytes);
 
-fn fields(value: Option<Stored>) -> Result<Vec<Field>, Refusal> {
+fn fields(value: Option<EncodedValue>) -> Result<Vec<Field>, Refusal> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::Hash(fields)) => Ok(fields),
@@ -31,7 +31,7 @@ async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Field>, Refusal> 
 
 /// What one field holds.
 async fn field(scope: &CommandScope, words: &Words) -> Result<Option<Bytes>, Refusal> {
-    let Some(all) = scope.find(&words[1], Kind::Hash).await? else { return Ok(None) };
+    let Some(all) = scope.find(&words[1], ValueKind::Hash).await? else { return Ok(None) };
     Ok(all.member(&words[2]).map(|field| all.part(field.value)))
 }
 
@@ -107,7 +107,7 @@ pub(in crate::resp) async fn hvals(scope: CommandScope, words: Words) -> Answer 
 }
 
 pub(in crate::resp) async fn hlen(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], Kind::Hash).await?.map_or(0, |all| all.len())))
+    Ok(Reply::count(scope.find(&words[1], ValueKind::Hash).await?.map_or(0, |all| all.len())))
 }
 
 pub(in crate::resp) async fn hexists(scope: CommandScope, words: Words) -> Answer {

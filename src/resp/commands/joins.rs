@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::model::collection::{Kind, Value, by_score};
+use crate::model::collection::{Value, ValueKind, by_score};
 use crate::net::Permission;
 use crate::resp::commands::lists::End;
 use crate::resp::commands::scores::{Scored, members, scored, store};
@@ -67,7 +67,9 @@ fn keys<'a>(words: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a [Byte
 async fn read(scope: &CommandScope, keys: &[Bytes]) -> Result<Vec<Vec<Scored>>, Refusal> {
     let held = scope.read_all(keys).await?;
     let members = held.into_iter().map(|held| match held.value {
-        Some(set) if set.kind() == Kind::Set => Ok(set.members().map(|member| (1.0, set.part(member.name))).collect()),
+        Some(set) if set.kind() == ValueKind::Set => {
+            Ok(set.members().map(|member| (1.0, set.part(member.name))).collect())
+        }
         value => scored(value),
     });
     members.collect()

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::model::collection::{Kind, Stored, Value};
+use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::parse::Words;
 use crate::resp::refusals;
 use crate::resp::reply::{Answer, Refusal, Reply};
@@ -12,7 +12,7 @@ use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{amount, integer, is, span};
 
-pub(super) fn elements(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {
+pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, Refusal> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::List(elements)) => Ok(elements),
@@ -140,7 +140,7 @@ fn carry(words: &[Bytes], from: End, to: End) -> Parsed<'_> {
 }
 
 pub(in crate::resp) async fn llen(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], Kind::List).await?.map_or(0, |all| all.len())))
+    Ok(Reply::count(scope.find(&words[1], ValueKind::List).await?.map_or(0, |all| all.len())))
 }
 
 pub(in crate::resp) async fn lrange(scope: CommandScope, words: Words) -> Answer {
@@ -151,7 +151,7 @@ pub(in crate::resp) async fn lrange(scope: CommandScope, words: Words) -> Answer
 }
 
 pub(in crate::resp) async fn lindex(scope: CommandScope, words: Words) -> Answer {
-    let Some(all) = scope.find(&words[1], Kind::List).await? else { return Ok(Reply::Null) };
+    let Some(all) = scope.find(&words[1], ValueKind::List).await? else { return Ok(Reply::Null) };
     let at = place(integer(&words[2])?, all.len());
     Ok(Reply::maybe(at.and_then(|at| all.members().nth(at)).map(|element| all.part(element.name))))
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::collection::{Kind, Stored, Value, by_score};
+use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
 use crate::resp::commands::hashes::{scan_options, whole};
 use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::parse::Words;
@@ -15,7 +15,7 @@ use crate::wire::command::Expiry;
 /// A member with its score.
 pub(super) type Scored = (f64, Bytes);
 
-pub(super) fn scored(value: Option<Stored>) -> Result<Vec<Scored>, Refusal> {
+pub(super) fn scored(value: Option<EncodedValue>) -> Result<Vec<Scored>, Refusal> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::SortedSet(members)) => Ok(members),
@@ -144,11 +144,11 @@ pub(in crate::resp) fn zrem(words: &[Bytes]) -> Parsed<'_> {
 }
 
 pub(in crate::resp) async fn zcard(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], Kind::SortedSet).await?.map_or(0, |all| all.len())))
+    Ok(Reply::count(scope.find(&words[1], ValueKind::SortedSet).await?.map_or(0, |all| all.len())))
 }
 
 pub(in crate::resp) async fn zscore(scope: CommandScope, words: Words) -> Answer {
-    let all = scope.find(&words[1], Kind::SortedSet).await?;
+    let all = scope.find(&words[1], ValueKind::SortedSet).await?;
     let member = all.as_ref().and_then(|all| all.member(&words[2]));
     Ok(member.map_or(Reply::Null, |member| Reply::Double(member.score)))
 }
@@ -171,7 +171,7 @@ pub(in crate::resp) async fn zrevrank(scope: CommandScope, words: Words) -> Answ
 
 /// How many members stand before one, and how many there are.
 async fn rank(scope: &CommandScope, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
-    let Some(all) = scope.find(&words[1], Kind::SortedSet).await? else { return Ok(None) };
+    let Some(all) = scope.find(&words[1], ValueKind::SortedSet).await? else { return Ok(None) };
     let rank = all.members().position(|member| member.name == words[2]);
     Ok(rank.map(|rank| (rank, all.len())))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::model::collection::{Kind, Stored, Value};
+use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::commands::hashes::{scan_options, whole};
 use crate::resp::commands::members::{Members, draw, remove, wanted};
 use crate::resp::parse::Words;
@@ -14,7 +14,7 @@ use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{amount, integer, limit};
 use crate::wire::command::Expiry;
 
-fn members(value: Option<Stored>) -> Result<Vec<Bytes>, Refusal> {
+fn members(value: Option<EncodedValue>) -> Result<Vec<Bytes>, Refusal> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::Set(members)) => Ok(members),
@@ -60,11 +60,11 @@ pub(in crate::resp) async fn smembers(scope: CommandScope, words: Words) -> Answ
 }
 
 pub(in crate::resp) async fn scard(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], Kind::Set).await?.map_or(0, |all| all.len())))
+    Ok(Reply::count(scope.find(&words[1], ValueKind::Set).await?.map_or(0, |all| all.len())))
 }
 
 pub(in crate::resp) async fn sismember(scope: CommandScope, words: Words) -> Answer {
-    let all = scope.find(&words[1], Kind::Set).await?;
+    let all = scope.find(&words[1], ValueKind::Set).await?;
     Ok(Reply::yes(all.is_some_and(|all| all.member(&words[2]).is_some())))
 }
 

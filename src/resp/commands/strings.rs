@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use crate::common::limits;
-use crate::model::collection::{Stored, Value};
+use crate::model::collection::{EncodedValue, Value};
 use crate::resp::commands::expiry::Span;
 use crate::resp::decimal;
 use crate::resp::parse::Words;
@@ -19,7 +19,7 @@ use crate::wire::command::Expiry;
 const TOO_LONG: Refusal = Refusal::of("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
 /// The string that a key holds.
-pub(super) fn string(value: Option<Stored>) -> Result<Option<Bytes>, Refusal> {
+pub(super) fn string(value: Option<EncodedValue>) -> Result<Option<Bytes>, Refusal> {
     value.map(|value| value.into_string().ok_or(Refusal::WRONG_TYPE)).transpose()
 }
 

@@ -48,7 +48,7 @@ pub(super) async fn settled_without(cluster: &Cluster, without: &[usize]) {
 /// Waits until only owners hold data, all the same, and looks whether it is evenly spread.
 pub(super) async fn converged(cluster: &Cluster) {
     let layout = cluster.layout_of(cluster.running()[0]).layout;
-    let view = ClusterView::new(cluster.info.by(layout)).unwrap();
+    let view = ClusterView::new(cluster.info.with_layout(layout)).unwrap();
     let began = Instant::now();
     while let Some(why) = difference_by(cluster, &view).await {
         assert!(began.elapsed() < PATIENCE, "after {PATIENCE:?} still: {why}");

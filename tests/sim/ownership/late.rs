@@ -161,7 +161,7 @@ async fn copy_of_a_replaced_write(simulation: Simulation) {
         loop {
             let layout = cluster.layout_of(4).layout;
             if layout.stage() == Some(Stage::Copying) && layout.last_placement().has(&node(4)) {
-                return ClusterView::new(cluster.info.by(layout)).unwrap();
+                return ClusterView::new(cluster.info.with_layout(layout)).unwrap();
             }
             sleep(Duration::from_millis(10)).await;
         }

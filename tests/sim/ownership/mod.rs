@@ -510,7 +510,7 @@ fn a_storage_that_is_lost_after_copying_is_filled_again_before_it_is_read() {
         while cluster.layout_of(4).layout.stage() == Some(Stage::Copying) {
             sleep(Duration::from_millis(10)).await;
         }
-        let view = ClusterView::new(cluster.info.by(cluster.layout_of(4).layout)).unwrap();
+        let view = ClusterView::new(cluster.info.with_layout(cluster.layout_of(4).layout)).unwrap();
         let owned = view.ring(Copies::settled(3)).unwrap().owned(ClusterHash::node_id(&node(4)));
         let owned: Vec<Bucket> = owned.map(|partition| Bucket(partition.number())).collect();
         let held = records(&engines[&4], owned.iter().copied()).await;

@@ -107,8 +107,9 @@ fn a_node_that_lacks_what_it_owns_is_found() {
         History::default().fill(&client, 0..KEYS).await;
         cluster.start_node(4).await;
         sleep(Duration::from_secs(5)).await;
-        let by =
-            |current: Placement| ClusterView::new(cluster.info.by(Layout { version: 1, current, next: None })).unwrap();
+        let by = |current: Placement| {
+            ClusterView::new(cluster.info.with_layout(Layout { version: 1, current, next: None })).unwrap()
+        };
         let right = by(placed(&[1, 2, 3], |_| 100));
         assert_eq!((difference_by(&cluster, &right).await, imbalance(&right)), (None, None));
         assert!(difference_by(&cluster, &by(placed(&[1, 2, 3, 4], |_| 100))).await.is_some());

@@ -15,7 +15,7 @@ use crate::world::{Simulation, simulate};
 
 /// The partitions of which any of these nodes has a copy.
 fn owned(cluster: &Cluster, numbers: &[usize]) -> BTreeSet<PartitionId> {
-    let view = ClusterView::new(cluster.info.by(cluster.layout_of(1).layout)).unwrap();
+    let view = ClusterView::new(cluster.info.with_layout(cluster.layout_of(1).layout)).unwrap();
     let ring = view.ring(Copies::settled(3)).unwrap();
     numbers.iter().flat_map(|number| ring.owned(ClusterHash::node_id(&node(*number)))).collect()
 }

@@ -170,7 +170,8 @@ impl Driver {
 
         loop {
             // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
-            let overdue = self.looked.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
+            let overdue =
+                self.looked.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();

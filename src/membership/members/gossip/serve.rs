@@ -95,7 +95,8 @@ async fn spread(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
         (gossip.views.name_of(node), agrees)
     });
 
-    let outcomes: Vec<(NodeName, bool)> = stream::iter(greetings).buffered(limits::GOSSIP_HANDSHAKES_MAX).collect().await;
+    let outcomes: Vec<(NodeName, bool)> =
+        stream::iter(greetings).buffered(limits::GOSSIP_HANDSHAKES_MAX).collect().await;
     let (mut agree, missed): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(|(_, agrees)| *agrees);
     agree.push((gossip.name.clone(), true));
 

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
-use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, names};
-use crate::wire::command::{KeyChange, Effect, LiveValue, Expiry, Inputs, Interpreter};
+use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, request_ids};
+use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
 use crate::wire::consensus::{Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};
 
@@ -163,13 +163,14 @@ impl Evaluator<'_> {
         let ballot = Ballot::of(&read.context);
         let has_proposal = self.base.proposal().is_none_or(|proposal| {
             proposal.dot == ballot.dot()
-                || ballot < self.base.ballot() && names::include(&read.wrote, proposal.origin())
+                || ballot < self.base.ballot() && request_ids::contains(&read.wrote, proposal.origin())
         });
         has_proposal && self.base.unseen(&read.context, &read.wrote).all(|version| version.is_proposal())
     }
 
     fn write(&mut self, write: &Write) -> Outcome {
-        let entry = write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
+        let entry =
+            write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
         self.written = Some(Written { entry, is_by_command: false });
         self.requests.push(write.request);
         self.seen.merge(&write.context.context);
@@ -272,7 +273,7 @@ mod tests {
     }
 
     fn is_current(state: &Siblings, read: &Siblings) -> bool {
-        let context = KeyContext { position: 0, context: read.context().clone(), wrote: read.writes_seen() };
+        let context = KeyContext { position: 0, context: read.context().clone(), wrote: read.requests_seen() };
         run(state, &[write(99, Some(Condition::IfCurrent), context)], History::New).new.is_some()
     }
 

@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::common::env::{run_concurrently, pause, wait_idle};
+use crate::common::env::{pause, run_concurrently, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::record;

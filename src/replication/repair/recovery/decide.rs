@@ -21,7 +21,7 @@ use crate::replication::replica::read_gate::{Known, Phase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::Own;
 use crate::storage::StoreError;
-use crate::wire::recovery::{Checkpoint, SeenWrite, LastSeen};
+use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// How long the others are asked at the start, when not all of them can be reached.
@@ -321,7 +321,11 @@ pub(crate) async fn last_word(repairer: &Repairer, patience: Duration) {
 }
 
 /// Says what this node last saw of another one's storage, and keeps what it is told.
-pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Checkpoint>) -> Result<LastSeen, ServeError> {
+pub(crate) async fn answer(
+    repairer: &Repairer,
+    from: &Identity,
+    now: Option<Checkpoint>,
+) -> Result<LastSeen, ServeError> {
     let Identity::Node(name) = from else {
         return Err(ServeError::Forbidden("only nodes have storages that are seen".to_owned()));
     };
@@ -331,7 +335,9 @@ pub(crate) async fn answer(repairer: &Repairer, from: &Identity, now: Option<Che
         let _keeping = repairer.recovery.keeping.lock().await;
         let epoch = repairer.replica.epoch();
         let known = repairer.replica.checkpoint_of(peer).await?;
-        if let Some(now) = now.filter(|now| known.is_none_or(|known| now.is_ahead_of(&known) && !known.is_ahead_of(now))) {
+        if let Some(now) =
+            now.filter(|now| known.is_none_or(|known| now.is_ahead_of(&known) && !known.is_ahead_of(now)))
+        {
             repairer.replica.keep_checkpoints(epoch, &[(peer, now)]).await?;
         }
         Ok(LastSeen { checkpoint: known, held: last_seen_writes::held_by(repairer, peer).await? })

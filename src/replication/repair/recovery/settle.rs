@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::{run_concurrently, pause};
+use crate::common::env::{pause, run_concurrently};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;

@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::model::version::names;
+use crate::model::version::request_ids;
 use crate::replication::replica::sent_twice;
 
 /// Histories that must all end well.
@@ -151,7 +151,7 @@ impl World {
         let mut after = Vec::new();
         if how == How::AfterRead {
             seen = state.context().clone();
-            state.writes_seen().into_iter().for_each(|name| names::note(&mut after, name));
+            state.requests_seen().into_iter().for_each(|name| request_ids::push(&mut after, name));
         }
         let request = RequestId { client: 1, sequence: self.written };
         let sent_ms = (self.dated && self.plant != Plant::Dates).then_some(self.nodes[0].wall_ms);

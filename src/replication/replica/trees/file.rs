@@ -155,7 +155,7 @@ mod tests {
                 node: "a".parse().unwrap(),
                 layout: Default::default(),
             }
-            .founding(),
+            .with_initial_layout(),
         )
         .unwrap()
     }

@@ -1,0 +1,78 @@
+//! The bounded lists of superseded request IDs that versions and contexts carry.
+//!
+//! A request that is retried because its reply was late can be coordinated twice. It then becomes two *duplicate*
+//! versions with one [`RequestId`] and two dots. A writer that has read one duplicate supersedes only that dot. The
+//! other duplicate can arrive at any time, from a paused or partitioned node, and a version vector cannot tell that it
+//! is obsolete too.
+//!
+//! Each version therefore lists the request IDs that it superseded, including those that its predecessors listed. The
+//! list is bounded, and a hot key fills it within milliseconds. But only a retried request can have a duplicate, so
+//! retried IDs carry a flag ([`RequestId::sent_twice`]) and are evicted last. A flagged ID survives any number of
+//! ordinary writes. If other flagged IDs evict it, the replica stores it as a retry marker.
+//!
+//! A coordinator sets the flag in the version when it receives a retry, and the client sets it in the context for its
+//! next write. A reader can then hide a duplicate immediately. If no record lists the ID, the deduplication state of
+//! the replicas catches the duplicate.
+
+use crate::common::limits;
+use crate::model::version::dot::RequestId;
+
+/// Appends an ID and trims the list to [`limits::SUPERSEDED_MAX`] entries.
+pub fn push(ids: &mut Vec<RequestId>, id: RequestId) {
+    add(ids, id);
+    trim(ids);
+}
+
+/// Appends an ID, or moves it to the end if it is already listed. An existing retry flag is kept.
+pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
+    let before = ids.iter().position(|listed| listed.plain() == id.plain()).map(|index| ids.remove(index));
+    let was_retried = before.is_some_and(RequestId::is_sent_twice);
+    ids.push(if was_retried { id.sent_twice() } else { id });
+}
+
+/// Evicts IDs until the list is within the limit: the oldest unflagged ID if there is one, otherwise the oldest ID.
+pub fn trim(ids: &mut Vec<RequestId>) {
+    while ids.len() > limits::SUPERSEDED_MAX {
+        // Never evict the last ID. A writer that continues from its own write has no other way to identify that write.
+        let earlier = &ids[..ids.len() - 1];
+        ids.remove(earlier.iter().position(|listed| !listed.is_sent_twice()).unwrap_or(0));
+    }
+}
+
+/// Returns whether the list contains the request, ignoring retry flags.
+pub fn contains(ids: &[RequestId], request: RequestId) -> bool {
+    ids.iter().any(|id| id.plain() == request.plain())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(sequence: u64) -> RequestId {
+        RequestId { client: 1, sequence }
+    }
+
+    #[test]
+    fn retried_id_outlasts_other_ids() {
+        let mut ids = vec![id(0).sent_twice()];
+        (1..1_000).for_each(|sequence| push(&mut ids, id(sequence)));
+        assert_eq!(ids.len(), limits::SUPERSEDED_MAX);
+        assert!(contains(&ids, id(0)) && contains(&ids, id(999)) && !contains(&ids, id(1)));
+    }
+
+    #[test]
+    fn latest_id_is_never_evicted() {
+        let mut names: Vec<RequestId> = (0..8).map(|sequence| id(sequence).sent_twice()).collect();
+        push(&mut names, id(8));
+        assert!(names.len() == limits::SUPERSEDED_MAX && contains(&names, id(8)) && !contains(&names, id(0)));
+        push(&mut names, id(9));
+        assert!(contains(&names, id(9)) && !contains(&names, id(8)), "the unflagged ID must be evicted first: {ids:?}");
+    }
+
+    #[test]
+    fn id_is_listed_once_and_keeps_its_flag() {
+        let mut ids = vec![id(1).sent_twice(), id(2)];
+        push(&mut ids, id(1));
+        assert_eq!(ids, [id(2), id(1).sent_twice()]);
+    }
+}
