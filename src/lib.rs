@@ -134,6 +134,8 @@ pub mod cluster {
     #[doc(inline)]
     pub use crate::wire::hints::HintsFor;
     #[doc(inline)]
+    pub use crate::wire::layout::{Despite as Force, Shown as LayoutReport};
+    /// The earlier names of [`Force`] and [`LayoutReport`].
     pub use crate::wire::layout::{Despite, Shown};
     #[doc(inline)]
     pub use crate::wire::rpc::{QuorumError, ServeError, Verb};

@@ -90,7 +90,7 @@ impl Owners {
         let (position, partition) = view.place(namespace, key);
         let owners = ring.preference_list(partition).to_vec();
         // One fallback node per owner is enough, even if all owners are down.
-        let fallbacks = ring.stand_ins(partition).into_iter().take(owners.len()).collect();
+        let fallbacks = ring.fallback_nodes(partition).into_iter().take(owners.len()).collect();
         let others = view.other_owners(copies, partition).to_vec();
         let owners = probe(client, &view, owners).await;
         let fallbacks = probe(client, &view, fallbacks).await;

@@ -26,7 +26,7 @@ pub enum RecordError {
     #[error("the record has format {0}, but this version supports only up to {FORMAT}; upgrade this node")]
     UnknownFormat(u8),
     /// The checksum matches but the content is invalid, which indicates a bug in the writer.
-    #[error("the record's content is not valid")]
+    #[error("the record is malformed")]
     Malformed,
 }
 

@@ -96,7 +96,8 @@ fn count(base: &Base, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (
         own += 1;
         let mut reachable = owners.iter().filter(|node| base.peer(**node).is_connected()).count();
         if reachable < needed && policy.sloppy {
-            reachable += ring.stand_ins(partition).into_iter().filter(|node| base.peer(*node).is_connected()).count();
+            reachable +=
+                ring.fallback_nodes(partition).into_iter().filter(|node| base.peer(*node).is_connected()).count();
         }
         short += usize::from(reachable < needed);
     }

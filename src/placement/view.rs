@@ -10,7 +10,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
-use crate::placement::ring::{Counts, Ring, RingError, RingMember};
+use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
 
 /// The error for an inconsistent cluster description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +26,8 @@ pub enum ViewError {
     Namespace(Namespace, Invalid),
     /// The layout has fewer partitions than the cluster was created with.
     #[error(
-        "{now} partitions in the layout, {founded} at the founding: cluster.partitions must be the same on all nodes"
+        "the layout has {now} partitions, but cluster.partitions is {founded}; the setting must be the same on all \
+         nodes"
     )]
     Partitions {
         /// The partition count in the layout.
@@ -35,13 +36,13 @@ pub enum ViewError {
         founded: u32,
     },
     /// The member list does not match the layout.
-    #[error("the members are not those who have a role in the layout of version {0}")]
+    #[error("the member list does not match layout version {0}")]
     Layout(u64),
     /// The number of members exceeds the limit.
-    #[error("{0} members are more than the limit of {max}", max = limits::MEMBERS_MAX)]
+    #[error("{0} members exceed the limit of {max}", max = limits::MEMBERS_MAX)]
     TooManyMembers(usize),
     /// The number of namespaces exceeds the limit.
-    #[error("{0} namespaces are more than the limit of {max}", max = limits::NAMESPACES_MAX)]
+    #[error("{0} namespaces exceed the limit of {max}", max = limits::NAMESPACES_MAX)]
     TooManyNamespaces(usize),
 }
 
@@ -68,7 +69,7 @@ impl ClusterView {
     /// # Errors
     /// Returns [`ViewError`] if the description is inconsistent.
     pub fn new(info: ClusterInfo) -> Result<Self, ViewError> {
-        Self::with(info, &[])
+        Self::build(info, &[])
     }
 
     /// Computes the view for a new description of the same cluster. Unchanged rings are reused, so a new address or the
@@ -78,18 +79,18 @@ impl ClusterView {
     /// As [`ClusterView::new`].
     pub fn becoming(&self, info: ClusterInfo) -> Result<Self, ViewError> {
         let known: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
-        Self::with(info, &known)
+        Self::build(info, &known)
     }
 
-    fn with(info: ClusterInfo, known: &[&Ring]) -> Result<Self, ViewError> {
+    fn build(info: ClusterInfo, known: &[&Ring]) -> Result<Self, ViewError> {
         if info.members.len() > limits::MEMBERS_MAX {
             return Err(ViewError::TooManyMembers(info.members.len()));
         }
 
         let mut members = BTreeMap::<NodeId, MemberInfo>::new();
         for member in &info.members {
-            if let Some(twin) = members.insert(ClusterHash::node_id(&member.name), member.clone()) {
-                return Err(ViewError::SameNode(twin.name, member.name.clone()));
+            if let Some(duplicate) = members.insert(ClusterHash::node_id(&member.name), member.clone()) {
+                return Err(ViewError::SameNode(duplicate.name, member.name.clone()));
             }
         }
 
@@ -112,30 +113,32 @@ impl ClusterView {
         let mut copies = BTreeMap::new();
         for (name, policy) in &info.namespaces {
             policy.check().map_err(|invalid| ViewError::Namespace(name.clone(), invalid))?;
-            let of = info.layout.copies(name, policy.n);
-            namespaces.insert(name.clone(), policy.with_copies(read_number(&info.layout, of)));
-            copies.insert(name.clone(), of);
+            let factors = info.layout.copies(name, policy.n);
+            namespaces.insert(name.clone(), policy.with_copies(read_factor(&info.layout, factors)));
+            copies.insert(name.clone(), factors);
         }
 
         let all_copies: BTreeSet<Copies> = copies.values().copied().collect();
         let rings = |placement: &Placement, number: fn(&Layout, Copies) -> u8| -> Result<_, RingError> {
             let counts: BTreeSet<u8> = all_copies.iter().map(|copies| number(&info.layout, *copies)).collect();
-            let cuts = Counts { founded: info.partitions, placed: placement.partitions };
+            let partition_counts = PartitionCounts { founded: info.partitions, placed: placement.partitions };
             let members: Vec<RingMember> = placement.roles.iter().map(ring_member).collect();
             let ring = |n: u8| {
-                let same = |ring: &&&Ring| ring.partitions() == partitions && ring.is_of(&hash, cuts, n, &members);
+                let same = |ring: &&&Ring| {
+                    ring.partitions() == partitions && ring.was_built_from(&hash, partition_counts, n, &members)
+                };
                 let ring = match known.iter().find(same) {
                     Some(ring) => Ring::clone(ring),
-                    None => Ring::new(hash, cuts, n, members.iter().cloned())?.cut_into(partitions),
+                    None => Ring::new(hash, partition_counts, n, members.iter().cloned())?.cut_into(partitions),
                 };
                 Ok((n, ring))
             };
             counts.into_iter().map(ring).collect()
         };
 
-        let other = info.layout.other_placement().map(|other| rings(other, other_number));
+        let other = info.layout.other_placement().map(|other| rings(other, other_factor));
         let other = other.transpose()?.unwrap_or_default();
-        let rings = rings(info.layout.read_placement(), read_number)?;
+        let rings = rings(info.layout.read_placement(), read_factor)?;
         let digest = digest(&hash, &info, &members, &namespaces);
         Ok(Self { info, hash, members, namespaces, copies, all_copies, rings, other, digest })
     }
@@ -182,7 +185,7 @@ impl ClusterView {
     /// Returns a namespace's policy with the replication factor of the other placement, which also receives writes
     /// while the factor is being changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
-        Some(self.policy(namespace)?.with_copies(other_number(self.layout(), self.copies(namespace)?)))
+        Some(self.policy(namespace)?.with_copies(other_factor(self.layout(), self.copies(namespace)?)))
     }
 
     /// Iterates over all namespaces in name order.
@@ -235,16 +238,16 @@ impl ClusterView {
     /// Returns the ring that selects coordinators and serves reads for the given replication factors, or `None` if no
     /// namespace uses them.
     pub fn ring(&self, copies: Copies) -> Option<&Ring> {
-        self.of(&self.rings, copies, read_number)
+        self.ring_in(&self.rings, copies, read_factor)
     }
 
     /// During an ownership change, returns the second ring that receives writes: first that of the new owners, and
     /// after reads have switched over, that of the old owners.
     pub fn other_ring(&self, copies: Copies) -> Option<&Ring> {
-        self.of(&self.other, copies, other_number)
+        self.ring_in(&self.other, copies, other_factor)
     }
 
-    fn of<'a>(
+    fn ring_in<'a>(
         &self,
         rings: &'a BTreeMap<u8, Ring>,
         copies: Copies,
@@ -295,12 +298,12 @@ impl ClusterView {
 }
 
 /// Returns the replication factor that reads use.
-fn read_number(layout: &Layout, copies: Copies) -> u8 {
+fn read_factor(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.next } else { copies.now }
 }
 
 /// Returns the replication factor of the other placement, which also receives writes.
-fn other_number(layout: &Layout, copies: Copies) -> u8 {
+fn other_factor(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.now } else { copies.next }
 }
 
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_is_the_same_whoever_describes_the_cluster_and_another_for_another_cluster() {
+    fn digest_depends_only_on_the_cluster() {
         let digest = |info| ClusterView::new(info).unwrap().digest();
         let first = digest(info(&["a", "b", "c"], "a"));
         assert_eq!(first, digest(info(&["c", "a", "b"], "b")));
@@ -374,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn while_ownership_changes_reads_go_by_one_ring_and_writes_by_the_other_as_well() {
+    fn writes_use_both_rings_during_a_change() {
         let settled = changing(None);
         let now = settled.ring(Copies::settled(3)).unwrap().clone();
         assert_eq!(
@@ -414,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_made_from_another_is_as_one_made_anew() {
+    fn reusing_rings_gives_the_same_view() {
         let apply = |layout: &Layout, change: Change| change.apply(layout).unwrap();
         let name = |name: &str| NodeName::new(name).unwrap();
         let founded = info(&["a", "b", "c", "d", "e"], "a");
@@ -457,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_are_not_those_of_the_layout_make_no_view() {
+    fn members_must_match_the_layout() {
         let mut info = info(&["a", "b", "c"], "a");
         info.members.pop();
         assert_eq!(ClusterView::new(info).unwrap_err(), ViewError::Layout(0));
@@ -475,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_number_of_copies_changes_each_side_has_its_own_owners_and_quorums() {
+    fn each_placement_has_its_own_factor_and_quorums() {
         let namespace = Namespace::default();
         let needed = |policy: &NamespacePolicy| (policy.n, policy.w.needed(policy.n).unwrap());
         let sides = |stage| {
@@ -488,14 +491,14 @@ mod tests {
         assert_eq!(sides(Stage::Copying), ((2, 2), (5, 3), [2, 5]));
         assert_eq!(sides(Stage::Reading), ((5, 3), (2, 2), [5, 2]));
         let view = copying(6, 2, 5, Some(Stage::Copying));
-        assert!(view.ring(Copies::settled(2)).is_none(), "no namespace has that");
+        assert!(view.ring(Copies::settled(2)).is_none(), "no namespace has this factor");
         // The node's configuration has N = 3.
         assert_eq!(view.overruled().collect::<Vec<_>>(), [(&namespace, 3, 5)]);
         assert_eq!(copying(6, 3, 3, None).overruled().count(), 0);
     }
 
     #[test]
-    fn a_number_of_copies_below_what_the_configuration_asks_for_is_refused() {
+    fn factor_below_a_configured_quorum_is_rejected() {
         let mut info = info(&["a", "b", "c"], "a");
         info.namespaces[0].1.w = crate::model::types::Consistency::Count(3);
         let view = ClusterView::new(info).unwrap();
@@ -521,7 +524,7 @@ mod tests {
 
     /// Coordinators are at most one stage apart, so the write and read quorums of adjacent stages must overlap.
     #[test]
-    fn quorums_of_neighbouring_stages_overlap_whatever_the_numbers_of_copies() {
+    fn quorums_of_adjacent_stages_overlap() {
         for (nodes, pair) in [2, 4, 6].into_iter().flat_map(|nodes| (0..25).map(move |pair| (nodes, pair))) {
             let now = pair / 5 + 1;
             let next = pair % 5 + 1;
@@ -531,9 +534,13 @@ mod tests {
             let pairs = stages.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
             for (writer, reader) in pairs {
                 for partition in writer.info().partitions.iter() {
-                    let ((r, asked), writes) = (quorums(reader, partition).0, quorums(writer, partition).1);
-                    let overlaps = |(w, written): &Quorum<'_>| same_set(written, asked) && r + w > asked.len();
-                    assert!(writes.iter().any(overlaps), "{nodes} nodes, {now} to {next}: {writes:?} {r} of {asked:?}");
+                    let ((r, read_owners), writes) = (quorums(reader, partition).0, quorums(writer, partition).1);
+                    let overlaps =
+                        |(w, written): &Quorum<'_>| same_set(written, read_owners) && r + w > read_owners.len();
+                    assert!(
+                        writes.iter().any(overlaps),
+                        "{nodes} nodes, {now} to {next}: {writes:?} {r} of {read_owners:?}"
+                    );
                 }
             }
         }

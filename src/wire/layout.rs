@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Refusal, Report};
+use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Report, VoteRejection};
 
 /// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub enum LayoutReply {
     /// The voter accepted the proposal.
     Accepted,
     /// The voter rejected the prepare or the proposal.
-    Refused(Refusal),
+    Refused(VoteRejection),
     /// The layout that was decided for the requested change.
     Changed(Box<Layout>),
     /// The reason why the change is not possible.

@@ -126,7 +126,7 @@ async fn build_plan(
 ) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
     let snapshot = ClusterSnapshot::fetch(client, timeout).await?;
     let change = snapshot.change(request)?;
-    let plan = Plan::of(&snapshot.view, &change, &snapshot.facts)?;
+    let plan = Plan::new(&snapshot.view, &change, &snapshot.facts)?;
     Ok((snapshot, change, plan))
 }
 

@@ -37,7 +37,7 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
 
 /// Formats the minimum number of available owners during the change, for both placements if the replica count changes.
 fn min_available(ring: &RingPlan) -> String {
-    let (present, next) = ring.live_least;
+    let (present, next) = ring.min_live;
     if ring.copies.is_changing() {
         format!("{present} of the current and {next} of the new")
     } else {
@@ -84,7 +84,7 @@ fn zones(plan: &Plan) -> String {
 fn transfer_summary(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     let rate = bytes(snapshot.facts.rate);
     let source = if snapshot.measured { "measured during the last transfer" } else { "assumed, not yet measured" };
-    let estimate = match (plan.bytes, plan.takes) {
+    let estimate = match (plan.bytes, plan.duration) {
         (Some(moved), Some(takes)) => format!(
             ", about {} if partitions are equal in size; estimated time {} at {rate}/s per node ({source})",
             bytes(moved),
@@ -92,7 +92,7 @@ fn transfer_summary(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
         ),
         _ => String::new(),
     };
-    format!("{} partition replicas to copy (minimum possible: {}){estimate}", plan.copies, plan.least_copies)
+    format!("{} partition replicas to copy (minimum possible: {}){estimate}", plan.copies, plan.min_copies)
 }
 
 /// Formats an estimated duration.
@@ -117,7 +117,7 @@ pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
     let rings = plan.rings.iter().map(|ring| {
         json!({
             "n": ring.copies.now, "n_after": ring.copies.next, "live_now": ring.live_now,
-            "live_least": ring.live_least.0, "live_least_after": ring.live_least.1,
+            "live_least": ring.min_live.0, "live_least_after": ring.min_live.1,
             "max_over_mean": ring.max_over_mean.0, "max_over_mean_after": ring.max_over_mean.1,
         })
     });
@@ -125,9 +125,9 @@ pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
         "version": snapshot.view.version(),
         "changes": plan.changes.iter().map(Change::describe).collect::<Vec<_>>(),
         "copies": plan.copies,
-        "least_copies": plan.least_copies,
+        "least_copies": plan.min_copies,
         "bytes": plan.bytes,
-        "seconds": plan.takes.map(|takes| takes.as_secs()),
+        "seconds": plan.duration.map(|takes| takes.as_secs()),
         "bytes_per_second": snapshot.facts.rate,
         "rate_measured": snapshot.measured,
         "nodes": plan.nodes.iter().map(node).collect::<Vec<_>>(),

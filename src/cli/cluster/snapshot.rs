@@ -10,7 +10,7 @@ use crate::cli::redraw;
 use crate::client::Client;
 use crate::model::types::NodeName;
 use crate::placement::layout::Change;
-use crate::placement::plan::Facts;
+use crate::placement::plan::Observations;
 use crate::placement::view::ClusterView;
 use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::tasks::{Task, TaskKind, TaskOrder};
@@ -26,7 +26,7 @@ pub(crate) struct ClusterSnapshot {
     /// Members and placement.
     pub(crate) view: Arc<ClusterView>,
     /// Liveness and data size per node.
-    pub(crate) facts: Facts,
+    pub(crate) facts: Observations,
     /// Whether the rate was measured in this cluster.
     pub(crate) measured: bool,
     members: Vec<MemberStatus>,
@@ -38,7 +38,7 @@ impl ClusterSnapshot {
         let reports = redraw::fetch_statuses(client, timeout).await;
         let view = client.view();
         let members = client.members().await?.members;
-        let mut facts = Facts::default();
+        let mut facts = Observations::default();
         for (member, response) in reports {
             if let Ok(status) = response {
                 facts.bytes.insert(member.name.clone(), status.bytes);

@@ -102,7 +102,7 @@ fn wrong_types_and_values_say_what_is_allowed() {
         (
             "t7",
             "[namespaces.default]\nttl = \"30\"\n",
-            "D/t7.toml:14: namespaces.default.ttl: span of time \"30\" is not valid: a whole number and one of ms, s, m, h, d, w, such as 30s or 7d",
+            "D/t7.toml:14: namespaces.default.ttl: duration \"30\" is not valid: a whole number and one of ms, s, m, h, d, w, such as 30s or 7d",
         ),
         (
             "t8",

@@ -62,11 +62,11 @@ mod tests {
 
     #[test]
     fn latest_id_is_never_evicted() {
-        let mut names: Vec<RequestId> = (0..8).map(|sequence| id(sequence).sent_twice()).collect();
-        push(&mut names, id(8));
-        assert!(names.len() == limits::SUPERSEDED_MAX && contains(&names, id(8)) && !contains(&names, id(0)));
-        push(&mut names, id(9));
-        assert!(contains(&names, id(9)) && !contains(&names, id(8)), "the unflagged ID must be evicted first: {ids:?}");
+        let mut ids: Vec<RequestId> = (0..8).map(|sequence| id(sequence).sent_twice()).collect();
+        push(&mut ids, id(8));
+        assert!(ids.len() == limits::SUPERSEDED_MAX && contains(&ids, id(8)) && !contains(&ids, id(0)));
+        push(&mut ids, id(9));
+        assert!(contains(&ids, id(9)) && !contains(&ids, id(8)), "the unflagged ID must be evicted first: {ids:?}");
     }
 
     #[test]

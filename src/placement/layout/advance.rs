@@ -22,7 +22,7 @@ pub struct Report {
 
 /// The leader's view of the members: their reports and their liveness.
 #[derive(Debug, Clone, Default)]
-pub struct Watch {
+pub struct LeaderView {
     /// The latest report of each member that responded.
     pub reports: BTreeMap<NodeName, Report>,
     /// The members that the failure detector considers down. Any other member that does not respond blocks the
@@ -78,7 +78,7 @@ pub enum Progress {
 ///
 /// `is_crowd` returns whether the given members could serve requests on their own under the previous layout, that is,
 /// whether they form a read or write quorum for some partition.
-pub fn advance(layout: &Layout, view: &Watch, forms_quorum: impl Fn(&[&NodeName]) -> bool) -> Progress {
+pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&NodeName]) -> bool) -> Progress {
     let expected: Vec<&NodeName> = layout.members().into_keys().filter(|name| !layout.is_dead(name)).collect();
     let (down, up): (Vec<&NodeName>, Vec<&NodeName>) =
         expected.into_iter().partition(|name| view.failed.contains(name));

@@ -247,17 +247,17 @@ impl Change {
     /// Also fails if no voter would remain.
     pub fn give_up(&self, layout: &Layout) -> Result<Layout, ChangeError> {
         let (Some(name), Some(next)) = (self.gives_up(), &layout.next) else {
-            return Err(ChangeError::Nothing("nobody is given up by this".to_owned()));
+            return Err(ChangeError::Nothing("this change does not remove or replace a member".to_owned()));
         };
         if next.stage != Stage::Reading || layout.is_dead(name) || !layout.members().contains_key(name) {
-            return Err(ChangeError::Nothing(format!("nothing is waited for from {name}")));
+            return Err(ChangeError::Nothing(format!("the change is not waiting for {name}")));
         }
         let dead = next.dead.iter().chain([name]).cloned().collect();
-        let given_up = layout.followed_by(Some(Next { dead, ..next.clone() }));
-        if given_up.voters().next().is_none() {
+        let with_dead_member = layout.followed_by(Some(Next { dead, ..next.clone() }));
+        if with_dead_member.voters().next().is_none() {
             return Err(ChangeError::Last(name.clone()));
         }
-        Ok(given_up)
+        Ok(with_dead_member)
     }
 
     /// Returns the member that this change declares dead, if any.
@@ -279,8 +279,8 @@ impl Change {
             Self::Zone { name, zone } => format!("{name} is in zone {zone}"),
             Self::Copies { namespace, n: 1 } => format!("namespace {namespace} gets 1 copy of each key"),
             Self::Copies { namespace, n } => format!("namespace {namespace} gets {n} copies of each key"),
-            Self::Split { partitions } => format!("partitions are cut in two: {}", partitions.count()),
-            Self::Cancel => "the change under way is cancelled".to_owned(),
+            Self::Split { partitions } => format!("partitions are split into {}", partitions.count()),
+            Self::Cancel => "the change in progress is cancelled".to_owned(),
         }
     }
 }

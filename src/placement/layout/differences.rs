@@ -19,14 +19,14 @@ fn differences(before: &Placement, after: &Placement, dead: &BTreeSet<NodeName>)
     if before.partitions != after.partitions {
         changes.push(Change::Split { partitions: after.partitions });
     }
-    changes.extend(of_roles(&before.roles, &after.roles, dead));
+    changes.extend(role_changes(&before.roles, &after.roles, dead));
     let other = |(namespace, n): &(&Namespace, &u8)| before.copies.get(*namespace) != Some(*n);
     let copies = after.copies.iter().filter(other);
     changes.extend(copies.map(|(namespace, n)| Change::Copies { namespace: namespace.clone(), n: *n }));
     changes
 }
 
-fn of_roles(before: &Roles, after: &Roles, dead: &BTreeSet<NodeName>) -> Vec<Change> {
+fn role_changes(before: &Roles, after: &Roles, dead: &BTreeSet<NodeName>) -> Vec<Change> {
     let mut changes = Vec::new();
     let replaces = |new: &NodeName| {
         let seat = &after.get(new)?.seat;

@@ -30,11 +30,11 @@ mod vote;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use advance::{Obstacle, Progress, Report, Watch, advance};
+pub use advance::{LeaderView, Obstacle, Progress, Report, advance};
 pub use change::{Change, ChangeError};
 pub use placement::{Placement, Role, Roles};
 use serde::{Deserialize, Serialize};
-pub use vote::{Ballot, Prepared, Refusal, Vote};
+pub use vote::{Ballot, Prepared, Vote, VoteRejection};
 
 use crate::common::limits;
 use crate::model::types::{Copies, Namespace, NodeId, NodeName, Partitions};
@@ -80,7 +80,7 @@ pub struct Next {
     pub placement: Placement,
     /// The current stage.
     pub stage: Stage,
-    /// The members that were declared permanently failed. They do not vote, and the change does not wait for them.
+    /// The members that were declared permanently lost. They do not vote, and the change does not wait for them.
     pub dead: BTreeSet<NodeName>,
 }
 

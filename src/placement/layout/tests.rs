@@ -11,12 +11,12 @@ fn name(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
 }
 
-fn role(of: &str) -> Role {
-    Role { quic: format!("{of}:7400"), zone: "z".parse().unwrap(), weight: 100, seat: name(of) }
+fn role(member: &str) -> Role {
+    Role { quic: format!("{member}:7400"), zone: "z".parse().unwrap(), weight: 100, seat: name(member) }
 }
 
 fn roles(names: &[&str]) -> Roles {
-    names.iter().map(|of| (name(of), role(of))).collect()
+    names.iter().map(|member| (name(member), role(member))).collect()
 }
 
 /// Returns a placement with these members and no replica counts.
@@ -28,16 +28,16 @@ fn founded(names: &[&str]) -> Layout {
     Layout::founding(placed(names))
 }
 
-fn join(of: &str) -> Change {
-    let Role { quic, zone, weight, .. } = role(of);
-    Change::Join { name: name(of), quic, zone, weight }
+fn join(member: &str) -> Change {
+    let Role { quic, zone, weight, .. } = role(member);
+    Change::Join { name: name(member), quic, zone, weight }
 }
 
 /// Returns reports in which every member has adopted, confirmed and copied this layout.
-fn all_at(layout: &Layout) -> Watch {
+fn all_at(layout: &Layout) -> LeaderView {
     let report = Report { adopted: layout.version, confirmed: layout.version, copied: layout.version };
     let reports = layout.members().into_keys().map(|name| (name.clone(), report)).collect();
-    Watch { reports, ..Watch::default() }
+    LeaderView { reports, ..LeaderView::default() }
 }
 
 fn step(layout: &Layout) -> Layout {
@@ -66,7 +66,7 @@ fn a_change_goes_through_its_stages_and_settles() {
 }
 
 #[test]
-fn a_change_in_the_middle_of_another_joins_it_and_begins_again() {
+fn second_change_is_merged_and_restarts() {
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
     let both = join("e").apply(&copying).unwrap();
     assert_eq!((both.version, both.stage()), (3, Some(Stage::Spreading)));
@@ -80,112 +80,115 @@ fn a_change_in_the_middle_of_another_joins_it_and_begins_again() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_a_reason() {
+fn impossible_changes_are_rejected() {
     let layout = founded(&["a", "b"]);
-    let refused = |change: Change| change.apply(&layout).unwrap_err();
-    assert_eq!(refused(join("a")), ChangeError::Member(name("a")));
-    assert_eq!(refused(Change::Leave { name: name("x") }), ChangeError::NotAMember(name("x")));
-    assert!(matches!(refused(Change::Weight { name: name("a"), weight: 100 }), ChangeError::Nothing(_)));
-    assert!(matches!(refused(Change::Weight { name: name("a"), weight: 1_000_000 }), ChangeError::Limit(_)));
+    let rejected = |change: Change| change.apply(&layout).unwrap_err();
+    assert_eq!(rejected(join("a")), ChangeError::Member(name("a")));
+    assert_eq!(rejected(Change::Leave { name: name("x") }), ChangeError::NotAMember(name("x")));
+    assert!(matches!(rejected(Change::Weight { name: name("a"), weight: 100 }), ChangeError::Nothing(_)));
+    assert!(matches!(rejected(Change::Weight { name: name("a"), weight: 1_000_000 }), ChangeError::Limit(_)));
     let one = founded(&["a"]);
     assert_eq!(Change::Remove { name: name("a") }.apply(&one), Err(ChangeError::Last(name("a"))));
     assert_eq!(Change::Weight { name: name("a"), weight: 0 }.apply(&one), Err(ChangeError::Last(name("a"))));
 }
 
 #[test]
-fn a_replacement_takes_the_seat_and_nothing_is_expected_of_the_old() {
+fn replacement_takes_over_the_seat() {
     let quic = "d:1".to_owned();
     let replaced = Change::Replace { old: name("a"), new: name("d"), quic }.apply(&founded(&["a", "b", "c"])).unwrap();
     let next = replaced.next.as_ref().unwrap();
     assert_eq!(next.placement.roles[&name("d")].seat, name("a"));
     assert!(next.dead.contains(&name("a")));
-    let mut watch = all_at(&replaced);
-    watch.reports.remove(&name("a"));
-    assert!(matches!(advance(&replaced, &watch, |_| false), Progress::Advance(_)));
+    let mut leader_view = all_at(&replaced);
+    leader_view.reports.remove(&name("a"));
+    assert!(matches!(advance(&replaced, &leader_view, |_| false), Progress::Advance(_)));
     // A node cannot join under a name that another member uses as its seat.
     let settled = Layout { version: 4, current: next.placement.clone(), next: None };
-    let refused = join("a").apply(&settled).unwrap_err().to_string();
-    assert_eq!(refused, "d was put in the place of a and has it still: give the node another name");
+    let rejected = join("a").apply(&settled).unwrap_err().to_string();
+    assert_eq!(rejected, "the name a is still in use as the seat of its replacement, d; give the node another name");
 }
 
 #[test]
-fn a_stage_ends_when_all_that_are_up_have_confirmed_and_those_that_are_down_are_no_quorum() {
+fn stage_waits_for_confirmations_and_down_quorums() {
     let layout = join("d").apply(&founded(&["a", "b", "c"])).unwrap();
-    let mut watch = all_at(&layout);
-    watch.reports.get_mut(&name("b")).unwrap().confirmed = 0;
-    assert_eq!(advance(&layout, &watch, |_| false), Progress::Confirm(vec![name("b")]));
-    watch.reports.get_mut(&name("b")).unwrap().adopted = 0;
-    assert_eq!(advance(&layout, &watch, |_| false), Progress::Wait(vec![Obstacle::Behind(name("b"))]));
-    watch.reports.remove(&name("b"));
-    assert_eq!(advance(&layout, &watch, |_| false), Progress::Wait(vec![Obstacle::Behind(name("b"))]));
-    watch.failed.push(name("b"));
-    assert!(matches!(advance(&layout, &watch, |_| false), Progress::Advance(_)));
-    assert_eq!(advance(&layout, &watch, |down| !down.is_empty()), Progress::Wait(vec![Obstacle::Down(name("b"))]));
+    let mut leader_view = all_at(&layout);
+    leader_view.reports.get_mut(&name("b")).unwrap().confirmed = 0;
+    assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Confirm(vec![name("b")]));
+    leader_view.reports.get_mut(&name("b")).unwrap().adopted = 0;
+    assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Wait(vec![Obstacle::Behind(name("b"))]));
+    leader_view.reports.remove(&name("b"));
+    assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Wait(vec![Obstacle::Behind(name("b"))]));
+    leader_view.failed.push(name("b"));
+    assert!(matches!(advance(&layout, &leader_view, |_| false), Progress::Advance(_)));
+    assert_eq!(
+        advance(&layout, &leader_view, |down| !down.is_empty()),
+        Progress::Wait(vec![Obstacle::Down(name("b"))])
+    );
 }
 
 #[test]
-fn reads_move_only_when_every_next_owner_has_everything() {
+fn reads_switch_only_after_copying() {
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
-    let mut watch = all_at(&copying);
-    watch.reports.get_mut(&name("d")).unwrap().copied = copying.version - 1;
-    assert_eq!(advance(&copying, &watch, |_| false), Progress::Wait(vec![Obstacle::Copying(name("d"))]));
-    watch.reports.remove(&name("d"));
-    watch.failed.push(name("d"));
-    watch.gaining.insert(name("d"));
-    assert_eq!(advance(&copying, &watch, |_| false), Progress::Wait(vec![Obstacle::OwnerDown(name("d"))]));
+    let mut leader_view = all_at(&copying);
+    leader_view.reports.get_mut(&name("d")).unwrap().copied = copying.version - 1;
+    assert_eq!(advance(&copying, &leader_view, |_| false), Progress::Wait(vec![Obstacle::Copying(name("d"))]));
+    leader_view.reports.remove(&name("d"));
+    leader_view.failed.push(name("d"));
+    leader_view.gaining.insert(name("d"));
+    assert_eq!(advance(&copying, &leader_view, |_| false), Progress::Wait(vec![Obstacle::OwnerDown(name("d"))]));
     // A failed member with nothing to fetch does not block the change.
-    let mut watch = all_at(&copying);
-    watch.reports.remove(&name("c"));
-    watch.failed.push(name("c"));
-    assert_eq!(advance(&copying, &watch, |_| false), Progress::Advance(Box::new(step(&copying))));
+    let mut leader_view = all_at(&copying);
+    leader_view.reports.remove(&name("c"));
+    leader_view.failed.push(name("c"));
+    assert_eq!(advance(&copying, &leader_view, |_| false), Progress::Advance(Box::new(step(&copying))));
 }
 
 #[test]
-fn a_member_that_dies_on_its_way_out_or_while_reads_move_can_be_given_up() {
+fn member_lost_during_a_change_can_be_declared_dead() {
     let leaves = Change::Leave { name: name("c") }.apply(&founded(&["a", "b", "c"])).unwrap();
-    let remove = |of: &str| Change::Remove { name: name(of) };
+    let remove = |member: &str| Change::Remove { name: name(member) };
     let removed = remove("c").apply(&leaves).unwrap();
     assert_eq!((removed.stage(), removed.is_dead(&name("c"))), (Some(Stage::Spreading), true));
     assert_eq!(removed.differences(), [remove("c")]);
-    assert!(matches!(remove("c").apply(&removed), Err(ChangeError::Nothing(_))), "it is already");
+    assert!(matches!(remove("c").apply(&removed), Err(ChangeError::Nothing(_))), "the member is already removed");
     let replaced = Change::Replace { old: name("c"), new: name("e"), quic: "e:1".to_owned() }.apply(&leaves).unwrap();
     assert_eq!(replaced.last_placement().roles[&name("e")].seat, name("c"));
 
     let copying = step(&join("d").apply(&founded(&["a", "b", "c"])).unwrap());
-    assert!(remove("b").give_up(&copying).is_err(), "at this stage it can be removed");
+    assert!(remove("b").give_up(&copying).is_err(), "at this stage an ordinary removal applies");
     let reading = step(&copying);
     assert_eq!(remove("b").apply(&reading), Err(ChangeError::Busy));
-    let given_up = remove("b").give_up(&reading).unwrap();
-    assert_eq!((given_up.version, given_up.stage()), (reading.version + 1, Some(Stage::Reading)));
-    assert_eq!(given_up.voters().collect::<Vec<_>>(), [&name("a"), &name("c")]);
-    let mut watch = all_at(&given_up);
-    watch.reports.remove(&name("b"));
-    let Progress::Advance(settled) = advance(&given_up, &watch, |down| !down.is_empty()) else {
-        panic!("it is waited for")
+    let with_dead_member = remove("b").give_up(&reading).unwrap();
+    assert_eq!((with_dead_member.version, with_dead_member.stage()), (reading.version + 1, Some(Stage::Reading)));
+    assert_eq!(with_dead_member.voters().collect::<Vec<_>>(), [&name("a"), &name("c")]);
+    let mut leader_view = all_at(&with_dead_member);
+    leader_view.reports.remove(&name("b"));
+    let Progress::Advance(settled) = advance(&with_dead_member, &leader_view, |down| !down.is_empty()) else {
+        panic!("the change still waits for the dead member")
     };
-    assert_eq!(Some(&*settled), given_up.completed().as_ref());
-    assert!(remove("b").apply(&settled).unwrap().is_dead(&name("b")), "and then it can be removed");
+    assert_eq!(Some(&*settled), with_dead_member.completed().as_ref());
+    assert!(remove("b").apply(&settled).unwrap().is_dead(&name("b")), "the member can be removed afterwards");
 }
 
 #[test]
-fn a_voter_that_is_behind_says_so_and_one_that_is_ahead_tells() {
+fn voter_rejects_other_versions() {
     let mut vote = Vote::default();
     let known = Layout { version: 3, ..founded(&["a"]) };
     let ballot = Ballot::default().above(NodeId(1));
-    assert_eq!(vote.prepare(&known, 5, ballot), Err(Refusal::Behind(3)));
-    assert_eq!(vote.prepare(&known, 3, ballot), Err(Refusal::Decided(Box::new(known.clone()))));
+    assert_eq!(vote.prepare(&known, 5, ballot), Err(VoteRejection::Behind(3)));
+    assert_eq!(vote.prepare(&known, 3, ballot), Err(VoteRejection::Decided(Box::new(known.clone()))));
     assert_eq!(vote.prepare(&known, 4, ballot), Ok(Prepared { accepted: None }));
-    assert_eq!(vote.prepare(&known, 4, ballot), Err(Refusal::Promised(ballot)));
+    assert_eq!(vote.prepare(&known, 4, ballot), Err(VoteRejection::Promised(ballot)));
     // The voter has lost its latest layout but kept its vote.
     let lost = Layout { version: 2, ..known };
-    assert_eq!(vote.prepare(&lost, 3, ballot.above(NodeId(1))), Err(Refusal::Behind(2)));
+    assert_eq!(vote.prepare(&lost, 3, ballot.above(NodeId(1))), Err(VoteRejection::Behind(2)));
 }
 
 /// The state of a proposer across the prepare and accept phases.
 #[derive(Debug, Clone)]
 struct Proposer {
     ballot: Ballot,
-    wanted: Layout,
+    proposal: Layout,
     promises: Vec<Option<(Ballot, Layout)>>,
     value: Option<Layout>,
     votes: BTreeSet<usize>,
@@ -201,34 +204,34 @@ proptest! {
         let mut decided: BTreeMap<String, Layout> = BTreeMap::new();
         let begin = |number: usize, above: Ballot| Proposer {
             ballot: above.above(NodeId(u64::try_from(number).unwrap())),
-            wanted: join(&format!("n{number}")).apply(&known).unwrap(),
+            proposal: join(&format!("n{number}")).apply(&known).unwrap(),
             promises: Vec::new(),
             value: None,
             votes: BTreeSet::new(),
         };
         let mut proposers: Vec<Proposer> = (0..3).map(|number| begin(number, Ballot::default())).collect();
-        for (number, voter, give_up) in moves {
+        for (number, voter, declare_dead) in moves {
             let proposer = &mut proposers[number];
             let vote = &mut votes[voter];
-            let refused = match &proposer.value {
+            let rejected = match &proposer.value {
                 None => match vote.prepare(&known, 1, proposer.ballot) {
                     Ok(Prepared { accepted }) => { proposer.promises.push(accepted); None }
-                    Err(refusal) => Some(refusal),
+                    Err(rejection) => Some(rejection),
                 },
                 Some(value) => match vote.accept(&known, proposer.ballot, value.clone()) {
                     Ok(()) => { proposer.votes.insert(voter); None }
-                    Err(refusal) => Some(refusal),
+                    Err(rejection) => Some(rejection),
                 },
             };
             if proposer.value.is_none() && proposer.promises.len() > VOTERS / 2 {
                 let accepted = proposer.promises.iter().flatten().max_by_key(|(ballot, _)| *ballot);
-                proposer.value = Some(accepted.map_or(proposer.wanted.clone(), |(_, layout)| layout.clone()));
+                proposer.value = Some(accepted.map_or(proposer.proposal.clone(), |(_, layout)| layout.clone()));
             }
             if proposer.votes.len() > VOTERS / 2 {
                 let value = proposer.value.clone().unwrap();
                 decided.insert(format!("{value:?}"), value);
             }
-            if let Some(Refusal::Promised(ballot)) = refused && give_up {
+            if let Some(VoteRejection::Promised(ballot)) = rejected && declare_dead {
                 *proposer = begin(number, ballot);
             }
         }
@@ -237,21 +240,21 @@ proptest! {
 }
 
 #[test]
-fn partitions_are_cut_in_two_at_a_time_and_there_are_the_finer_ones_until_it_is_given_up() {
+fn split_doubles_the_partitions_until_cancelled() {
     let count = |count| Partitions::new(count).unwrap();
     let split = |partitions| Change::Split { partitions: count(partitions) };
     let before = founded(&["a", "b"]);
     assert_eq!(before.partitions(), count(1024));
-    let cut = split(2048).apply(&before).unwrap();
+    let after_split = split(2048).apply(&before).unwrap();
     assert_eq!(
-        (cut.stage(), cut.partitions(), cut.current.partitions),
+        (after_split.stage(), after_split.partitions(), after_split.current.partitions),
         (Some(Stage::Spreading), count(2048), count(1024))
     );
-    assert_eq!(cut.differences(), [split(2048)]);
-    assert!(matches!(split(2048).apply(&cut), Err(ChangeError::Nothing(_))), "asked for twice, it is done once");
-    assert!(matches!(split(512).apply(&before), Err(ChangeError::Nothing(_))), "there are more already");
+    assert_eq!(after_split.differences(), [split(2048)]);
+    assert!(matches!(split(2048).apply(&after_split), Err(ChangeError::Nothing(_))), "a repeated split has no effect");
+    assert!(matches!(split(512).apply(&before), Err(ChangeError::Nothing(_))), "the count cannot shrink");
     assert!(matches!(split(4096).apply(&before), Err(ChangeError::Limit(_))));
-    let both = join("c").apply(&cut).unwrap();
+    let both = join("c").apply(&after_split).unwrap();
     assert_eq!(both.differences(), [split(2048), join("c")]);
     assert_eq!(Change::Cancel.apply(&both).unwrap().partitions(), count(1024));
     let settled = step(&step(&step(&both)));
@@ -259,7 +262,7 @@ fn partitions_are_cut_in_two_at_a_time_and_there_are_the_finer_ones_until_it_is_
 }
 
 #[test]
-fn what_a_change_does_is_told_by_the_roles_alone() {
+fn changes_are_derived_from_the_roles() {
     let layout = founded(&["a", "b", "c"]);
     let changes = [
         join("d"),
@@ -270,21 +273,21 @@ fn what_a_change_does_is_told_by_the_roles_alone() {
     let mut all = layout;
     for change in &changes {
         all = change.apply(&all).unwrap();
-        assert_eq!(all.next.as_ref().unwrap().since, 1, "all of them are one change");
+        assert_eq!(all.next.as_ref().unwrap().since, 1, "the changes must be merged");
     }
-    let mut told = all.differences();
+    let mut derived = all.differences();
     let order = |change: &Change| format!("{change:?}");
-    let mut asked = changes.to_vec();
-    told.sort_by_key(order);
-    asked.sort_by_key(order);
-    assert_eq!(told, asked);
+    let mut requested = changes.to_vec();
+    derived.sort_by_key(order);
+    requested.sort_by_key(order);
+    assert_eq!(derived, requested);
     let removed = Change::Remove { name: name("b") }.apply(&founded(&["a", "b"])).unwrap();
     assert_eq!(removed.differences(), [Change::Remove { name: name("b") }]);
     assert!(founded(&["a"]).differences().is_empty());
 }
 
 #[test]
-fn the_number_of_copies_changes_in_the_same_stages_and_a_namespace_that_is_not_known_goes_by_its_configuration() {
+fn replication_factor_changes_in_stages() {
     let namespace = Namespace::default();
     let other = Namespace::new("other").unwrap();
     let mut founded = founded(&["a", "b", "c"]);
@@ -293,24 +296,24 @@ fn the_number_of_copies_changes_in_the_same_stages_and_a_namespace_that_is_not_k
     let at = |layout: &Layout| layout.copies(&namespace, 9);
     assert_eq!(at(&founded), Copies::settled(2));
     assert_eq!(founded.copies(&other, 5), Copies::settled(5));
-    let begun = copies(3).apply(&founded).unwrap();
-    assert_eq!((at(&begun), begun.stage()), (Copies { now: 2, next: 3 }, Some(Stage::Spreading)));
-    assert_eq!(begun.differences(), [copies(3)]);
-    assert!(matches!(copies(3).apply(&begun), Err(ChangeError::Nothing(_))));
-    assert_eq!(copies(2).apply(&begun).unwrap().next, None, "back to what it was");
-    let both = join("d").apply(&begun).unwrap();
+    let started = copies(3).apply(&founded).unwrap();
+    assert_eq!((at(&started), started.stage()), (Copies { now: 2, next: 3 }, Some(Stage::Spreading)));
+    assert_eq!(started.differences(), [copies(3)]);
+    assert!(matches!(copies(3).apply(&started), Err(ChangeError::Nothing(_))));
+    assert_eq!(copies(2).apply(&started).unwrap().next, None, "reverting leaves no change");
+    let both = join("d").apply(&started).unwrap();
     assert_eq!(both.differences(), [join("d"), copies(3)]);
     assert_eq!(at(&Change::Cancel.apply(&both).unwrap()), Copies::settled(2));
     let settled = step(&step(&step(&both)));
     assert_eq!((at(&settled), settled.stage()), (Copies::settled(3), None));
     for impossible in [0, 17] {
-        let refused = copies(impossible).apply(&founded).unwrap_err().to_string();
-        assert!(refused.contains("choose 1 to 16"), "{refused}");
+        let rejected = copies(impossible).apply(&founded).unwrap_err().to_string();
+        assert!(rejected.contains("choose 1 to 16"), "{rejected}");
     }
 }
 
 #[test]
-fn an_imposed_layout_is_later_than_all_that_others_agree_on_and_differs_from_theirs() {
+fn imposed_layout_starts_a_new_era() {
     let founded = founded(&["a", "b", "c"]);
     let remove = Change::Remove { name: name("c") };
     let (one, other) = (NodeId(5), NodeId(6));
@@ -319,7 +322,11 @@ fn an_imposed_layout_is_later_than_all_that_others_agree_on_and_differs_from_the
     let elsewhere = remove.apply(&founded).unwrap().imposed_by(other);
     assert_eq!(elsewhere.version, 1_006_000);
     let again = Change::Remove { name: name("b") }.apply(&imposed).unwrap();
-    assert_eq!(again.version, 1_005_001, "agreed on as ever");
+    assert_eq!(again.version, 1_005_001, "later versions increase by one");
     let again = again.imposed_by(one);
-    assert_eq!((again.version, again.next.unwrap().since), (2_005_000, 1_005_000), "it joins the change before");
+    assert_eq!(
+        (again.version, again.next.unwrap().since),
+        (2_005_000, 1_005_000),
+        "the change is merged with the previous one"
+    );
 }

@@ -41,7 +41,7 @@ pub struct Prepared {
 
 /// The reason why a voter rejects a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum VoteRejection {
     /// The voter has already promised this ballot.
     Promised(Ballot),
     /// The version is already decided. Contains the latest layout that the voter knows.
@@ -61,32 +61,32 @@ pub struct Vote {
 
 impl Vote {
     /// Resets the state if `version` is later than the version being voted on.
-    fn turn_to(&mut self, version: u64) {
+    fn advance_to(&mut self, version: u64) {
         if version > self.version {
             *self = Self { version, ..Self::default() };
         }
     }
 
-    fn check(&mut self, known: &Layout, version: u64) -> Result<(), Refusal> {
+    fn check(&mut self, known: &Layout, version: u64) -> Result<(), VoteRejection> {
         if version <= known.version {
-            return Err(Refusal::Decided(Box::new(known.clone())));
+            return Err(VoteRejection::Decided(Box::new(known.clone())));
         }
         // If the layout file was lost or rolled back, the stored vote may be for a later version than `known` implies.
         if version > known.version + 1 || version < self.version {
-            return Err(Refusal::Behind(known.version));
+            return Err(VoteRejection::Behind(known.version));
         }
-        self.turn_to(version);
+        self.advance_to(version);
         Ok(())
     }
 
     /// Promises not to accept any ballot below `ballot`.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the voter has promised a conflicting ballot, or `version` is not open for voting.
-    pub fn prepare(&mut self, known: &Layout, version: u64, ballot: Ballot) -> Result<Prepared, Refusal> {
+    /// Returns a [`VoteRejection`] if the voter has promised a conflicting ballot, or `version` is not open for voting.
+    pub fn prepare(&mut self, known: &Layout, version: u64, ballot: Ballot) -> Result<Prepared, VoteRejection> {
         self.check(known, version)?;
         if ballot <= self.promised {
-            return Err(Refusal::Promised(self.promised));
+            return Err(VoteRejection::Promised(self.promised));
         }
         self.promised = ballot;
         Ok(Prepared { accepted: self.accepted.clone() })
@@ -96,10 +96,10 @@ impl Vote {
     ///
     /// # Errors
     /// Fails like [`Vote::prepare`].
-    pub fn accept(&mut self, known: &Layout, ballot: Ballot, layout: Layout) -> Result<(), Refusal> {
+    pub fn accept(&mut self, known: &Layout, ballot: Ballot, layout: Layout) -> Result<(), VoteRejection> {
         self.check(known, layout.version)?;
         if ballot < self.promised {
-            return Err(Refusal::Promised(self.promised));
+            return Err(VoteRejection::Promised(self.promised));
         }
         self.promised = ballot;
         self.accepted = Some((ballot, layout));

@@ -2,7 +2,7 @@
 
 use crate::model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeName};
 use crate::placement::layout::{Change, Layout};
-use crate::placement::plan::{Facts, NodePlan, Plan, ZonePlan};
+use crate::placement::plan::{NodePlan, Observations, Plan, ZonePlan};
 use crate::placement::view::ClusterView;
 
 /// The ratio of actual to ideal load above which a plan gets a note about imbalance.
@@ -10,63 +10,67 @@ const UNEVEN: f64 = 1.05;
 
 /// Fills in the plan's dangers and notes. `view` is the planned view, and `now` is the layout whose voters decide on
 /// the change.
-pub(super) fn judge(plan: &mut Plan, view: &ClusterView, change: &Change, facts: &Facts, now: &Layout) {
+pub(super) fn assess(plan: &mut Plan, view: &ClusterView, change: &Change, observations: &Observations, now: &Layout) {
     if *change == Change::Cancel {
         return;
     }
-    let mut dangers = of_the_change(change, facts);
-    dangers.extend(of_copies(plan, view));
-    dangers.extend(of_counts(plan, view));
-    dangers.extend(of_members(plan, view, facts, now));
+    let mut dangers = check_liveness(change, observations);
+    dangers.extend(check_quorums(plan, view));
+    dangers.extend(check_node_counts(plan, view));
+    dangers.extend(check_members(plan, view, observations, now));
     if let Change::Copies { namespace, .. } = change {
-        dangers.extend(of_fewer_copies(view, namespace));
+        dangers.extend(check_new_factor(view, namespace));
     }
     plan.dangers = dangers;
     for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > UNEVEN) {
         let n = ring.copies.next;
         let ratio = ring.max_over_mean.1;
-        plan.notes
-            .push(format!("with {n} copies, one node owns {ratio:.2} times what is its share by weight and zones"));
+        plan.notes.push(format!("with {n} copies, one node owns {ratio:.2} times its ideal share"));
     }
     let owners = plan.nodes.iter().filter(|node| node.weight.1.is_some_and(|weight| weight > 0)).count();
     let partitions = view.partitions();
     if owners > partitions.suits_nodes() {
         let count = partitions.count();
         let suits = partitions.suits_nodes();
-        let text =
-            format!("{count} partitions suit up to {suits} nodes: with more of them (`cluster split`) less would move");
+        let text = format!(
+            "{count} partitions are recommended for up to {suits} nodes; more partitions (`cluster split`) would \
+             move less data"
+        );
         plan.notes.push(text);
     }
     if matches!(change, Change::Split { .. }) {
         let text =
-            "each node reads its storage once, for the hash trees of the smaller partitions, before anything is copied";
+            "before any data is copied, each node scans its store once to build the hash trees of the new partitions";
         plan.notes.push(text.to_owned());
     }
     if plan.next.next.as_ref().is_some_and(|next| next.since < plan.next.version) {
         plan.notes.push(
-            "a change is under way: this one joins it, and both begin again with what is still to be copied".to_owned(),
+            "a change is already in progress; this change is merged with it, and copying restarts with the \
+             remaining data"
+                .to_owned(),
         );
     }
 }
 
 /// Checks that the kind of change fits the liveness of the nodes that it names.
-fn of_the_change(change: &Change, facts: &Facts) -> Vec<String> {
-    let lives = |name: &NodeName| facts.alive.contains(name);
+fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
+    let is_alive = |name: &NodeName| observations.alive.contains(name);
     let text = match change {
-        Change::Remove { name } if lives(name) => {
+        Change::Remove { name } if is_alive(name) => {
             format!(
-                "{name} answers: `leave` lets it hand over what it has, `remove` is for a node that will not come back"
+                "{name} is alive: use `leave` to hand over its data; `remove` is for a node that is permanently lost"
             )
         }
-        Change::Replace { old, .. } if lives(old) => {
+        Change::Replace { old, .. } if is_alive(old) => {
             format!(
-                "{old} answers: `replace` is for a node that will not come back; let the new one join, then let {old} leave"
+                "{old} is alive, and `replace` is for a node that is permanently lost; join the new node, then let \
+                 {old} leave"
             )
         }
-        Change::Replace { new, .. } if !lives(new) => format!("{new} does not answer: start it first"),
-        Change::Join { name, .. } if !lives(name) => format!("{name} does not answer: start it first"),
-        Change::Leave { name } if !lives(name) => {
-            format!("{name} does not answer and can hand over nothing: `remove` it if it will not come back")
+        Change::Replace { new, .. } if !is_alive(new) => format!("{new} is down; start it first"),
+        Change::Join { name, .. } if !is_alive(name) => format!("{name} is down; start it first"),
+        Change::Leave { name } if !is_alive(name) => {
+            format!("{name} is down and cannot hand over its data; if it is permanently lost, use `remove`")
         }
         _ => return Vec::new(),
     };
@@ -74,14 +78,17 @@ fn of_the_change(change: &Change, facts: &Facts) -> Vec<String> {
 }
 
 /// Checks that every partition has enough live owners for its quorums during the change.
-fn of_copies(plan: &Plan, view: &ClusterView) -> Vec<String> {
+fn check_quorums(plan: &Plan, view: &ClusterView) -> Vec<String> {
     let short = view.namespaces().filter_map(|(name, policy)| {
         let copies = view.copies(name)?;
         let ring = plan.rings.iter().find(|ring| ring.copies == copies)?;
-        let sides = [(copies.now, ring.live_least.0), (copies.next, ring.live_least.1)];
+        let sides = [(copies.now, ring.min_live.0), (copies.next, ring.min_live.1)];
         let needs = sides.map(|(n, live)| (levels(policy, n), live));
         let (r, w, live) = needs.into_iter().find_map(|((r, w), live)| (live < r.max(w)).then_some((r, w, live)))?;
-        Some(format!("namespace {name} needs R={r} and W={w}, and of some partition only {live} owners would answer while it goes on"))
+        Some(format!(
+            "namespace {name} needs R={r} and W={w}, but during the change some partition would have only {live} live \
+         owners"
+        ))
     });
     short.collect()
 }
@@ -93,7 +100,7 @@ fn levels(policy: &NamespacePolicy, n: u8) -> (usize, usize) {
 }
 
 /// Checks whether a new replica count reduces durability, fault tolerance or quorum overlap.
-fn of_fewer_copies(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
+fn check_new_factor(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     let (Some(policy), Some(copies)) = (view.policy(namespace), view.copies(namespace)) else { return Vec::new() };
     let at = |n: u8| {
         let (r, w) = levels(policy, n);
@@ -104,22 +111,25 @@ fn of_fewer_copies(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     let n = copies.next;
     let mut dangers = Vec::new();
     if n == 1 && copies.now > 1 {
-        dangers.push(format!("each key of namespace {namespace} would be on one node: what that loses is lost"));
+        dangers
+            .push(format!("each key of namespace {namespace} would be on one node, so losing a node would lose data"));
     } else if spare == 0 && spare_now > 0 {
         dangers.push(format!(
-            "with R={r} and W={w} of {n} copies, namespace {namespace} needs all owners of a key: none may be down"
+            "with R={r} and W={w} of {n} copies, namespace {namespace} needs all owners of a key and cannot \
+             tolerate a node being down"
         ));
     }
     if overlap_now && !overlap {
         dangers.push(format!(
-            "R={r} and W={w} of {n} copies do not overlap: reads of namespace {namespace} could miss what was written"
+            "R={r} and W={w} of {n} copies do not overlap, so reads in namespace {namespace} could miss \
+             acknowledged writes"
         ));
     }
     dangers
 }
 
 /// Checks whether the change leaves too few nodes or zones for the replica count.
-fn of_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
+fn check_node_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
     let most = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
     let most_before = most(|copies| copies.now);
     let most = most(|copies| copies.next);
@@ -147,20 +157,24 @@ fn of_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
 }
 
 /// Checks for unreachable members that would prevent the change from completing.
-fn of_members(plan: &Plan, view: &ClusterView, facts: &Facts, now: &Layout) -> Vec<String> {
+fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, now: &Layout) -> Vec<String> {
     let layout = view.layout();
     let mut dangers = Vec::new();
     let voters: Vec<&NodeName> = now.voters().collect();
-    let up = voters.iter().filter(|name| facts.alive.contains(**name)).count();
+    let up = voters.iter().filter(|name| observations.alive.contains(**name)).count();
     if up * 2 <= voters.len() {
-        dangers.push(format!("{up} of {} members answer: a change needs a majority of them; if the others are gone for good, see --without-majority of `cluster remove`", voters.len()));
+        dangers.push(format!(
+            "only {up} of {} members are alive, but a change needs a majority; if the others are permanently lost, see \
+         `cluster remove --without-majority`",
+            voters.len()
+        ));
     }
     for node in plan.nodes.iter().filter(|node| !node.alive && node.gains > 0 && !layout.is_dead(&node.name)) {
         let name = &node.name;
-        // `of_the_change` already reports an unreachable joining node.
+        // `check_liveness` already reports an unreachable joining node.
         if layout.current.has(name) {
             dangers.push(format!(
-                "{name} does not answer and would get {} partitions more: the change waits for it",
+                "{name} is down and would gain {} partitions, so the change would wait for it",
                 node.gains
             ));
         }

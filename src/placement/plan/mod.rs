@@ -19,7 +19,7 @@ use crate::placement::view::{ClusterView, ViewError};
 
 /// Observations about the nodes, as input to a plan.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
+pub struct Observations {
     /// The reachable nodes, including nodes that are not members.
     pub alive: BTreeSet<NodeName>,
     /// The storage size in bytes of each node that reported it.
@@ -44,11 +44,11 @@ pub struct Plan {
     /// The number of partition replicas to copy.
     pub copies: u64,
     /// A lower bound on `copies` for any placement with the same loads.
-    pub least_copies: u64,
+    pub min_copies: u64,
     /// The estimated bytes to move, assuming equally large partitions. `None` if no node reported its storage size.
     pub bytes: Option<u64>,
     /// The estimated transfer time of the node that receives the most data.
-    pub takes: Option<Duration>,
+    pub duration: Option<Duration>,
     /// The reasons why the change is unsafe. Empty if it is safe.
     pub dangers: Vec<String>,
     /// Informational remarks that do not make the change unsafe.
@@ -63,7 +63,7 @@ pub struct RingPlan {
     /// The current minimum number of live owners of any partition.
     pub live_now: usize,
     /// The minimum number of live owners of any partition during the change, among the current and the next owners.
-    pub live_least: (usize, usize),
+    pub min_live: (usize, usize),
     /// The largest ratio of a node's load to its ideal load, before and after the change.
     pub max_over_mean: (f64, f64),
 }
@@ -116,44 +116,55 @@ impl Plan {
     ///
     /// # Errors
     /// Returns a [`PlanError`] if the change is impossible even when forced.
-    pub fn of(view: &ClusterView, change: &Change, facts: &Facts) -> Result<Self, PlanError> {
+    pub fn new(view: &ClusterView, change: &Change, observations: &Observations) -> Result<Self, PlanError> {
         view.check_change(change)?;
         let layout = view.layout();
         let Some(completed) = layout.completed().filter(|_| *change != Change::Cancel) else {
-            return Self::from(view, change.apply(layout)?, change, facts);
+            return Self::from_layout(view, change.apply(layout)?, change, observations);
         };
         match (change.apply(&completed), change.give_up(layout)) {
             // The member is already leaving, so it only needs to be marked dead.
-            (Err(ChangeError::NotAMember(_)), Ok(given_up)) => Self::from(view, given_up, change, facts),
-            (next, _) => Self::from(&view.becoming(view.info().with_layout(completed))?, next?, change, facts),
+            (Err(ChangeError::NotAMember(_)), Ok(given_up)) => Self::from_layout(view, given_up, change, observations),
+            (next, _) => {
+                Self::from_layout(&view.becoming(view.info().with_layout(completed))?, next?, change, observations)
+            }
         }
     }
 
-    fn from(view: &ClusterView, next: Layout, change: &Change, facts: &Facts) -> Result<Self, PlanError> {
+    fn from_layout(
+        view: &ClusterView,
+        next: Layout,
+        change: &Change,
+        observations: &Observations,
+    ) -> Result<Self, PlanError> {
         let planned = view.becoming(view.info().with_layout(next.clone()))?;
         let rings = rings(&planned);
         let changes = next.differences();
-        let per_copy = bytes_per_copy(&planned, facts);
-        let nodes = nodes(&planned, &rings, facts, per_copy);
+        let per_copy = bytes_per_copy(&planned, observations);
+        let nodes = nodes(&planned, &rings, observations, per_copy);
         let mut plan = Self {
-            rings: rings.iter().map(|rings| ring_plan(&planned, rings, facts)).collect(),
+            rings: rings.iter().map(|rings| ring_plan(&planned, rings, observations)).collect(),
             zones: zones(&planned, &nodes),
             copies: nodes.iter().map(|node| u64::from(node.gains)).sum(),
-            least_copies: rings.iter().map(|rings| rings.now.moves_to(rings.next).least).sum(),
+            min_copies: rings.iter().map(|rings| rings.now.moves_to(rings.next).least).sum(),
             bytes: nodes.iter().map(|node| node.bytes).sum(),
-            takes: nodes.iter().filter_map(|node| node.bytes).max().map(|most| takes(most, facts.rate)),
+            duration: nodes
+                .iter()
+                .filter_map(|node| node.bytes)
+                .max()
+                .map(|most| transfer_time(most, observations.rate)),
             dangers: Vec::new(),
             notes: Vec::new(),
             next,
             changes,
             nodes,
         };
-        dangers::judge(&mut plan, &planned, change, facts, view.layout());
+        dangers::assess(&mut plan, &planned, change, observations, view.layout());
         Ok(plan)
     }
 }
 
-fn takes(bytes: u64, rate: u64) -> Duration {
+fn transfer_time(bytes: u64, rate: u64) -> Duration {
     Duration::from_secs(bytes.div_ceil(rate.max(1)))
 }
 
@@ -173,10 +184,10 @@ fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
 }
 
 /// Returns the mean size of a partition replica on the nodes that reported their storage size.
-fn bytes_per_copy(view: &ClusterView, facts: &Facts) -> Option<f64> {
+fn bytes_per_copy(view: &ClusterView, observations: &Observations) -> Option<f64> {
     let mut copies = 0;
     let mut bytes = 0.0;
-    for (name, held) in &facts.bytes {
+    for (name, held) in &observations.bytes {
         let node = ClusterHash::node_id(name);
         let owned: usize =
             view.all_copies().filter_map(|copies| view.ring(copies)).map(|ring| ring.owned(node).count()).sum();
@@ -188,31 +199,32 @@ fn bytes_per_copy(view: &ClusterView, facts: &Facts) -> Option<f64> {
     (copies > 0).then(|| bytes / copies as f64)
 }
 
-fn is_alive(view: &ClusterView, node: NodeId, facts: &Facts) -> bool {
-    view.members().get(&node).is_some_and(|member| facts.alive.contains(&member.name))
+fn is_alive(view: &ClusterView, node: NodeId, observations: &Observations) -> bool {
+    view.members().get(&node).is_some_and(|member| observations.alive.contains(&member.name))
 }
 
-fn ring_plan(view: &ClusterView, rings: &Rings<'_>, facts: &Facts) -> RingPlan {
+fn ring_plan(view: &ClusterView, rings: &Rings<'_>, observations: &Observations) -> RingPlan {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
-    let live =
-        |owners: &[NodeId]| owners.iter().filter(|node| !dead.contains(*node) && is_alive(view, **node, facts)).count();
+    let live = |owners: &[NodeId]| {
+        owners.iter().filter(|node| !dead.contains(*node) && is_alive(view, **node, observations)).count()
+    };
     let least = |of: &dyn Fn(crate::model::types::PartitionId) -> usize| {
         rings.now.partitions().iter().map(of).min().unwrap_or(0)
     };
     let now = least(&|partition| {
-        rings.now.preference_list(partition).iter().filter(|node| is_alive(view, **node, facts)).count()
+        rings.now.preference_list(partition).iter().filter(|node| is_alive(view, **node, observations)).count()
     });
     let least_of = |ring: &Ring| least(&|partition| live(ring.preference_list(partition)));
     let max_over_mean = (rings.now.balance().max_over_mean, rings.next.balance().max_over_mean);
     RingPlan {
         copies: rings.copies,
         live_now: now,
-        live_least: (least_of(rings.now), least_of(rings.next)),
+        min_live: (least_of(rings.now), least_of(rings.next)),
         max_over_mean,
     }
 }
 
-fn nodes(view: &ClusterView, rings: &[Rings<'_>], facts: &Facts, per_copy: Option<f64>) -> Vec<NodePlan> {
+fn nodes(view: &ClusterView, rings: &[Rings<'_>], observations: &Observations, per_copy: Option<f64>) -> Vec<NodePlan> {
     let layout = view.layout();
     let after = &layout.last_placement().roles;
     let mut ideals: BTreeMap<NodeId, f64> = BTreeMap::new();
@@ -234,12 +246,12 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], facts: &Facts, per_copy: Optio
         NodePlan {
             name: name.clone(),
             zone: after.get(name).map_or_else(|| role.zone.clone(), |role| role.zone.clone()),
-            alive: facts.alive.contains(name),
+            alive: observations.alive.contains(name),
             weight: (layout.current.roles.get(name).map(|role| role.weight), after.get(name).map(|role| role.weight)),
             owned,
             gains,
             loses,
-            bytes: per_copy.map(|bytes| whole(bytes * f64::from(gains))),
+            bytes: per_copy.map(|bytes| truncate(bytes * f64::from(gains))),
             ratio: if ideal > 0.0 { f64::from(owned.1) / ideal } else { 1.0 },
         }
     };
@@ -251,23 +263,23 @@ fn count(items: usize) -> u32 {
 }
 
 /// Truncates a byte estimate to an integer, or returns `u64::MAX` if it is out of range.
-fn whole(bytes: f64) -> u64 {
+fn truncate(bytes: f64) -> u64 {
     Duration::try_from_secs_f64(bytes).map_or(u64::MAX, |span| span.as_secs())
 }
 
 fn zones(view: &ClusterView, nodes: &[NodePlan]) -> Vec<ZonePlan> {
     let layout = view.layout();
     let mut zones: BTreeMap<Zone, ZonePlan> = BTreeMap::new();
-    let blank = |name: &Zone| ZonePlan { name: name.clone(), nodes: (0, 0), owned: (0, 0) };
+    let empty = |name: &Zone| ZonePlan { name: name.clone(), nodes: (0, 0), owned: (0, 0) };
     for node in nodes {
         // A node's zone may differ before and after the change.
         let before = layout.current.roles.get(&node.name);
         if let Some(role) = before.filter(|role| role.weight > 0) {
-            let zone = zones.entry(role.zone.clone()).or_insert_with(|| blank(&role.zone));
+            let zone = zones.entry(role.zone.clone()).or_insert_with(|| empty(&role.zone));
             (zone.nodes.0, zone.owned.0) = (zone.nodes.0 + 1, zone.owned.0 + node.owned.0);
         }
         if node.weight.1.is_some_and(|weight| weight > 0) {
-            let zone = zones.entry(node.zone.clone()).or_insert_with(|| blank(&node.zone));
+            let zone = zones.entry(node.zone.clone()).or_insert_with(|| empty(&node.zone));
             (zone.nodes.1, zone.owned.1) = (zone.nodes.1 + 1, zone.owned.1 + node.owned.1);
         }
     }

@@ -33,7 +33,7 @@
 //!
 //! # Splitting partitions
 //!
-//! Q can be doubled ([`Counts`]). The ring for 2Q leaves half of the data in place, and gives the same guarantees as a
+//! Q can be doubled ([`PartitionCounts`]). The ring for 2Q leaves half of the data in place, and gives the same guarantees as a
 //! ring that started with 2Q. Leaving all data in place would also preserve the old imbalance. Until placement uses the
 //! new count, both halves of a partition keep the owners of their parent ([`Ring::cut_into`]).
 //!
@@ -73,10 +73,10 @@ pub struct RingMember {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
     /// Two members have the same identifier.
-    #[error("node {0} is a member twice: give each node a name of its own")]
+    #[error("node {0} is listed twice; give each node a unique name")]
     DuplicateNode(NodeId),
     /// Two members have the same seat.
-    #[error("nodes {0} and {1} have the same place in the ring")]
+    #[error("nodes {0} and {1} have the same seat in the ring")]
     DuplicateSeat(NodeId, NodeId),
     /// The node to remove is not in the ring.
     #[error("node {0} is not a member of the ring: check its name")]
@@ -92,7 +92,7 @@ pub enum RingError {
     #[error("there are too many members: a cluster has at most {}", limits::MEMBERS_MAX)]
     TooManyMembers,
     /// The replica count is 0 or above the limit.
-    #[error("{given} replicas are not possible: choose 1 to {}", limits::REPLICAS_MAX)]
+    #[error("invalid replication factor {given}: choose 1 to {}", limits::REPLICAS_MAX)]
     Replicas {
         /// The rejected replica count.
         given: u8,
@@ -101,14 +101,14 @@ pub enum RingError {
 
 /// The initial partition count of the cluster, and the count that placement currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Counts {
+pub struct PartitionCounts {
     /// The count when the cluster was created.
     pub founded: Partitions,
     /// The count that placement uses. It is at least `founded`.
     pub placed: Partitions,
 }
 
-impl Counts {
+impl PartitionCounts {
     /// Returns the counts of a cluster whose partitions have never been split.
     pub fn new(partitions: Partitions) -> Self {
         Self { founded: partitions, placed: partitions }
@@ -119,7 +119,7 @@ impl Counts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     hash: ClusterHash,
-    counts: Counts,
+    counts: PartitionCounts,
     /// The partition count. It exceeds `counts.placed` if partitions were split but still have their parents' owners.
     partitions: Partitions,
     replicas: u8,
@@ -139,7 +139,7 @@ impl Ring {
     /// module documentation.
     pub fn new(
         hash: ClusterHash,
-        counts: Counts,
+        counts: PartitionCounts,
         replicas: u8,
         members: impl IntoIterator<Item = RingMember>,
     ) -> Result<Self, RingError> {
@@ -158,7 +158,13 @@ impl Ring {
     }
 
     /// Checks whether this ring was computed from these arguments, ignoring later calls to `cut_into`.
-    pub(crate) fn is_of(&self, hash: &ClusterHash, counts: Counts, replicas: u8, members: &[RingMember]) -> bool {
+    pub(crate) fn was_built_from(
+        &self,
+        hash: &ClusterHash,
+        counts: PartitionCounts,
+        replicas: u8,
+        members: &[RingMember],
+    ) -> bool {
         (self.hash, self.counts, self.replicas) == (*hash, counts, replicas)
             && self.members.len() == members.len()
             && members.iter().all(|member| self.members.contains(member))
@@ -179,7 +185,7 @@ impl Ring {
     /// Fails like [`Ring::new`], and with [`RingError::DuplicateNode`] if the node is already a member.
     pub fn add(&self, member: RingMember) -> Result<Self, RingError> {
         let members = self.members.iter().cloned().chain([member]);
-        self.of(members)
+        self.with_members(members)
     }
 
     /// Returns a ring with `node` removed. Removing the last member yields an empty ring.
@@ -191,10 +197,10 @@ impl Ring {
             return Err(RingError::NotAMember(node));
         }
         let members = self.members.iter().filter(|member| member.id != node).cloned();
-        self.of(members)
+        self.with_members(members)
     }
 
-    fn of(&self, members: impl IntoIterator<Item = RingMember>) -> Result<Self, RingError> {
+    fn with_members(&self, members: impl IntoIterator<Item = RingMember>) -> Result<Self, RingError> {
         Ok(Self::new(self.hash, self.counts, self.replicas, members)?.cut_into(self.partitions))
     }
 
@@ -233,7 +239,7 @@ impl Ring {
     ///
     /// Members of zones without an owner come first. Otherwise the order is pseudorandom per partition and respects
     /// weights, so that all members share the load of a failed node.
-    pub fn stand_ins(&self, partition: PartitionId) -> Vec<NodeId> {
+    pub fn fallback_nodes(&self, partition: PartitionId) -> Vec<NodeId> {
         let owners = self.preference_list(partition);
         let Some(placed) = self.counts.placed.around(partition) else { return Vec::new() };
         let zones: Vec<&Zone> = self.members.iter().filter(|m| owners.contains(&m.id)).map(|m| &m.zone).collect();
@@ -242,10 +248,16 @@ impl Ring {
             .members
             .iter()
             .filter(|m| m.weight > 0 && !owners.contains(&m.id))
-            .map(|m| (zones.contains(&&m.zone), score::stand_in(&self.hash, placed, m), m.seat, m.id))
+            .map(|m| (zones.contains(&&m.zone), score::fallback_score(&self.hash, placed, m), m.seat, m.id))
             .collect();
         others.sort_unstable();
         others.into_iter().map(|(.., id)| id).collect()
+    }
+
+    /// The earlier name of [`Ring::fallback_nodes`].
+    #[deprecated(note = "use `Ring::fallback_nodes`")]
+    pub fn stand_ins(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.fallback_nodes(partition)
     }
 
     /// Returns the partitions that `node` owns, in ascending order.
@@ -277,8 +289,8 @@ fn check(replicas: u8, members: &[RingMember]) -> Result<(), RingError> {
     }
 
     let mut nodes = BTreeSet::new();
-    if let Some(twin) = members.iter().find(|member| !nodes.insert(member.id)) {
-        return Err(RingError::DuplicateNode(twin.id));
+    if let Some(duplicate) = members.iter().find(|member| !nodes.insert(member.id)) {
+        return Err(RingError::DuplicateNode(duplicate.id));
     }
     match members.windows(2).find(|pair| pair[0].seat == pair[1].seat) {
         Some(pair) => Err(RingError::DuplicateSeat(pair[0].id, pair[1].id)),

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::model::hash::ClusterHash;
-use crate::placement::ring::score::{Scores, Use};
+use crate::placement::ring::score::{ScorePurpose, Scores};
 use crate::placement::ring::share::Shares;
-use crate::placement::ring::{Counts, RingMember, share};
+use crate::placement::ring::{PartitionCounts, RingMember, share};
 
 /// Turns each partition's set of owners, given as indices into `members`, into a preference list.
 pub(super) fn order(
     hash: &ClusterHash,
-    counts: Counts,
+    counts: PartitionCounts,
     members: &[&RingMember],
     shares: &Shares,
     mut sets: Vec<Vec<usize>>,
@@ -23,18 +23,18 @@ pub(super) fn order(
 
     // Weights already determined how many partitions each node owns, so all owners of a partition rank equally here.
     let scores: Vec<Scores> =
-        members.iter().map(|member| Scores::new(hash, counts, member.seat, 1, Use::Order)).collect();
+        members.iter().map(|member| Scores::new(hash, counts, member.seat, 1, ScorePurpose::Order)).collect();
     for (partition, owners) in (0..).zip(&mut sets) {
-        owners.sort_by_cached_key(|&node| (scores[node].of(partition), node));
+        owners.sort_by_cached_key(|&node| (scores[node].score(partition), node));
     }
 
-    let mut firsts = Firsts::new(shares, &sets);
+    let mut firsts = FirstOwners::new(shares, &sets);
     for partition in 0..counts.placed.count() {
         firsts.settle(partition, &sets, &scores);
     }
     firsts.complete(&sets);
 
-    for (owners, first) in sets.iter_mut().zip(&firsts.of) {
+    for (owners, first) in sets.iter_mut().zip(&firsts.first_of) {
         if let Some(at) = first.and_then(|first| owners.iter().position(|&node| node == first)) {
             owners[..=at].rotate_right(1);
         }
@@ -43,16 +43,16 @@ pub(super) fn order(
 }
 
 /// The state of the matching that assigns a first owner to each partition.
-struct Firsts {
+struct FirstOwners {
     capacity: Vec<usize>,
     /// For each node, the partitions that it is first owner of, ordered by score. The last entry is evicted first.
     held: Vec<BTreeSet<(u64, u32)>>,
     /// For each partition, the number of owners that have rejected it.
-    asked: Vec<usize>,
-    of: Vec<Option<usize>>,
+    rejections: Vec<usize>,
+    first_of: Vec<Option<usize>>,
 }
 
-impl Firsts {
+impl FirstOwners {
     fn new(shares: &Shares, sets: &[Vec<usize>]) -> Self {
         let width = shares.width;
         let mut owned = vec![0_usize; shares.ideal.len()];
@@ -69,8 +69,8 @@ impl Firsts {
         Self {
             capacity,
             held: vec![BTreeSet::new(); shares.ideal.len()],
-            asked: vec![0; sets.len()],
-            of: vec![None; sets.len()],
+            rejections: vec![0; sets.len()],
+            first_of: vec![None; sets.len()],
         }
     }
 
@@ -79,18 +79,18 @@ impl Firsts {
         let mut waiting = Some(partition);
         while let Some(partition) = waiting.take() {
             let at = partition as usize;
-            while let Some(&node) = sets[at].get(self.asked[at]) {
-                self.held[node].insert((scores[node].of(partition), partition));
-                self.of[at] = Some(node);
+            while let Some(&node) = sets[at].get(self.rejections[at]) {
+                self.held[node].insert((scores[node].score(partition), partition));
+                self.first_of[at] = Some(node);
                 if self.held[node].len() <= self.capacity[node] {
                     break;
                 }
 
-                let Some((_, refused)) = self.held[node].pop_last() else { break };
-                self.of[refused as usize] = None;
-                self.asked[refused as usize] += 1;
-                if refused != partition {
-                    waiting = Some(refused);
+                let Some((_, evicted)) = self.held[node].pop_last() else { break };
+                self.first_of[evicted as usize] = None;
+                self.rejections[evicted as usize] += 1;
+                if evicted != partition {
+                    waiting = Some(evicted);
                     break;
                 }
             }
@@ -104,7 +104,7 @@ impl Firsts {
         let mut count: Vec<usize> = firsts.iter().map(Vec::len).collect();
         firsts.iter_mut().for_each(|partitions| partitions.sort_unstable());
 
-        let missing: Vec<usize> = (0..sets.len()).filter(|&partition| self.of[partition].is_none()).collect();
+        let missing: Vec<usize> = (0..sets.len()).filter(|&partition| self.first_of[partition].is_none()).collect();
         for partition in missing {
             let Some(end) = self.exchange(partition, sets, &mut firsts, &count) else { continue };
             count[end] += 1;
@@ -126,7 +126,7 @@ impl Firsts {
 
         while let Some(moving) = queue.pop_front() {
             for &node in &sets[moving] {
-                if reached.contains_key(&node) || self.of[moving] == Some(node) {
+                if reached.contains_key(&node) || self.first_of[moving] == Some(node) {
                     continue;
                 }
 
@@ -145,7 +145,7 @@ impl Firsts {
         let mut to = Some(end);
         while let Some(node) = to {
             let moving = reached[&node];
-            to = self.of[moving].replace(node);
+            to = self.first_of[moving].replace(node);
             if let Some(from) = to {
                 firsts[from].retain(|&other| other != moving);
             }

@@ -12,14 +12,19 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Partitions;
-use crate::placement::ring::score::{Scores, Use};
+use crate::placement::ring::score::{ScorePurpose, Scores};
 use crate::placement::ring::share::Shares;
-use crate::placement::ring::{Counts, RingMember};
+use crate::placement::ring::{PartitionCounts, RingMember};
 
 /// Returns the unordered owners of each partition, as indices into `members`.
-pub(super) fn place(hash: &ClusterHash, counts: Counts, members: &[&RingMember], shares: &Shares) -> Vec<Vec<usize>> {
+pub(super) fn place(
+    hash: &ClusterHash,
+    counts: PartitionCounts,
+    members: &[&RingMember],
+    shares: &Shares,
+) -> Vec<Vec<usize>> {
     let partitions = counts.placed;
-    let scores = members.iter().map(|m| Scores::new(hash, counts, m.seat, m.weight, Use::Own)).collect();
+    let scores = members.iter().map(|m| Scores::new(hash, counts, m.seat, m.weight, ScorePurpose::Own)).collect();
     let mut placement = Placement::new(scores, partitions, shares);
 
     let mut unplaced = Vec::new();
@@ -67,7 +72,7 @@ impl<'a> Placement<'a> {
     fn settle(&mut self, partition: u32, unplaced: &mut Vec<u32>) {
         let mut waiting = vec![partition];
         while let Some(partition) = waiting.pop() {
-            self.look_at(partition);
+            self.select(partition);
             while self.owners_of(partition).len() < self.shares.width {
                 let Some(node) = self.best(partition, |this, node| this.accepts(node, partition)) else {
                     // A partition can get here more than once, so its missing owners are assigned at the end.
@@ -77,7 +82,7 @@ impl<'a> Placement<'a> {
 
                 self.give(partition, node);
                 if self.held[node].len() > self.shares.capacity[node] {
-                    waiting.extend(self.turn_down(node));
+                    waiting.extend(self.evict(node));
                 }
             }
         }
@@ -85,18 +90,18 @@ impl<'a> Placement<'a> {
 
     /// Assigns the missing owners of a partition that every node rejected, exceeding capacities if necessary.
     fn force(&mut self, partition: u32) {
-        self.look_at(partition);
+        self.select(partition);
         while self.owners_of(partition).len() < self.shares.width {
-            let roomy = self.best(partition, |this, node| this.held[node].len() < this.shares.limit[node]);
-            let Some(node) = roomy.or_else(|| self.best(partition, |_, _| true)) else { break };
+            let with_capacity = self.best(partition, |this, node| this.held[node].len() < this.shares.limit[node]);
+            let Some(node) = with_capacity.or_else(|| self.best(partition, |_, _| true)) else { break };
             self.give(partition, node);
         }
     }
 
     /// Makes `partition` the current partition by filling `row` and `in_zone`.
-    fn look_at(&mut self, partition: u32) {
+    fn select(&mut self, partition: u32) {
         for (score, scores) in self.row.iter_mut().zip(&self.scores) {
-            *score = scores.of(partition);
+            *score = scores.score(partition);
         }
         self.in_zone.fill(0);
         for &node in &self.owners[index(partition)] {
@@ -110,7 +115,7 @@ impl<'a> Placement<'a> {
 
     /// Returns the best-scoring node that does not own the current partition yet, satisfies the zone constraints and
     /// passes `willing`.
-    fn best(&self, partition: u32, willing: impl Fn(&Self, usize) -> bool) -> Option<usize> {
+    fn best(&self, partition: u32, is_eligible: impl Fn(&Self, usize) -> bool) -> Option<usize> {
         let owners = self.owners_of(partition);
         let extras = self.shares.extras - extras_used(self.shares, &self.in_zone);
         let mut best: Option<usize> = None;
@@ -123,8 +128,8 @@ impl<'a> Placement<'a> {
             let zone = self.shares.zone_of[node];
             let taken = self.in_zone[zone];
             let bounds = self.shares.zones[zone];
-            let allowed = taken < bounds.least || (taken < bounds.most && extras > 0);
-            if allowed && willing(self, node) {
+            let allowed = taken < bounds.min || (taken < bounds.max && extras > 0);
+            if allowed && is_eligible(self, node) {
                 best = Some(node);
             }
         }
@@ -144,7 +149,7 @@ impl<'a> Placement<'a> {
     }
 
     /// Evicts and returns the node's worst-scoring partition.
-    fn turn_down(&mut self, node: usize) -> Option<u32> {
+    fn evict(&mut self, node: usize) -> Option<u32> {
         let (_, partition) = self.held[node].pop()?;
         self.owners[index(partition)].retain(|&owner| owner != node);
         Some(partition)
@@ -173,7 +178,7 @@ impl<'a> Placement<'a> {
 
 /// Counts the owners in excess of each zone's minimum.
 fn extras_used(shares: &Shares, in_zone: &[usize]) -> usize {
-    in_zone.iter().zip(&shares.zones).map(|(&taken, zone)| taken.saturating_sub(zone.least)).sum()
+    in_zone.iter().zip(&shares.zones).map(|(&taken, zone)| taken.saturating_sub(zone.min)).sum()
 }
 
 fn index(partition: u32) -> usize {
@@ -242,8 +247,8 @@ impl<'a> Chains<'a> {
         owners.iter().for_each(|&node| in_zone[self.shares.zone_of[node]] += 1);
         in_zone[old] -= 1;
         in_zone[new] += 1;
-        in_zone[old] >= self.shares.zones[old].least
-            && in_zone[new] <= self.shares.zones[new].most
+        in_zone[old] >= self.shares.zones[old].min
+            && in_zone[new] <= self.shares.zones[new].max
             && extras_used(self.shares, &in_zone) <= self.shares.extras
     }
 

@@ -6,7 +6,7 @@
 //! load, and leaves less for the capacities to correct.
 //!
 //! When partitions are split, one half of each keeps its parent's scores, and the other halves get scores from a new
-//! permutation ([`Counts`]). Half of the data therefore stays in place, and the load varies no more than in a cluster
+//! permutation ([`PartitionCounts`]). Half of the data therefore stays in place, and the load varies no more than in a cluster
 //! that started with the larger partition count.
 //!
 //! All machines must compute identical scores, so this module uses only basic floating-point arithmetic, which IEEE 754
@@ -14,18 +14,18 @@
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, PartitionId};
-use crate::placement::ring::{Counts, RingMember};
+use crate::placement::ring::{PartitionCounts, RingMember};
 
 /// The purpose of a score. It salts the hash, so that scores for different purposes are independent.
 #[derive(Clone, Copy)]
 #[repr(u32)]
-pub(super) enum Use {
+pub(super) enum ScorePurpose {
     /// Choosing the owners of a partition.
     Own = 0x100,
     /// Ordering the owners.
     Order = 0x200,
     /// Ordering the fallback nodes.
-    StandIn = 0x300,
+    Fallback = 0x300,
     /// Dithering a node's capacity.
     Round = 0x400,
 }
@@ -54,32 +54,38 @@ struct Permutation {
 
 impl Scores {
     /// Prepares the scores of a node for one use.
-    pub(super) fn new(hash: &ClusterHash, counts: Counts, node: NodeId, weight: u32, purpose: Use) -> Self {
+    pub(super) fn new(
+        hash: &ClusterHash,
+        counts: PartitionCounts,
+        node: NodeId,
+        weight: u32,
+        purpose: ScorePurpose,
+    ) -> Self {
         let founded = counts.founded.count().trailing_zeros();
-        let cuts = counts.placed.count().trailing_zeros().saturating_sub(founded);
+        let splits = counts.placed.count().trailing_zeros().saturating_sub(founded);
 
-        let generation = |cut: u32| {
-            let draw = |n: u32| hash.placement(cut * DRAWS + n, node, purpose as u32);
+        let generation = |split: u32| {
+            let draw = |n: u32| hash.placement(split * DRAWS + n, node, purpose as u32);
             // An odd factor is invertible modulo a power of two, so each round is a permutation.
             let rounds = [0, 1, 2, 3].map(|round| (draw(2 * round) | 1, draw(2 * round + 1)));
             // Each split adds as many partitions as existed before it.
-            Permutation { rounds, rest: draw(2 * ROUNDS), bits: founded + cut.saturating_sub(1) }
+            Permutation { rounds, rest: draw(2 * ROUNDS), bits: founded + split.saturating_sub(1) }
         };
-        Self { generations: (0..=cuts).map(generation).collect(), weight: f64::from(weight) }
+        Self { generations: (0..=splits).map(generation).collect(), weight: f64::from(weight) }
     }
 
     /// Returns the score of a partition; lower is better. A score is the bit pattern of a positive `f64`, which sorts
     /// in the same order as the number.
-    pub(super) fn of(&self, partition: u32) -> u64 {
+    pub(super) fn score(&self, partition: u32) -> u64 {
         // The even half of a split partition inherits its parent's score. The odd half belongs to the new generation.
-        let mut cut = self.generations.len() - 1;
+        let mut split = self.generations.len() - 1;
         let mut number = partition;
-        while cut > 0 && number.is_multiple_of(2) {
+        while split > 0 && number.is_multiple_of(2) {
             number /= 2;
-            cut -= 1;
+            split -= 1;
         }
-        let number = if cut > 0 { number / 2 } else { number };
-        exponential(self.generations[cut].uniform(number), self.weight).to_bits()
+        let number = if split > 0 { number / 2 } else { number };
+        exponential(self.generations[split].uniform(number), self.weight).to_bits()
     }
 }
 
@@ -99,14 +105,14 @@ impl Permutation {
 }
 
 /// Returns a member's score as a fallback node for the partition. Lower scores are tried first.
-pub(super) fn stand_in(hash: &ClusterHash, partition: PartitionId, member: &RingMember) -> u64 {
-    let uniform = hash.placement(partition.number(), member.seat, Use::StandIn as u32) >> (64 - UNIFORM_BITS);
+pub(super) fn fallback_score(hash: &ClusterHash, partition: PartitionId, member: &RingMember) -> u64 {
+    let uniform = hash.placement(partition.number(), member.seat, ScorePurpose::Fallback as u32) >> (64 - UNIFORM_BITS);
     exponential(uniform, f64::from(member.weight)).to_bits()
 }
 
 /// Returns a fixed pseudorandom number between 0 and 1 for the node.
 pub(super) fn rounding(hash: &ClusterHash, node: NodeId) -> f64 {
-    unit(hash.placement(0, node, Use::Round as u32) >> (64 - UNIFORM_BITS))
+    unit(hash.placement(0, node, ScorePurpose::Round as u32) >> (64 - UNIFORM_BITS))
 }
 
 /// Divides the unit interval into 2^52 equal parts and returns the midpoint of part number `uniform`.
@@ -169,8 +175,8 @@ mod tests {
         let hash = ClusterHash::new(&ClusterName::new("test").unwrap());
         for count in [16, 32, 1024, 65_536] {
             let partitions = Partitions::new(count).unwrap();
-            let scores = Scores::new(&hash, Counts::new(partitions), NodeId(7), 1, Use::Own);
-            let mut all: Vec<f64> = (0..count).map(|p| f64::from_bits(scores.of(p))).collect();
+            let scores = Scores::new(&hash, PartitionCounts::new(partitions), NodeId(7), 1, ScorePurpose::Own);
+            let mut all: Vec<f64> = (0..count).map(|p| f64::from_bits(scores.score(p))).collect();
             all.sort_by(f64::total_cmp);
             for (rank, score) in all.iter().enumerate() {
                 let stratum = (1.0 - (-score).exp()) * f64::from(count);
@@ -180,18 +186,18 @@ mod tests {
     }
 
     #[test]
-    fn the_even_halves_of_partitions_keep_their_scores_and_the_others_are_spread_by_themselves() {
+    fn split_keeps_even_scores_and_stratifies_odd_ones() {
         let hash = ClusterHash::new(&ClusterName::new("test").unwrap());
         let founded = Partitions::new(64).unwrap();
         let scores = |placed: u32| {
-            let counts = Counts { founded, placed: Partitions::new(placed).unwrap() };
-            Scores::new(&hash, counts, NodeId(7), 1, Use::Own)
+            let counts = PartitionCounts { founded, placed: Partitions::new(placed).unwrap() };
+            Scores::new(&hash, counts, NodeId(7), 1, ScorePurpose::Own)
         };
-        let (before, cut, twice) = (scores(64), scores(128), scores(256));
-        assert!((0..64).all(|p| cut.of(2 * p) == before.of(p) && twice.of(4 * p) == before.of(p)));
-        assert!((0..64).all(|p| twice.of(4 * p + 2) == cut.of(2 * p + 1)));
-        for (scores, count) in [(&cut, 64), (&twice, 128)] {
-            let mut new: Vec<f64> = (0..count).map(|p| f64::from_bits(scores.of(2 * p + 1))).collect();
+        let (before, split, twice) = (scores(64), scores(128), scores(256));
+        assert!((0..64).all(|p| split.score(2 * p) == before.score(p) && twice.score(4 * p) == before.score(p)));
+        assert!((0..64).all(|p| twice.score(4 * p + 2) == split.score(2 * p + 1)));
+        for (scores, count) in [(&split, 64), (&twice, 128)] {
+            let mut new: Vec<f64> = (0..count).map(|p| f64::from_bits(scores.score(2 * p + 1))).collect();
             new.sort_by(f64::total_cmp);
             for (rank, score) in new.iter().enumerate() {
                 let stratum = (1.0 - (-score).exp()) * f64::from(count);

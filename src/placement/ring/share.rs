@@ -20,9 +20,9 @@ const SLACK_KEPT: f64 = 0.75;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ZoneBounds {
     /// The minimum number of owners in the zone.
-    pub(super) least: usize,
+    pub(super) min: usize,
     /// The maximum number of owners in the zone.
-    pub(super) most: usize,
+    pub(super) max: usize,
 }
 
 /// The shares and capacities of the members with a nonzero weight, indexed by member.
@@ -49,7 +49,7 @@ impl Shares {
     pub(super) fn new(hash: &ClusterHash, partitions: Partitions, width: usize, members: &[&RingMember]) -> Self {
         let (zone_of, sizes) = number_zones(members);
         let zones = zone_bounds(&sizes, width);
-        let extras = width - zones.iter().map(|zone| zone.least).sum::<usize>();
+        let extras = width - zones.iter().map(|zone| zone.min).sum::<usize>();
 
         let weights: Vec<f64> = members.iter().map(|member| f64::from(member.weight)).collect();
         let count = f64::from(partitions.count());
@@ -62,7 +62,7 @@ impl Shares {
             .zip(&ideal)
             .map(|(member, &ideal)| floor((allowed(ideal) - dither(hash, member, ideal)).min(count)))
             .collect();
-        let capacity = with_room(&zone_of, zones.len(), &ideal, &limit, dithered);
+        let capacity = adjust_capacities(&zone_of, zones.len(), &ideal, &limit, dithered);
         Self { width, zone_of, zones, extras, ideal, limit, capacity }
     }
 }
@@ -88,7 +88,13 @@ pub(super) fn floor(x: f64) -> usize {
 }
 
 /// Returns the dithered capacities, but uses the limits in zones whose dithered capacity is below their ideal load.
-fn with_room(zone_of: &[usize], zones: usize, ideal: &[f64], limit: &[usize], dithered: Vec<usize>) -> Vec<usize> {
+fn adjust_capacities(
+    zone_of: &[usize],
+    zones: usize,
+    ideal: &[f64],
+    limit: &[usize],
+    dithered: Vec<usize>,
+) -> Vec<usize> {
     let mut missing = vec![0.0; zones];
     for (node, &zone) in zone_of.iter().enumerate() {
         missing[zone] += ideal[node] - dithered[node] as f64;
@@ -116,7 +122,7 @@ fn number_zones(members: &[&RingMember]) -> (Vec<usize>, Vec<usize>) {
 fn zone_bounds(sizes: &[usize], width: usize) -> Vec<ZoneBounds> {
     let filled = |level: usize| sizes.iter().map(|&size| size.min(level)).sum::<usize>();
     let level = (0..width).take_while(|&level| filled(level + 1) <= width).count();
-    sizes.iter().map(|&size| ZoneBounds { least: size.min(level), most: size.min(level + 1) }).collect()
+    sizes.iter().map(|&size| ZoneBounds { min: size.min(level), max: size.min(level + 1) }).collect()
 }
 
 /// Returns the fraction of all partitions that each node should own. The fraction is proportional to the node's weight,
@@ -127,7 +133,7 @@ fn fractions(weights: &[f64], zone_of: &[usize], zones: &[ZoneBounds], width: us
         by_zone[zone].push(weight);
     }
     let zone_share = |zone: usize, factor: f64| {
-        capped_sum(&by_zone[zone], factor).clamp(zones[zone].least as f64, zones[zone].most as f64)
+        capped_sum(&by_zone[zone], factor).clamp(zones[zone].min as f64, zones[zone].max as f64)
     };
 
     let common = solve(width as f64, |factor| (0..zones.len()).map(|zone| zone_share(zone, factor)).sum());
@@ -171,7 +177,7 @@ mod tests {
             (&[2], 2, &[(2, 2)]),
         ];
         for (sizes, width, want) in cases {
-            let got: Vec<_> = zone_bounds(sizes, width).iter().map(|zone| (zone.least, zone.most)).collect();
+            let got: Vec<_> = zone_bounds(sizes, width).iter().map(|zone| (zone.min, zone.max)).collect();
             assert_eq!(got, want, "zones {sizes:?}, {width} owners");
         }
     }

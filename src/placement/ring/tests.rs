@@ -22,12 +22,13 @@ fn member(n: u32, zone: u32, weight: u32) -> RingMember {
 }
 
 fn ring(partitions: u32, replicas: u8, members: &[RingMember]) -> Ring {
-    cut_ring(partitions, partitions, replicas, members)
+    split_ring(partitions, partitions, replicas, members)
 }
 
 /// Builds the ring of a cluster whose partitions were split from `founded` to `placed`.
-fn cut_ring(founded: u32, placed: u32, replicas: u8, members: &[RingMember]) -> Ring {
-    let counts = Counts { founded: Partitions::new(founded).unwrap(), placed: Partitions::new(placed).unwrap() };
+fn split_ring(founded: u32, placed: u32, replicas: u8, members: &[RingMember]) -> Ring {
+    let counts =
+        PartitionCounts { founded: Partitions::new(founded).unwrap(), placed: Partitions::new(placed).unwrap() };
     Ring::new(hash(), counts, replicas, members.iter().cloned()).unwrap()
 }
 
@@ -90,7 +91,7 @@ fn check_balance(ring: &Ring, what: &str) {
 }
 
 #[test]
-fn lists_are_distinct_spread_over_zones_and_balanced_at_every_size() {
+fn lists_are_valid_and_balanced_at_every_size() {
     for (name, shape) in SHAPES {
         for (nodes, replicas) in
             [(1, 3), (2, 3), (3, 3), (4, 3), (5, 5), (6, 2), (9, 3), (16, 16), (33, 3), (70, 3), (200, 3)]
@@ -123,33 +124,33 @@ fn movement_of(large: &Ring, nodes: u32) -> f64 {
 }
 
 #[test]
-fn a_join_or_leave_moves_little_more_than_it_must() {
+fn join_or_leave_moves_near_the_minimum() {
     for (name, shape) in SHAPES {
         for nodes in [3, 4, 6, 10, 20, 40] {
             let ratio = movement(shape, 1024, nodes);
-            assert!(ratio <= 1.3, "{} with {nodes} nodes: {ratio:.2} times the least", name);
+            assert!(ratio <= 1.3, "{} with {nodes} nodes: {ratio:.2} times the minimum", name);
         }
     }
 }
 
 #[test]
-fn a_join_or_leave_of_a_large_cluster_moves_little_with_the_partitions_that_suit_it() {
+fn recommended_partition_counts_bound_movement() {
     for nodes in [64, 101, 200] {
         let partitions = Partitions::for_nodes(nodes);
         let ratio = movement(SHAPES[0].1, partitions.count(), u32::try_from(nodes).unwrap());
-        assert!(ratio <= 1.3, "{nodes} nodes, {} partitions: {ratio:.2} times the least", partitions.count());
+        assert!(ratio <= 1.3, "{nodes} nodes, {} partitions: {ratio:.2} times the minimum", partitions.count());
     }
 }
 
 #[test]
-fn where_partitions_were_cut_both_halves_have_the_owners_of_the_whole_until_owners_are_placed_anew() {
+fn split_halves_keep_their_parents_owners() {
     for (_, shape) in SHAPES {
         let whole = ring(64, 3, &cluster(shape, 0..9));
         let cut = whole.clone().cut_into(Partitions::new(128).unwrap());
         for partition in cut.partitions().iter() {
             assert_eq!(cut.preference_list(partition), whole.preference_list(partition.parent()));
             assert_eq!(whole.preference_list(partition), whole.preference_list(partition.parent()));
-            assert_eq!(cut.stand_ins(partition), whole.stand_ins(partition.parent()));
+            assert_eq!(cut.fallback_nodes(partition), whole.fallback_nodes(partition.parent()));
         }
         assert_eq!(cut.balance().max_over_mean, whole.balance().max_over_mean);
         let joined = cut.add(member(9, 0, 1)).unwrap();
@@ -158,12 +159,12 @@ fn where_partitions_were_cut_both_halves_have_the_owners_of_the_whole_until_owne
 }
 
 #[test]
-fn placing_owners_by_cut_partitions_moves_about_half_of_the_data_once() {
+fn split_moves_about_half_of_the_data() {
     for (name, shape) in SHAPES {
         for nodes in [4, 10, 40, 100] {
             let members = cluster(shape, 0..nodes);
             let before = ring(1024, 3, &members).cut_into(Partitions::new(2048).unwrap());
-            let after = cut_ring(1024, 2048, 3, &members);
+            let after = split_ring(1024, 2048, 3, &members);
             check_lists(&after);
             check_balance(&after, &format!("{name} with {nodes} nodes"));
             let moved = before.moves_to(&after).total as f64 / (3.0 * 2048.0);
@@ -173,13 +174,13 @@ fn placing_owners_by_cut_partitions_moves_about_half_of_the_data_once() {
 }
 
 #[test]
-fn a_large_cluster_with_cut_partitions_moves_as_little_as_one_that_was_founded_with_as_many() {
+fn split_restores_the_movement_bound() {
     for (nodes, placed) in [(64, 2048), (101, 4096)] {
         let all = cluster(SHAPES[0].1, 0..nodes + 1);
-        let cut = cut_ring(1024, placed, 3, &all);
+        let cut = split_ring(1024, placed, 3, &all);
         check_balance(&cut, &format!("{nodes} nodes"));
         let (ratio, before) = (movement_of(&cut, nodes), movement_of(&ring(1024, 3, &all), nodes));
-        assert!(ratio <= 1.3 && before > 1.3, "{nodes} nodes: {ratio:.2} times the least, and {before:.2} before");
+        assert!(ratio <= 1.3 && before > 1.3, "{nodes} nodes: {ratio:.2} times the minimum, and {before:.2} before");
     }
 }
 
@@ -187,12 +188,12 @@ fn a_large_cluster_with_cut_partitions_moves_as_little_as_one_that_was_founded_w
 fn a_change_of_a_large_ring_with_few_partitions_stays_local() {
     for (nodes, bound) in [(100, 3.5), (200, 6.5)] {
         let ratio = movement(SHAPES[0].1, 1024, nodes);
-        assert!(ratio <= bound, "{nodes} nodes: {ratio:.2} times the least");
+        assert!(ratio <= bound, "{nodes} nodes: {ratio:.2} times the minimum");
     }
 }
 
 #[test]
-fn moves_count_copies_and_know_the_least() {
+fn moves_report_total_and_minimum() {
     let all = cluster(SHAPES[0].1, 0..4);
     let (small, large) = (ring(64, 1, &all[..3]), ring(64, 1, &all));
     let moves = small.moves_to(&large);
@@ -221,7 +222,9 @@ fn rings_without_owners_have_empty_lists() {
     for members in [vec![], vec![member(1, 0, 0), member(2, 0, 0)]] {
         let ring = ring(16, 3, &members);
         assert_eq!(ring.members().len(), members.len());
-        assert!(ring.partitions().iter().all(|p| ring.preference_list(p).is_empty() && ring.stand_ins(p).is_empty()));
+        assert!(
+            ring.partitions().iter().all(|p| ring.preference_list(p).is_empty() && ring.fallback_nodes(p).is_empty())
+        );
         assert!((ring.balance().max_over_mean - 1.0).abs() < f64::EPSILON);
         assert_eq!(ring.moves_to(&ring).total, 0);
     }
@@ -240,30 +243,30 @@ fn the_last_member_can_leave_and_a_weightless_one_owns_nothing() {
 }
 
 #[test]
-fn impossible_rings_are_refused_with_a_reason() {
+fn invalid_rings_are_rejected() {
     let build = |replicas, members: Vec<RingMember>| {
-        Ring::new(hash(), Counts::new(Partitions::default()), replicas, members).unwrap_err()
+        Ring::new(hash(), PartitionCounts::new(Partitions::default()), replicas, members).unwrap_err()
     };
     let node = id("n1");
     assert_eq!(build(3, vec![member(1, 0, 1), member(1, 1, 2)]), RingError::DuplicateNode(node));
     assert_eq!(build(3, vec![member(1, 0, 1001)]), RingError::Weight { node, weight: 1001 });
     assert_eq!(build(0, vec![]), RingError::Replicas { given: 0 });
     assert_eq!(build(17, vec![]), RingError::Replicas { given: 17 });
-    let crowd = (0..=u32::try_from(limits::MEMBERS_MAX).unwrap()).map(|n| member(n, 0, 1)).collect();
-    assert_eq!(build(3, crowd), RingError::TooManyMembers);
+    let too_many = (0..=u32::try_from(limits::MEMBERS_MAX).unwrap()).map(|n| member(n, 0, 1)).collect();
+    assert_eq!(build(3, too_many), RingError::TooManyMembers);
     let ring = ring(16, 3, &[member(1, 0, 1)]);
     assert_eq!(ring.remove(id("n2")).unwrap_err(), RingError::NotAMember(id("n2")));
     assert_eq!(ring.add(member(1, 0, 1)).unwrap_err(), RingError::DuplicateNode(node));
 }
 
 #[test]
-fn stand_ins_are_all_others_with_unused_zones_first_and_spread_by_partition() {
+fn fallback_nodes_prefer_unused_zones() {
     let members: Vec<RingMember> = (0..12).map(|n| member(n, n % 4, 1)).chain([member(12, 0, 0)]).collect();
     let ring = ring(256, 3, &members);
     let mut first: BTreeMap<NodeId, u32> = BTreeMap::new();
     for partition in ring.partitions().iter() {
         let owners = ring.preference_list(partition);
-        let others = ring.stand_ins(partition);
+        let others = ring.fallback_nodes(partition);
         let all: BTreeSet<NodeId> = owners.iter().chain(&others).copied().collect();
         assert_eq!((all.len(), others.len()), (12, 9));
         let zone = |node: &NodeId| &members.iter().find(|m| m.id == *node).unwrap().zone;
@@ -271,7 +274,10 @@ fn stand_ins_are_all_others_with_unused_zones_first_and_spread_by_partition() {
         assert!(used.is_sorted() && !used[0], "a zone without owner comes first: {used:?}");
         *first.entry(others[0]).or_default() += 1;
     }
-    assert!(first.len() == 12 && first.values().all(|&n| n < 60), "one node stands in for too many: {first:?}");
+    assert!(
+        first.len() == 12 && first.values().all(|&n| n < 60),
+        "one node is the first fallback too often: {first:?}"
+    );
 }
 
 #[test]
@@ -284,7 +290,7 @@ fn keys_lie_in_the_partition_of_their_position() {
 }
 
 #[test]
-fn the_layout_is_pinned_because_data_lies_where_it_says() {
+fn placement_is_stable() {
     let fingerprint = |ring: &Ring| {
         ring.partitions()
             .iter()
@@ -311,7 +317,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_members_get_the_same_sound_ring_in_any_order(
+    fn ring_is_independent_of_member_order(
         members in any_members(), shuffle in any::<u64>(), bits in 4_u32..9, replicas in 1_u8..8,
     ) {
         let one = ring(1 << bits, replicas, &members);
@@ -325,7 +331,7 @@ proptest! {
     }
 
     #[test]
-    fn a_member_that_joins_and_leaves_leaves_no_trace(members in any_members(), weight in 0_u32..9, zone in 0..7_u32) {
+    fn join_then_leave_restores_the_ring(members in any_members(), weight in 0_u32..9, zone in 0..7_u32) {
         let before = ring(64, 3, &members);
         let joined = before.add(member(999, zone, weight)).unwrap();
         let moves = before.moves_to(&joined);
@@ -335,7 +341,7 @@ proptest! {
     }
 
     #[test]
-    fn another_node_in_the_same_seat_takes_just_the_place_of_the_one_before(
+    fn replacement_gets_exactly_the_seats_partitions(
         members in any_members(), at in any::<prop::sample::Index>(), bits in 4_u32..9, replicas in 1_u8..8,
     ) {
         prop_assume!(!members.is_empty());
@@ -348,17 +354,17 @@ proptest! {
             let renamed: Vec<NodeId> =
                 before.preference_list(partition).iter().map(|node| if *node == old { new } else { *node }).collect();
             prop_assert_eq!(after.preference_list(partition), renamed);
-            let stand_ins: Vec<NodeId> =
-                before.stand_ins(partition).into_iter().map(|node| if node == old { new } else { node }).collect();
-            prop_assert_eq!(after.stand_ins(partition), stand_ins);
+            let fallbacks: Vec<NodeId> =
+                before.fallback_nodes(partition).into_iter().map(|node| if node == old { new } else { node }).collect();
+            prop_assert_eq!(after.fallback_nodes(partition), fallbacks);
         }
     }
 }
 
 #[test]
-fn two_nodes_in_one_seat_make_no_ring() {
+fn duplicate_seat_is_rejected() {
     let one = member(1, 0, 1);
     let two = RingMember { id: id("n2"), ..one.clone() };
-    let made = Ring::new(hash(), Counts::new(Partitions::new(16).unwrap()), 3, [one.clone(), two.clone()]);
+    let made = Ring::new(hash(), PartitionCounts::new(Partitions::new(16).unwrap()), 3, [one.clone(), two.clone()]);
     assert!(matches!(made, Err(RingError::DuplicateSeat(..))), "{made:?}");
 }

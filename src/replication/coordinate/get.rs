@@ -362,7 +362,7 @@ pub(super) fn candidates(
         // For one that catches up nobody stands in: it takes its writes itself.
         let lost =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
-        let stand_ins = ring.stand_ins(partition).into_iter().filter(|node| coordinator.peer(*node).is_prompt());
+        let stand_ins = ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_prompt());
         candidates.extend(stand_ins.take(lost).map(|node| (node, Role::StandIn)));
     }
 

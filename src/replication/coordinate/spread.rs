@@ -63,7 +63,7 @@ pub(super) struct StandIns {
 impl StandIns {
     pub(super) fn reachable(&self, base: &Base) -> Vec<NodeId> {
         let Some(copies) = self.copies else { return self.coordinates.then_some(base.id).into_iter().collect() };
-        let all = self.view.ring(copies).map(|ring| ring.stand_ins(self.partition)).unwrap_or_default();
+        let all = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
         let free = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).takes_writes();
         let others = all.into_iter().filter(free);

@@ -18,7 +18,7 @@ use crate::common::env::pause;
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, NodeId, NodeName};
-use crate::placement::layout::{self, ChangeError, Layout, Obstacle, Progress, Report, Watch};
+use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
 use crate::placement::view::ClusterView;
 use crate::replication::transfer::{Mover, ask_by_name, ask_node, copy, propose};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -134,7 +134,7 @@ impl Leader {
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
         let gaining = failed.iter().filter(gains).cloned().collect();
-        let watch = Watch { reports: self.reports.clone(), failed, gaining };
+        let watch = LeaderView { reports: self.reports.clone(), failed, gaining };
 
         match layout::advance(layout, &watch, |down| is_crowd(&view, down)) {
             Progress::Settled => {

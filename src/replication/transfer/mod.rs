@@ -42,7 +42,7 @@ use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpecte
 use crate::membership::swim::ClusterState;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Epoch, NodeId, NodeName};
-use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Refusal, Report, Vote};
+use crate::placement::layout::{Ballot, Layout, Obstacle, Prepared, Report, Vote, VoteRejection};
 use crate::placement::view::ClusterView;
 use crate::replication::base::Base;
 use crate::replication::repair::{OwnerChanges, Repairer};
@@ -141,8 +141,8 @@ impl Mover {
     /// Applies `change` to this node's vote. A successful change is durable when this returns.
     async fn vote<T>(
         &self,
-        change: impl FnOnce(&mut Vote, &Layout) -> Result<T, Refusal>,
-    ) -> Result<Result<T, Refusal>, ServeError> {
+        change: impl FnOnce(&mut Vote, &Layout) -> Result<T, VoteRejection>,
+    ) -> Result<Result<T, VoteRejection>, ServeError> {
         let turn = self.ownership.writing.clone().lock_owned().await;
         let view = self.view();
         let mut vote = {
@@ -165,11 +165,11 @@ impl Mover {
         Ok(outcome)
     }
 
-    async fn prepare(&self, version: u64, ballot: Ballot) -> Result<Result<Prepared, Refusal>, ServeError> {
+    async fn prepare(&self, version: u64, ballot: Ballot) -> Result<Result<Prepared, VoteRejection>, ServeError> {
         self.vote(|vote, known| vote.prepare(known, version, ballot)).await
     }
 
-    async fn accept(&self, ballot: Ballot, layout: Layout) -> Result<Result<(), Refusal>, ServeError> {
+    async fn accept(&self, ballot: Ballot, layout: Layout) -> Result<Result<(), VoteRejection>, ServeError> {
         if !layout.is_sound() {
             return Err(ServeError::Invalid("this is no layout of a cluster".to_owned()));
         }

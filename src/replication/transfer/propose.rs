@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::common::env::Backoff;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
-use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Refusal};
-use crate::placement::plan::{Facts, Plan, PlanError};
+use crate::placement::layout::{Ballot, Change, ChangeError, Layout, VoteRejection};
+use crate::placement::plan::{Observations, Plan, PlanError};
 use crate::replication::base::Base;
 use crate::replication::transfer::{Mover, ask_by_name};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -85,7 +85,7 @@ pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
     let alive = view.members().values().map(|member| &member.name).chain(new).filter(answers).cloned().collect();
 
     // Only the dangers matter here, so the transfer rate is arbitrary.
-    match Plan::of(&view, change, &Facts { alive, rate: 1, ..Facts::default() }) {
+    match Plan::new(&view, change, &Observations { alive, rate: 1, ..Observations::default() }) {
         Ok(plan) if plan.dangers.is_empty() => Ok(()),
         Ok(plan) => Err(ChangeError::Unsafe(plan.dangers)),
         Err(PlanError::Change(error)) => Err(error),
@@ -228,15 +228,15 @@ impl Attempt<'_> {
         replies
     }
 
-    async fn heed(&mut self, name: &NodeName, refusal: Refusal) {
+    async fn heed(&mut self, name: &NodeName, refusal: VoteRejection) {
         match refusal {
-            Refusal::Promised(ballot) => self.highest = self.highest.max(ballot),
-            Refusal::Decided(layout) => {
+            VoteRejection::Promised(ballot) => self.highest = self.highest.max(ballot),
+            VoteRejection::Decided(layout) => {
                 if let Err(error) = self.mover.adopt(*layout).await {
                     tracing::warn!(member = %name, %error, "the layout that a member knows cannot be used");
                 }
             }
-            Refusal::Behind(_) => tell(self.mover, name, self.known).await,
+            VoteRejection::Behind(_) => tell(self.mover, name, self.known).await,
         }
     }
 }
