@@ -203,7 +203,7 @@ async fn a_killed_node_is_replaced_and_another_one_removed() {
     eventually("n2 is held failed", is_failed).await;
     let (status, refused) = ask(&cluster, "cluster plan leave n2").await;
     assert_eq!(status, Some(1), "{refused}");
-    assert!(refused["not_safe"].to_string().contains("`remove` it"), "{refused}");
+    assert!(refused["not_safe"].to_string().contains("use `remove`"), "{refused}");
     check(&client, "n2 is dead").await;
 
     let before = owners(&cluster).await;
@@ -293,5 +293,5 @@ async fn a_change_is_held_over_a_restart_then_resumed_and_another_one_cancelled_
     assert_eq!(names(&owners(&cluster).await), ["n1", "n2", "n3", "n4"]);
     check(&client, "a change was cancelled").await;
     let (status, refused) = ask(&cluster, "cluster cancel --yes").await;
-    assert!(status == Some(1) && refused.to_string().contains("no change is under way"), "{refused}");
+    assert!(status == Some(1) && refused.to_string().contains("no change is in progress"), "{refused}");
 }

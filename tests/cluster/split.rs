@@ -36,7 +36,7 @@ async fn cut(storage: &[&str]) {
     fill(&client).await;
     let plan = done(&cluster, "cluster plan split").await;
     assert_eq!(plan["not_safe"], serde_json::json!([]), "{plan}");
-    assert_eq!(plan["changes"], serde_json::json!(["partitions are cut in two: 128"]), "{plan}");
+    assert_eq!(plan["changes"], serde_json::json!(["partitions are split into 128"]), "{plan}");
     let copies = plan["copies"].as_u64().unwrap();
     assert!(
         (40..=110).contains(&copies),
