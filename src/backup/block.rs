@@ -21,49 +21,49 @@ const MAGIC: &[u8; 8] = b"DMBACKUP";
 /// The format version that this release writes.
 const VERSION: u32 = 1;
 /// The size of the file header, in bytes.
-pub const FILE_HEAD: usize = MAGIC.len() + size_of::<u32>();
+pub const FILE_HEADER_LEN: usize = MAGIC.len() + size_of::<u32>();
 /// The size of a block header, in bytes.
-pub const HEAD: usize = 24;
+pub const BLOCK_HEADER_LEN: usize = 24;
 /// The number of block header bytes covered by the header checksum.
-const COVERED: usize = HEAD - 4;
+const CHECKSUMMED_LEN: usize = BLOCK_HEADER_LEN - 4;
 
 /// An error from decoding a backup file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum FormatError {
     /// The file does not start with a backup header.
-    #[error("it is no file of a backup")]
-    Foreign,
+    #[error("not a backup file")]
+    NotABackup,
     /// The file was written in a newer format version.
-    #[error("its form is {0}, and this program knows {VERSION}: read it with a later version")]
-    Newer(u32),
+    #[error("format version {0} is newer than the supported version {VERSION}; use a later release to read it")]
+    NewerVersion(u32),
     /// A block's body is corrupt. Only that block is lost.
-    #[error("a block is damaged")]
-    Block,
+    #[error("a block is corrupt")]
+    CorruptBlock,
     /// A block header is corrupt, so the next block cannot be located.
-    #[error("what leads from block to block is damaged")]
-    Lost,
+    #[error("a block header is corrupt")]
+    CorruptHeader,
     /// The file is truncated.
-    #[error("it ends early")]
-    Short,
+    #[error("the file is truncated")]
+    Truncated,
 }
 
 /// The type of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum BlockKind {
     /// JSON metadata that identifies the backup to which the file belongs.
-    About,
+    Metadata,
     /// Keys with their records.
     Records,
     /// The final block, which holds the entry counts.
     End,
 }
 
-impl Kind {
-    const ALL: [Self; 3] = [Self::About, Self::Records, Self::End];
+impl BlockKind {
+    const ALL: [Self; 3] = [Self::Metadata, Self::Records, Self::End];
 
     fn number(self) -> u32 {
         match self {
-            Self::About => 1,
+            Self::Metadata => 1,
             Self::Records => 2,
             Self::End => 3,
         }
@@ -72,7 +72,7 @@ impl Kind {
 
 /// The entry counts of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct End {
+pub struct EntryCounts {
     /// The number of keys with records.
     pub keys: u64,
     /// The number of keys that existed in the previous backup and no longer exist.
@@ -92,69 +92,69 @@ impl Entry {
     /// Returns an upper bound on the entry's encoded size, in bytes.
     pub fn size(&self) -> usize {
         /// The encoding overhead: two lengths and the `Option` tag.
-        const AROUND: usize = 12;
-        AROUND + self.key.len() + self.record.as_ref().map_or(0, |record| record.len())
+        const OVERHEAD: usize = 12;
+        OVERHEAD + self.key.len() + self.record.as_ref().map_or(0, |record| record.len())
     }
 }
 
 /// The checksum of a whole file, computed incrementally while it is written or read.
 #[derive(Clone)]
-pub struct Digest(Context);
+pub struct FileDigest(Context);
 
-impl Default for Digest {
+impl Default for FileDigest {
     fn default() -> Self {
         Self(Context::new(&SHA256))
     }
 }
 
-impl Digest {
+impl FileDigest {
     /// Adds bytes to the checksum.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
     /// Returns the SHA-256 in hexadecimal, as `sha256sum` prints it.
-    pub fn text(self) -> String {
+    pub fn into_hex(self) -> String {
         self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 
-fn sum<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    let whole = digest(&SHA256, bytes);
-    std::array::from_fn(|at| whole.as_ref()[at])
+fn checksum<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    let sha256 = digest(&SHA256, bytes);
+    std::array::from_fn(|offset| sha256.as_ref()[offset])
 }
 
 /// Returns the file header.
-pub fn file_head() -> [u8; FILE_HEAD] {
-    let mut head = [0; FILE_HEAD];
-    head[..MAGIC.len()].copy_from_slice(MAGIC);
-    head[MAGIC.len()..].copy_from_slice(&VERSION.to_le_bytes());
-    head
+pub fn file_header() -> [u8; FILE_HEADER_LEN] {
+    let mut header = [0; FILE_HEADER_LEN];
+    header[..MAGIC.len()].copy_from_slice(MAGIC);
+    header[MAGIC.len()..].copy_from_slice(&VERSION.to_le_bytes());
+    header
 }
 
 /// Validates a file header.
 ///
 /// # Errors
-/// [`Fault::Foreign`] if it is not a backup header, or [`Fault::Newer`] if its format version is newer.
-pub fn check_file_head(head: &[u8; FILE_HEAD]) -> Result<(), Fault> {
-    let version = head.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
+/// [`FormatError::NotABackup`] if it is not a backup header, or [`FormatError::NewerVersion`] if its format version is newer.
+pub fn check_file_header(header: &[u8; FILE_HEADER_LEN]) -> Result<(), FormatError> {
+    let version = header.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
     match version {
         Some(VERSION) => Ok(()),
-        Some(version) if version > VERSION => Err(Fault::Newer(version)),
-        _ => Err(Fault::Foreign),
+        Some(version) if version > VERSION => Err(FormatError::NewerVersion(version)),
+        _ => Err(FormatError::NotABackup),
     }
 }
 
 /// Encodes a block, including its header. The body is compressed with LZ4 if that makes it smaller.
-pub fn seal(kind: Kind, plain: &[u8]) -> Vec<u8> {
-    let packed = lz4_flex::block::compress(plain);
-    let body = if packed.len() < plain.len() { &packed[..] } else { plain };
-    let mut block = Vec::with_capacity(HEAD + body.len());
-    for number in [kind.number(), length(body), length(plain)] {
+pub fn encode_block(kind: BlockKind, raw: &[u8]) -> Vec<u8> {
+    let compressed = lz4_flex::block::compress(raw);
+    let body = if compressed.len() < raw.len() { &compressed[..] } else { raw };
+    let mut block = Vec::with_capacity(BLOCK_HEADER_LEN + body.len());
+    for number in [kind.number(), length(body), length(raw)] {
         block.extend(number.to_le_bytes());
     }
-    block.extend(sum::<8>(body));
-    block.extend(sum::<4>(&block));
+    block.extend(checksum::<8>(body));
+    block.extend(checksum::<4>(&block));
     block.extend(body);
     block
 }
@@ -165,59 +165,59 @@ fn length(bytes: &[u8]) -> u32 {
 
 /// A block header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
-    pub kind: Kind,
+pub struct BlockHeader {
+    pub kind: BlockKind,
     /// The stored length of the body, in bytes.
-    pub packed: usize,
-    plain: usize,
-    sum: [u8; 8],
+    pub stored_len: usize,
+    raw: usize,
+    body_checksum: [u8; 8],
 }
 
-impl Head {
+impl BlockHeader {
     /// Parses and validates a block header.
     ///
     /// # Errors
-    /// [`Fault::Lost`] if the header is corrupt.
-    pub fn read(bytes: &[u8; HEAD]) -> Result<Self, Fault> {
-        let (covered, own) = bytes.split_at(COVERED);
-        if sum::<4>(covered) != own {
-            return Err(Fault::Lost);
+    /// [`FormatError::CorruptHeader`] if the header is corrupt.
+    pub fn decode(bytes: &[u8; BLOCK_HEADER_LEN]) -> Result<Self, FormatError> {
+        let (covered, expected) = bytes.split_at(CHECKSUMMED_LEN);
+        if checksum::<4>(covered) != expected {
+            return Err(FormatError::CorruptHeader);
         }
-        let number = |at: usize| {
-            let bytes = covered[at..at + 4].try_into().unwrap_or_default();
+        let number = |offset: usize| {
+            let bytes = covered[offset..offset + 4].try_into().unwrap_or_default();
             usize::try_from(u32::from_le_bytes(bytes)).unwrap_or(usize::MAX)
         };
-        let kind = Kind::ALL.into_iter().find(|kind| usize::try_from(kind.number()) == Ok(number(0)));
-        let head = Self {
-            kind: kind.ok_or(Fault::Lost)?,
-            packed: number(4),
-            plain: number(8),
-            sum: covered[12..].try_into().unwrap_or_default(),
+        let kind = BlockKind::ALL.into_iter().find(|kind| usize::try_from(kind.number()) == Ok(number(0)));
+        let header = Self {
+            kind: kind.ok_or(FormatError::CorruptHeader)?,
+            stored_len: number(4),
+            raw: number(8),
+            body_checksum: covered[12..].try_into().unwrap_or_default(),
         };
-        let is_bounded = head.packed <= head.plain && head.plain <= limits::BACKUP_BLOCK_MAX;
-        if is_bounded { Ok(head) } else { Err(Fault::Lost) }
+        let is_bounded = header.stored_len <= header.raw && header.raw <= limits::BACKUP_BLOCK_MAX;
+        if is_bounded { Ok(header) } else { Err(FormatError::CorruptHeader) }
     }
 
     /// Verifies the body's checksum and decompresses the body if necessary.
     ///
     /// # Errors
-    /// [`Fault::Block`] if the body is corrupt.
-    pub fn open(&self, body: Bytes) -> Result<Bytes, Fault> {
-        if body.len() != self.packed || sum::<8>(&body) != self.sum {
-            return Err(Fault::Block);
+    /// [`FormatError::CorruptBlock`] if the body is corrupt.
+    pub fn decode_body(&self, body: Bytes) -> Result<Bytes, FormatError> {
+        if body.len() != self.stored_len || checksum::<8>(&body) != self.body_checksum {
+            return Err(FormatError::CorruptBlock);
         }
-        if self.packed == self.plain {
+        if self.stored_len == self.raw {
             return Ok(body);
         }
-        let plain = lz4_flex::block::decompress(&body, self.plain).map_err(|_| Fault::Block)?;
-        if plain.len() == self.plain { Ok(plain.into()) } else { Err(Fault::Block) }
+        let raw = lz4_flex::block::decompress(&body, self.raw).map_err(|_| FormatError::CorruptBlock)?;
+        if raw.len() == self.raw { Ok(raw.into()) } else { Err(FormatError::CorruptBlock) }
     }
 }
 
 /// Decodes the entries of a `Records` block.
 ///
 /// # Errors
-/// [`Fault::Block`] if the block does not contain valid entries.
-pub fn entries(plain: &Bytes) -> Result<Vec<Entry>, Fault> {
-    blob::decode(plain).map_err(|_| Fault::Block)
+/// [`FormatError::CorruptBlock`] if the block does not contain valid entries.
+pub fn decode_entries(raw: &Bytes) -> Result<Vec<Entry>, FormatError> {
+    blob::decode(raw).map_err(|_| FormatError::CorruptBlock)
 }

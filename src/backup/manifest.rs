@@ -2,29 +2,29 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::order::Position;
+use crate::backup::order::KeyPosition;
 use crate::model::types::{Bucket, ClusterName, Namespace, Partitions};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 
 /// The file name of the manifest.
-pub const FILE: &str = "manifest.json";
+pub const MANIFEST_FILE: &str = "manifest.json";
 /// The format version that this release writes.
 const VERSION: u32 = 1;
 
 /// An error from decoding a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    #[error("it is damaged: {0}")]
-    Damaged(#[from] serde_json::Error),
+    #[error("the manifest is corrupt: {0}")]
+    Corrupt(#[from] serde_json::Error),
     /// The manifest was written in a newer format version.
-    #[error("its form is {0}, and this program knows {VERSION}: read it with a later version")]
-    Newer(u32),
+    #[error("format version {0} is newer than the supported version {VERSION}; use a later release to read it")]
+    NewerVersion(u32),
 }
 
 /// Metadata about a backup's contents and source. It is also stored at the start of each data file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct BackupMetadata {
     /// The source cluster. Its name is an input to the record checksums.
     pub cluster: ClusterName,
     /// The cluster's lineage IDs in hexadecimal, used to recognize a restore into the same cluster.
@@ -37,9 +37,9 @@ pub struct About {
     pub begun_ms: u64,
 }
 
-impl About {
+impl BackupMetadata {
     /// Returns whether the source cluster has any of these lineage IDs.
-    pub fn is_of(&self, lineages: &[String]) -> bool {
+    pub fn shares_lineage(&self, lineages: &[String]) -> bool {
         self.lineages.iter().any(|lineage| lineages.contains(lineage))
     }
 }
@@ -55,7 +55,7 @@ pub enum Scope {
 
 /// A completed data file of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct DataFile {
     pub name: String,
     /// The file's size in bytes.
     pub bytes: u64,
@@ -69,7 +69,7 @@ pub struct Done {
 
 /// The position from which an incomplete backup resumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct ResumePoint {
     pub namespace: Namespace,
     /// The bucket of the hash space.
     pub bucket: u32,
@@ -77,7 +77,7 @@ pub struct Place {
     pub after: Option<Vec<u8>>,
 }
 
-impl Place {
+impl ResumePoint {
     /// Creates a position from a scan cursor. Without a cursor, the position is the start of the namespace.
     pub fn new(namespace: &Namespace, cursor: Option<&ScanCursor>) -> Self {
         let (bucket, after) = match cursor {
@@ -88,10 +88,10 @@ impl Place {
     }
 
     /// Returns whether the key at `position` precedes the resume position.
-    pub fn includes(&self, position: &Position) -> bool {
-        let of_key = (&*position.namespace, position.bucket.0);
-        let own = (self.namespace.as_str(), self.bucket);
-        of_key < own || of_key == own && self.after.as_ref().is_some_and(|after| position.key <= *after)
+    pub fn includes(&self, position: &KeyPosition) -> bool {
+        let key_bucket = (&*position.namespace, position.bucket.0);
+        let own_bucket = (self.namespace.as_str(), self.bucket);
+        key_bucket < own_bucket || key_bucket == own_bucket && self.after.as_ref().is_some_and(|after| position.key <= *after)
     }
 
     /// Returns the scan cursor that resumes from this position.
@@ -104,10 +104,11 @@ impl Place {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The format version.
-    form: u32,
+    #[serde(rename = "form")]
+    version: u32,
     /// The backup's contents and source.
     #[serde(flatten)]
-    pub about: About,
+    pub metadata: BackupMetadata,
     /// The requested scope.
     pub scope: Scope,
     /// The number of the backup that this incremental backup builds on. `None` for a full backup.
@@ -115,15 +116,15 @@ pub struct Manifest {
     /// The completion time, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
     /// The resume position while the backup is incomplete.
-    pub next: Option<Place>,
+    pub next: Option<ResumePoint>,
     /// The data files, in key order.
-    pub files: Vec<Done>,
+    pub files: Vec<DataFile>,
 }
 
 impl Manifest {
     /// Creates the manifest of a new, empty backup.
-    pub fn new(about: About, scope: Scope, after: Option<u32>) -> Self {
-        Self { form: VERSION, about, scope, after, ended_ms: None, next: None, files: Vec::new() }
+    pub fn new(metadata: BackupMetadata, scope: Scope, after: Option<u32>) -> Self {
+        Self { version: VERSION, metadata, scope, after, ended_ms: None, next: None, files: Vec::new() }
     }
 
     /// Returns the number of keys with records.
@@ -132,7 +133,7 @@ impl Manifest {
     }
 
     /// Returns the number of keys removed since the previous backup.
-    pub fn gone(&self) -> u64 {
+    pub fn removed(&self) -> u64 {
         self.files.iter().map(|file| file.gone).sum()
     }
 
@@ -143,7 +144,7 @@ impl Manifest {
 
     /// Encodes the manifest as pretty-printed JSON.
     pub fn encode(&self) -> Vec<u8> {
-        let mut text = serde_json::to_vec_pretty(self).expect("names and numbers always encode into memory");
+        let mut text = serde_json::to_vec_pretty(self).expect("serializing a manifest to memory cannot fail");
         text.push(b'\n');
         text
     }
@@ -154,11 +155,11 @@ impl Manifest {
     /// Returns a [`ManifestError`] if the manifest is malformed or has a newer format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
-        struct Form {
-            form: u32,
+        struct VersionOnly {
+        form: u32,
         }
-        match serde_json::from_slice::<Form>(bytes)?.form {
-            form if form > VERSION => Err(ManifestError::Newer(form)),
+        match serde_json::from_slice::<VersionOnly>(bytes)?.form {
+        version if version > VERSION => Err(ManifestError::NewerVersion(version)),
             _ => Ok(serde_json::from_slice(bytes)?),
         }
     }

@@ -9,6 +9,6 @@ pub mod rdb;
 #[cfg(test)]
 mod tests;
 
-pub use block::{Digest, End, Entry, FILE_HEAD, Fault, HEAD, Head, Kind, check_file_head, entries, file_head, seal};
-pub use manifest::{About, Done, FILE, Manifest, ManifestError, Place, Scope};
-pub use order::{Position, newest};
+pub use block::{FileDigest, EntryCounts, Entry, FILE_HEADER_LEN, FormatError, BLOCK_HEADER_LEN, BlockHeader, BlockKind, check_file_header, decode_entries, file_header, encode_block};
+pub use manifest::{BackupMetadata, DataFile, MANIFEST_FILE, Manifest, ManifestError, ResumePoint, Scope};
+pub use order::{KeyPosition, merge_step};

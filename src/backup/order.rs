@@ -8,7 +8,7 @@ use crate::model::types::{Bucket, Partitions};
 
 /// A key's position in scan order: by namespace, then by bucket, then by key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
+pub struct KeyPosition {
     pub namespace: String,
     /// The bucket of the hash space.
     pub bucket: Bucket,
@@ -16,9 +16,9 @@ pub struct Position {
     pub key: Bytes,
 }
 
-impl Position {
+impl KeyPosition {
     /// Computes the position of a namespaced storage key. Returns `None` if the key is malformed.
-    pub fn of(hash: &ClusterHash, partitions: Partitions, stored: &Bytes) -> Option<Self> {
+    pub fn new(hash: &ClusterHash, partitions: Partitions, stored: &Bytes) -> Option<Self> {
         let (namespace, key) = record::split_namespaced_key(stored)?;
         let bucket = partitions.bucket_of(hash.position(&namespace, &key));
         Some(Self { namespace: namespace.to_string(), bucket, key })
@@ -29,8 +29,8 @@ impl Position {
 ///
 /// Returns the indexes of the backups whose next key is the smallest. The entry of the first of them wins. The result
 /// is empty once all backups are exhausted.
-pub fn newest(heads: &[Option<&Position>]) -> Vec<usize> {
+pub fn merge_step(heads: &[Option<&KeyPosition>]) -> Vec<usize> {
     let first = heads.iter().flatten().min();
-    let has_it = |(at, head): (usize, &Option<&Position>)| (head.is_some() && head.as_ref() == first).then_some(at);
-    heads.iter().enumerate().filter_map(has_it).collect()
+    let index_if_first = |(index, head): (usize, &Option<&KeyPosition>)| (head.is_some() && head.as_ref() == first).then_some(index);
+    heads.iter().enumerate().filter_map(index_if_first).collect()
 }

@@ -13,8 +13,8 @@ fn entry(key: &str, record: Option<&[u8]>) -> Entry {
     Entry { key: Blob::copy(key.as_bytes()), record: record.map(Blob::copy) }
 }
 
-fn about() -> About {
-    About {
+fn metadata() -> BackupMetadata {
+    BackupMetadata {
         cluster: ClusterName::new("demo").unwrap(),
         lineages: vec!["ff".to_owned()],
         partitions: Partitions::new(16).unwrap(),
@@ -23,10 +23,10 @@ fn about() -> About {
     }
 }
 
-fn open(block: &[u8]) -> Result<(Kind, Bytes), Fault> {
-    let head: &[u8; HEAD] = block.first_chunk().ok_or(Fault::Short)?;
-    let head = Head::read(head)?;
-    head.open(Bytes::copy_from_slice(&block[HEAD..])).map(|plain| (head.kind, plain))
+fn open(block: &[u8]) -> Result<(BlockKind, Bytes), FormatError> {
+    let header: &[u8; BLOCK_HEADER_LEN] = block.first_chunk().ok_or(FormatError::Truncated)?;
+    let header = BlockHeader::decode(header)?;
+    header.decode_body(Bytes::copy_from_slice(&block[BLOCK_HEADER_LEN..])).map(|plain| (header.kind, plain))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -34,14 +34,14 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_form_is_pinned_because_backups_are_kept() {
-    assert_eq!(hex(&file_head()), "444d4241434b555001000000");
+fn format_is_pinned() {
+    assert_eq!(hex(&file_header()), "444d4241434b555001000000");
     let plain = postcard::to_stdvec(&vec![entry("a\0k", Some(b"r")), entry("a\0l", None)]).unwrap();
     assert_eq!(hex(&plain), "020361006b0101720361006c00");
-    let block = seal(Kind::Records, &plain);
+    let block = encode_block(BlockKind::Records, &plain);
     assert_eq!(hex(&block[..12]), "020000000d0000000d000000");
-    assert_eq!(hex(&block[HEAD..]), hex(&plain), "what is not shorter packed is left as it is");
-    let manifest = Manifest::new(about(), Scope::All, Some(3));
+    assert_eq!(hex(&block[BLOCK_HEADER_LEN..]), hex(&plain), "incompressible data is stored uncompressed");
+    let manifest = Manifest::new(metadata(), Scope::All, Some(3));
     let text = String::from_utf8(manifest.encode()).unwrap();
     let compact: String = text.split_whitespace().collect();
     let pinned = "{\"form\":1,\"cluster\":\"demo\",\"lineages\":[\"ff\"],\"partitions\":16,\"namespaces\":[\"default\"],\
@@ -50,62 +50,62 @@ fn the_form_is_pinned_because_backups_are_kept() {
 }
 
 #[test]
-fn later_forms_are_named_not_guessed() {
-    let mut head = file_head();
-    assert_eq!(check_file_head(&head), Ok(()));
-    head[8] = 2;
-    assert_eq!(check_file_head(&head), Err(Fault::Newer(2)));
-    head[0] = b'x';
-    assert_eq!(check_file_head(&head), Err(Fault::Foreign));
-    let text = Manifest::new(about(), Scope::All, None).encode();
+fn rejects_newer_format_versions() {
+    let mut header = file_header();
+    assert_eq!(check_file_header(&header), Ok(()));
+    header[8] = 2;
+    assert_eq!(check_file_header(&header), Err(FormatError::NewerVersion(2)));
+    header[0] = b'x';
+    assert_eq!(check_file_header(&header), Err(FormatError::NotABackup));
+    let text = Manifest::new(metadata(), Scope::All, None).encode();
     let later = String::from_utf8(text).unwrap().replace("\"form\": 1", "\"form\": 2");
-    assert!(matches!(Manifest::decode(later.as_bytes()), Err(ManifestError::Newer(2))));
+    assert!(matches!(Manifest::decode(later.as_bytes()), Err(ManifestError::NewerVersion(2))));
 }
 
 #[test]
-fn a_block_that_packs_well_is_packed_and_its_head_is_damaged_apart_from_it() {
+fn compresses_and_distinguishes_header_from_body_corruption() {
     let plain = vec![7; 100_000];
-    let block = seal(Kind::Records, &plain);
+    let block = encode_block(BlockKind::Records, &plain);
     assert!(block.len() < 1_000, "{} bytes", block.len());
-    assert_eq!(open(&block).unwrap(), (Kind::Records, plain.into()));
+    assert_eq!(open(&block).unwrap(), (BlockKind::Records, plain.into()));
     for at in 0..block.len() {
-        let mut bent = block.clone();
-        bent[at] ^= 1;
-        assert_eq!(open(&bent), Err(if at < HEAD { Fault::Lost } else { Fault::Block }), "byte {at}");
+        let mut corrupt = block.clone();
+        corrupt[at] ^= 1;
+        assert_eq!(open(&corrupt), Err(if at < BLOCK_HEADER_LEN { FormatError::CorruptHeader } else { FormatError::CorruptBlock }), "byte {at}");
     }
 }
 
 #[test]
-fn the_latest_backup_of_a_key_counts_and_all_that_have_it_move_on() {
-    let at = |bucket, key: &'static str| Position { namespace: "a".into(), bucket: Bucket(bucket), key: key.into() };
+fn merge_step_returns_all_backups_with_the_smallest_key() {
+    let at = |bucket, key: &'static str| KeyPosition { namespace: "a".into(), bucket: Bucket(bucket), key: key.into() };
     let (first, second) = (at(1, "z"), at(2, "a"));
-    assert_eq!(newest(&[Some(&second), Some(&first), None, Some(&first)]), [1, 3]);
-    assert_eq!(newest(&[Some(&second), None]), [0]);
-    assert!(newest(&[None, None]).is_empty() && newest(&[]).is_empty());
+    assert_eq!(merge_step(&[Some(&second), Some(&first), None, Some(&first)]), [1, 3]);
+    assert_eq!(merge_step(&[Some(&second), None]), [0]);
+    assert!(merge_step(&[None, None]).is_empty() && merge_step(&[]).is_empty());
 }
 
 #[test]
-fn keys_are_in_the_order_in_which_clusters_are_read() {
-    let hash = ClusterHash::new(&about().cluster);
-    let partitions = about().partitions;
+fn positions_follow_scan_order() {
+    let hash = ClusterHash::new(&metadata().cluster);
+    let partitions = metadata().partitions;
     let namespace = Namespace::default();
-    let position = |key: &[u8]| Position::of(&hash, partitions, &record::namespaced_key(&namespace, key)).unwrap();
+    let position = |key: &[u8]| KeyPosition::new(&hash, partitions, &record::namespaced_key(&namespace, key)).unwrap();
     let one = position(b"one");
     assert_eq!(one.bucket, partitions.bucket_of(hash.position(&namespace, b"one")));
     assert_eq!((&*one.namespace, &one.key[..]), ("default", &b"one"[..]));
-    assert_eq!(Position::of(&hash, partitions, &Bytes::from_static(b"no zero")), None);
+    assert_eq!(KeyPosition::new(&hash, partitions, &Bytes::from_static(b"no zero")), None);
 }
 
 #[test]
-fn a_place_includes_what_was_saved_up_to_it() {
+fn resume_point_includes_earlier_keys() {
     let position =
-        |bucket, key: &'static str| Position { namespace: "default".into(), bucket: Bucket(bucket), key: key.into() };
-    let place = Place { namespace: Namespace::default(), bucket: 5, after: Some(b"k".to_vec()) };
-    assert!(place.includes(&position(4, "z")) && place.includes(&position(5, "k")));
-    assert!(!place.includes(&position(5, "l")) && !place.includes(&position(6, "a")));
-    let whole = Place { after: None, ..place };
-    assert!(whole.includes(&position(4, "z")) && !whole.includes(&position(5, "a")));
-    assert!(whole.includes(&Position { namespace: "a".into(), ..position(9, "z") }));
+        |bucket, key: &'static str| KeyPosition { namespace: "default".into(), bucket: Bucket(bucket), key: key.into() };
+    let point = ResumePoint { namespace: Namespace::default(), bucket: 5, after: Some(b"k".to_vec()) };
+    assert!(point.includes(&position(4, "z")) && point.includes(&position(5, "k")));
+    assert!(!point.includes(&position(5, "l")) && !point.includes(&position(6, "a")));
+    let bucket_start = ResumePoint { after: None, ..point };
+    assert!(bucket_start.includes(&position(4, "z")) && !bucket_start.includes(&position(5, "a")));
+    assert!(bucket_start.includes(&KeyPosition { namespace: "a".into(), ..position(9, "z") }));
 }
 
 proptest! {
@@ -115,19 +115,19 @@ proptest! {
     ) {
         let all: Vec<Entry> =
             all.iter().map(|(key, record)| Entry { key: Blob::copy(key), record: record.as_deref().map(Blob::copy) }).collect();
-        let block = seal(Kind::Records, &postcard::to_stdvec(&all).unwrap());
+        let block = encode_block(BlockKind::Records, &postcard::to_stdvec(&all).unwrap());
         let (kind, plain) = open(&block).unwrap();
-        prop_assert_eq!((kind, entries(&plain).unwrap()), (Kind::Records, all));
+        prop_assert_eq!((kind, decode_entries(&plain).unwrap()), (BlockKind::Records, all));
     }
 
     #[test]
-    fn whatever_is_read_there_is_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), text in "\\PC{0,200}") {
+    fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), text in "\\PC{0,200}") {
         drop(open(&bytes));
-        drop(entries(&bytes.clone().into()));
+        drop(decode_entries(&bytes.clone().into()));
         drop(Manifest::decode(&bytes));
         drop(Manifest::decode(text.as_bytes()));
         // Also decode arbitrary bytes inside a block with valid checksums.
-        let block = seal(Kind::Records, &bytes);
-        drop(open(&block).map(|(_, plain)| entries(&plain)));
+        let block = encode_block(BlockKind::Records, &bytes);
+        drop(open(&block).map(|(_, plain)| decode_entries(&plain)));
     }
 }

@@ -64,7 +64,7 @@ impl Args {
             for ((name, outcome), number) in names.iter().zip(deleted).zip(1..) {
                 let outcome = outcome.map(Some).map_err(|error| error.to_string());
                 all_ok &= outcome.is_ok();
-                text.push_str(&batch::result(context.output.is_json(), detail, number, name, &outcome));
+                text.push_str(&batch::format_result(context.output.is_json(), detail, number, name, &outcome));
             }
             context.output.stream(&text)?;
             if all_ok { Ok(()) } else { Err(AlreadyReported.into()) }

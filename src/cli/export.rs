@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use serde_json::json;
 
 use crate::backup::rdb::Writer;
-use crate::cli::backup::Source;
+use crate::cli::backup::BackupReader;
 use crate::cli::connect::{Connect, KeyEncoding, escape};
 use crate::cli::out_file::OutFile;
 use crate::cli::{Context, output, scan};
@@ -68,7 +68,7 @@ impl Args {
             Some(place) => {
                 context.init_logging()?;
                 let namespace = connect.namespace()?.unwrap_or_default();
-                let mut source = Source::open(&place, run, force)?;
+                let mut source = BackupReader::open(&place, run, force)?;
                 let is_wanted =
                     |namespace_of: &str, key: &[u8]| namespace_of == namespace.as_str() && key.starts_with(&prefix);
                 let now_ms = context.env.wall_ms();
@@ -78,7 +78,7 @@ impl Args {
                         break;
                     }
                 }
-                for damage in &source.damages {
+                for damage in &source.corruptions {
                     output::note(&format!("passed over: {}: {}", damage.file, damage.why));
                 }
             }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::rdb::{Crc, Dump, Fault, Found, Item};
-use crate::cli::batch::{Entries, Entry, Lines, Way};
+use crate::backup::rdb::{Crc, Parser, RdbError, DumpValue, Item};
+use crate::cli::batch::{EntrySource, BatchEntry, JsonLines, WriteMode};
 use crate::cli::connect::{Connect, escape};
-use crate::cli::patience::Patience;
+use crate::cli::patience::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context, batch, output};
 use crate::client::{Client, SetOptions};
 use crate::common::limits;
@@ -63,7 +63,7 @@ impl Args {
         let is_dump = matches!(first, Some(b'R' | b'V'));
         let tally = connect.run(context, async |client, config| {
             if !is_dump {
-                return write(context, client, config, &mut Lines::new(reader, name, None, now_ms)).await;
+                return write(context, client, config, &mut JsonLines::new(reader, name, None, now_ms)).await;
             }
             let mut keys = Keys::new(reader, name, database, now_ms);
             let tally = write(context, client, config, &mut keys).await?;
@@ -102,22 +102,22 @@ async fn write(
     context: &Context,
     client: &Client,
     config: &ClientConfig,
-    from: &mut dyn Entries,
+    from: &mut dyn EntrySource,
 ) -> anyhow::Result<Tally> {
     let shows_progress = std::io::stderr().is_terminal();
     let mut tally = Tally::default();
-    let patience = Patience::default();
+    let patience = ChunkTimeout::default();
     loop {
         let chunk = batch::next_chunk(from).with_context(|| format!("after {} keys", tally.written))?;
         if chunk.is_empty() {
             break;
         }
 
-        let timeout = patience.for_next(config.timeout);
-        let way = Way::Set(SetOptions::default().w(config.w).timeout(timeout));
+        let timeout = patience.next(config.timeout);
+        let way = WriteMode::Set(SetOptions::default().w(config.w).timeout(timeout));
         let began = Instant::now();
         let outcomes = batch::write_chunk(client, &way, &chunk).await;
-        patience.took(began.elapsed(), timeout);
+        patience.record(began.elapsed(), timeout);
         if shows_progress {
             output::progress("");
         }
@@ -150,7 +150,7 @@ struct Keys {
     name: String,
     database: u64,
     now_ms: u64,
-    dump: Dump,
+    dump: Parser,
     /// What was read of it and is not done with yet.
     buffer: Bytes,
     sum: Crc,
@@ -161,7 +161,7 @@ struct Keys {
 
 impl Keys {
     fn new(reader: Box<dyn BufRead>, name: String, database: u64, now_ms: u64) -> Self {
-        let dump = Dump::default();
+        let dump = Parser::default();
         let buffer = Bytes::new();
         let sum = Crc::default();
         let others = BTreeMap::new();
@@ -179,7 +179,7 @@ impl Keys {
         let mut bytes = self.buffer.to_vec();
         let read = self.reader.by_ref().take(u64::try_from(had.max(PIECE))?).read_to_end(&mut bytes);
         if read.with_context(|| format!("{} cannot be read", self.name))? == 0 {
-            bail!("{}: {}", self.name, Fault::Short);
+            bail!("{}: {}", self.name, RdbError::Truncated);
         }
         self.buffer = bytes.into();
         Ok(())
@@ -190,24 +190,24 @@ impl Keys {
         loop {
             match self.dump.next(&self.buffer) {
                 Ok((item, took)) => return Ok((item, self.buffer.split_to(took))),
-                Err(Fault::Short) => self.read_on()?,
+                Err(RdbError::Truncated) => self.read_on()?,
                 Err(fault) => bail!("{}: {fault}", self.name),
             }
         }
     }
 
-    fn entry(&self, key: Bytes, found: Found, expires_at: Option<u64>) -> Entry {
+    fn entry(&self, key: Bytes, found: DumpValue, expires_at: Option<u64>) -> BatchEntry {
         let value = match found {
-            Found::Value(value) => value.encode().map_err(|error| format!("cannot be stored: {error}")),
-            Found::Other(what) => Err(format!("is a {what}, which has no place here")),
+            DumpValue::Value(value) => value.encode().map_err(|error| format!("cannot be stored: {error}")),
+            DumpValue::Unsupported(what) => Err(format!("is a {what}, which has no place here")),
         };
         let life = expires_at.map(|at| Duration::from_millis(at.saturating_sub(self.now_ms)));
-        Entry::key(self.number, key, value, life)
+        BatchEntry::key(self.number, key, value, life)
     }
 }
 
-impl Entries for Keys {
-    fn next(&mut self) -> anyhow::Result<Option<Entry>> {
+impl EntrySource for Keys {
+    fn next(&mut self) -> anyhow::Result<Option<BatchEntry>> {
         while !self.ended {
             let (item, bytes) = self.item()?;
             if let Item::End(sum) = item {
@@ -220,7 +220,7 @@ impl Entries for Keys {
                 break;
             }
             self.sum.add(&bytes);
-            let Item::Key { database, key, found, expires_at } = item else { continue };
+            let Item::Key { database, key, value: found, expires_at } = item else { continue };
             if database == self.database {
                 self.number += 1;
                 return Ok(Some(self.entry(key, found, expires_at)));

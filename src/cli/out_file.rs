@@ -1,4 +1,4 @@
-//! A result that goes into a file. What was there stays until the new content is whole and on disk.
+//! Writes a result to a file, keeping the old contents until the new contents are complete and synced.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -9,56 +9,56 @@ use anyhow::Context as _;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-/// A file that is being written. Dropped before [`OutFile::finish`], it leaves nothing behind.
+/// An output file. If it is dropped before [`OutFile::finish`], the temporary file is deleted.
 pub(crate) struct OutFile {
     file: File,
     target: PathBuf,
-    /// Where the content is until then; `None` where it can only be written in place.
-    draft: Option<PathBuf>,
+    /// The temporary file, or `None` if the target can only be written in place.
+    temp: Option<PathBuf>,
 }
 
-/// Puts a result into a file in place of what is there.
+/// Replaces the contents of a file.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = match OutFile::open(path) {
-        // The file may be this user's where its folder is not.
+        // The file may be writable even though its directory is not.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
-            return overwrite(path, bytes, bytes.len() as u64).with_context(|| unwritable(path));
+            return overwrite(path, bytes, bytes.len() as u64).with_context(|| write_error(path));
         }
-        out => out.with_context(|| unwritable(path))?,
+        out => out.with_context(|| write_error(path))?,
     };
-    out.file().write_all(bytes).with_context(|| unwritable(path))?;
+    out.file().write_all(bytes).with_context(|| write_error(path))?;
     out.finish()
 }
 
 impl OutFile {
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
-        Self::open(path).with_context(|| unwritable(path))
+        Self::open(path).with_context(|| write_error(path))
     }
 
     fn open(path: &Path) -> io::Result<Self> {
-        let found = fs::metadata(path).ok();
-        // These may stand for a file that the shell appends to.
-        let is_open = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
-        if is_open || found.as_ref().map_or(path.is_symlink(), |found| !found.is_file()) {
+        let existing = fs::metadata(path).ok();
+        // These paths may refer to a file that the shell opened for appending.
+        let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"].iter().any(|name| path.starts_with(name));
+        if is_descriptor || existing.as_ref().map_or(path.is_symlink(), |existing| !existing.is_file()) {
             let file = File::options().append(true).create(true).open(path)?;
-            return Ok(Self { file, target: path.to_owned(), draft: None });
+            return Ok(Self { file, target: path.to_owned(), temp: None });
         }
 
-        // A link stays a link.
+        // Resolve symbolic links, so that the rename replaces the link's target.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let draft = target.with_added_extension(format!("draft-{}", std::process::id()));
-        // In a container each process has the same number, also one that was killed. Where this fails, so does the
-        // next.
-        drop(fs::remove_file(&draft));
-        let mode = if found.is_some() { 0o600 } else { 0o666 };
-        let file = File::options().write(true).create_new(true).mode(mode).open(&draft)?;
-        let out = Self { file, target, draft: Some(draft) };
+        let temp = target.with_added_extension(format!("draft-{}", std::process::id()));
+        // Process IDs repeat in containers, so a killed process may have left this file. If the removal fails, so does
+        // the `open` below.
+        drop(fs::remove_file(&temp));
+        let mode = if existing.is_some() { 0o600 } else { 0o666 };
+        let file = File::options().write(true).create_new(true).mode(mode).open(&temp)?;
+        let out = Self { file, target, temp: Some(temp) };
 
-        if let Some(found) = found {
-            // Only root gives files away. What the file's group may do, no other group may.
-            let give = |owner| fchown(&out.file, owner, Some(found.gid())).is_ok();
-            let kept = if give(Some(found.uid())) || give(None) { 0o777 } else { 0o707 };
-            out.file.set_permissions(fs::Permissions::from_mode(found.mode() & kept))?;
+        if let Some(existing) = existing {
+            // Only root can change the owner. If the group cannot be kept either, drop the group's permissions.
+            let set_owner = |owner| fchown(&out.file, owner, Some(existing.gid())).is_ok();
+            let mask = if set_owner(Some(existing.uid())) || set_owner(None) { 0o777 } else { 0o707 };
+            out.file.set_permissions(fs::Permissions::from_mode(existing.mode() & mask))?;
         }
         Ok(out)
     }
@@ -68,28 +68,28 @@ impl OutFile {
     }
 
     pub(crate) fn finish(self) -> anyhow::Result<()> {
-        let Some(draft) = &self.draft else { return Ok(()) };
-        let placed = match self.file.sync_all().and_then(|()| fs::rename(draft, &self.target)) {
-            // A file that is mounted by itself, as into a container, cannot be replaced.
+        let Some(temp) = &self.temp else { return Ok(()) };
+        let result = match self.file.sync_all().and_then(|()| fs::rename(temp, &self.target)) {
+            // A file that is a mount point, as in a container, cannot be renamed over.
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-                File::open(draft).and_then(|draft| overwrite(&self.target, &draft, draft.metadata()?.len()))
+                File::open(temp).and_then(|temp| overwrite(&self.target, &temp, temp.metadata()?.len()))
             }
-            placed => placed,
+            result => result,
         };
-        placed.with_context(|| unwritable(&self.target))
+        result.with_context(|| write_error(&self.target))
     }
 }
 
 impl Drop for OutFile {
     fn drop(&mut self) {
-        if let Some(draft) = &self.draft {
-            // One that was finished is gone already.
-            drop(fs::remove_file(draft));
+        if let Some(temp) = &self.temp {
+            // After `finish`, the file has already been renamed.
+            drop(fs::remove_file(temp));
         }
     }
 }
 
-/// Writes into a file that cannot be replaced. It takes the room first, so that a full disk leaves the old content.
+/// Overwrites a file in place. Space is allocated first, so that a full disk leaves the old contents intact.
 fn overwrite(path: &Path, mut content: impl Read, length: u64) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length.max(1)) {
@@ -102,8 +102,8 @@ fn overwrite(path: &Path, mut content: impl Read, length: u64) -> io::Result<()>
     file.sync_all()
 }
 
-fn unwritable(path: &Path) -> String {
-    format!("{} cannot be written", path.display())
+fn write_error(path: &Path) -> String {
+    format!("failed to write {}", path.display())
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_as_a_whole_and_a_device_is_written_to() {
+    fn replaces_files_and_writes_to_devices() {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("value"), dir.path().join("link"));
         replace(&file, b"one").unwrap();
@@ -119,20 +119,20 @@ mod tests {
         replace(&link, b"two").unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"two");
         assert!(link.is_symlink());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a draft was left behind");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a temporary file was left behind");
         replace(Path::new("/dev/null"), b"three").unwrap();
         let full = replace(Path::new("/dev/full"), b"four").unwrap_err();
-        assert!(format!("{full:#}").contains("/dev/full cannot be written: No space"), "{full:#}");
+        assert!(format!("{full:#}").contains("failed to write /dev/full: No space"), "{full:#}");
         assert!(replace(&dir.path().join("none/value"), b"").is_err());
     }
 
     #[test]
-    fn a_file_that_is_written_in_place_stays_as_it_was_where_there_is_no_room() {
+    fn overwrite_keeps_old_contents_when_allocation_fails() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("value");
         fs::write(&path, "the old one").unwrap();
 
-        // More than any file can have, so that nothing is taken for it.
+        // This length exceeds any file size limit, so the allocation fails without using space.
         assert!(overwrite(&path, &b"new"[..], u64::MAX).is_err());
         assert_eq!(fs::read(&path).unwrap(), b"the old one");
 
@@ -141,16 +141,16 @@ mod tests {
     }
 
     #[test]
-    fn a_private_file_stays_private_and_as_it_was_until_the_new_one_is_whole() {
+    fn keeps_permissions_and_old_contents_until_finished() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("value");
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
 
-        let mut broken_off = OutFile::create(&path).unwrap();
-        broken_off.file().write_all(b"half").unwrap();
-        assert_eq!(broken_off.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        drop(broken_off);
+        let mut abandoned = OutFile::create(&path).unwrap();
+        abandoned.file().write_all(b"half").unwrap();
+        assert_eq!(abandoned.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        drop(abandoned);
         assert_eq!(fs::read(&path).unwrap(), b"old");
 
         replace(&path, b"new").unwrap();

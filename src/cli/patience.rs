@@ -1,26 +1,27 @@
-//! How long verbs that write many keys wait for a cluster that has no time for them.
+//! The timeout policy for bulk writes to an overloaded cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a chunk of keys may take. The client goes on with it, ever more slowly, by the same requests: others would
-/// leave siblings where the first ones are stored late.
-const LONGEST: Duration = Duration::from_secs(60);
+/// The extended timeout for a chunk of keys. Within it, the client retries with backoff under the same request IDs.
+/// Retrying with new IDs would create siblings if the first attempts were applied late.
+const EXTENDED: Duration = Duration::from_secs(60);
 
-/// Ends when a chunk took all of it: where owners are down for good, only the first chunks wait for them.
+/// Gives each chunk an extended timeout, unless the previous chunk timed out. If owners are down permanently, only the
+/// first chunks wait that long.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
-    is_over: AtomicBool,
+pub(crate) struct ChunkTimeout {
+    timed_out: AtomicBool,
 }
 
-impl Patience {
-    /// How long the next chunk may take, where a request may take `timeout`.
-    pub(crate) fn for_next(&self, timeout: Duration) -> Duration {
-        if self.is_over.load(Ordering::Relaxed) { timeout } else { LONGEST.max(timeout) }
+impl ChunkTimeout {
+    /// Returns the timeout for the next chunk, given the normal request timeout.
+    pub(crate) fn next(&self, timeout: Duration) -> Duration {
+        if self.timed_out.load(Ordering::Relaxed) { timeout } else { EXTENDED.max(timeout) }
     }
 
-    /// A chunk took so long, of what it was given.
-    pub(crate) fn took(&self, took: Duration, given: Duration) {
-        self.is_over.store(took >= given, Ordering::Relaxed);
+    /// Records how long a chunk took, and the timeout that it had.
+    pub(crate) fn record(&self, record: Duration, timeout: Duration) {
+        self.timed_out.store(record >= timeout, Ordering::Relaxed);
     }
 }

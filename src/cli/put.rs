@@ -70,9 +70,9 @@ impl Args {
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {
-            let lines = batch::Lines::open(file, ttl, context.env.wall_ms())?;
+            let lines = batch::JsonLines::open(file, ttl, context.env.wall_ms())?;
             return connect.run(context, async |client, config| {
-                let mode = batch::Way::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
+                let mode = batch::WriteMode::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
                 batch::run(context, client, lines, &mode, detail).await
             });
         }

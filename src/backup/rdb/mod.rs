@@ -1,7 +1,7 @@
 //! Redis dump files (RDB). Strings, hashes, sets, lists and sorted sets are read in the encodings used by Redis 2.6 to
 //! 8 and Valkey, and written in the simplest encoding. Streams and module values are reported and skipped.
 //!
-//! This module does no I/O. The caller supplies more input whenever the parser returns [`Fault::Short`].
+//! This module does no I/O. The caller supplies more input whenever the parser returns [`RdbError::Truncated`].
 
 mod packed;
 mod read;
@@ -9,15 +9,15 @@ mod read;
 mod tests;
 mod write;
 
-pub use read::{Dump, Fault, Found, Item};
+pub use read::{Parser, RdbError, DumpValue, Item};
 pub use write::Writer;
 
 /// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";
 /// The magic bytes used since Valkey 9.
-const MAGIC_OF_VALKEY: &[u8; 6] = b"VALKEY";
+const VALKEY_MAGIC: &[u8; 6] = b"VALKEY";
 /// The length of the header: either magic plus its version digits.
-const HEAD: usize = 9;
+const HEADER_LEN: usize = 9;
 
 /// Opcodes, which introduce file metadata or attributes of the next key.
 mod code {
@@ -26,7 +26,7 @@ mod code {
     pub(super) const MODULE: u8 = 0xf7;
     pub(super) const IDLE: u8 = 0xf8;
     pub(super) const FREQUENCY: u8 = 0xf9;
-    pub(super) const ABOUT: u8 = 0xfa;
+    pub(super) const AUX: u8 = 0xfa;
     pub(super) const SIZES: u8 = 0xfb;
     pub(super) const EXPIRES_MS: u8 = 0xfc;
     pub(super) const EXPIRES: u8 = 0xfd;
@@ -55,7 +55,7 @@ mod form {
     pub(super) const STREAM_2: u8 = 19;
     pub(super) const SET_PACK: u8 = 20;
     pub(super) const STREAM_3: u8 = 21;
-    pub(super) const HASH_EXPIRING_OF_VALKEY: u8 = 22;
+    pub(super) const VALKEY_HASH_EXPIRING: u8 = 22;
     pub(super) const HASH_EXPIRING: u8 = 24;
     pub(super) const HASH_PACK_EXPIRING: u8 = 25;
 }

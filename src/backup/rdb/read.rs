@@ -2,33 +2,33 @@
 
 use bytes::Bytes;
 
-use crate::backup::rdb::packed::{Walk, integers, listpack, unpack, ziplist};
-use crate::backup::rdb::{HEAD, MAGIC, MAGIC_OF_VALKEY, code, form};
+use crate::backup::rdb::packed::{Cursor, intset, listpack, decompress_lzf, ziplist};
+use crate::backup::rdb::{HEADER_LEN, MAGIC, VALKEY_MAGIC, code, form};
 use crate::model::collection::{Value, by_score};
 
 /// An error from parsing a dump.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum RdbError {
     /// More input is needed. At the end of the file, this means that the dump is truncated.
-    #[error("the dump ends early")]
-    Short,
+    #[error("the dump is truncated")]
+    Truncated,
     /// The input does not start with an RDB header.
-    #[error("it is no dump of Redis")]
-    Foreign,
+    #[error("not a Redis dump")]
+    NotADump,
     /// The dump is malformed.
-    #[error("the dump is damaged")]
-    Damaged,
+    #[error("the dump is corrupt")]
+    Corrupt,
     /// A value has an unknown type, from Redis before 2.6 or from an unsupported version.
-    #[error("the dump has a value of form {0}, which is not known: save it with another version of Redis")]
-    Unknown(u8),
+    #[error("the dump contains a value of unknown type {0}; save it with a different version of Redis")]
+    UnknownType(u8),
 }
 
 /// The value of a key in a dump.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Found {
+pub enum DumpValue {
     Value(Value),
     /// An unsupported value, with the name of its type.
-    Other(&'static str),
+    Unsupported(&'static str),
 }
 
 /// One item of a dump.
@@ -39,53 +39,53 @@ pub enum Item {
         database: u64,
         key: Bytes,
         /// The key's value.
-        found: Found,
+        value: DumpValue,
         /// The expiry time, in milliseconds since the Unix epoch.
         expires_at: Option<u64>,
     },
     /// A header or metadata item that the caller can ignore.
-    Nothing,
+    Metadata,
     /// The end marker, with the checksum of all preceding bytes. The checksum is 0 if Redis did not compute one.
     End(u64),
 }
 
 /// The state of the parser between items.
 #[derive(Debug, Default)]
-pub struct Dump {
+pub struct Parser {
     database: u64,
     expires_at: Option<u64>,
-    begun: bool,
+    has_header: bool,
     /// Whether the dump has a Valkey header. Valkey assigns different meanings to some type bytes.
     valkey: bool,
 }
 
-/// A cursor over the available input. Reading past its end returns [`Fault::Short`].
+/// A cursor over the available input. Reading past its end returns [`RdbError::Truncated`].
 struct Reader<'a> {
-    walk: Walk<'a>,
-    left: usize,
+    cursor: Cursor<'a>,
+    remaining: usize,
 }
 
-impl Dump {
-    /// Parses the next item and returns it with the number of bytes consumed. After [`Fault::Short`], call again with
+impl Parser {
+    /// Parses the next item and returns it with the number of bytes consumed. After [`RdbError::Truncated`], call again with
     /// the same input extended by more bytes.
     ///
     /// # Errors
-    /// Returns a [`Fault`] if the input is incomplete, malformed or unsupported.
-    pub fn next(&mut self, from: &Bytes) -> Result<(Item, usize), Fault> {
-        let mut reader = Reader { walk: Walk::new(from, 0), left: from.len() };
-        let item = if self.begun { self.item(&mut reader)? } else { self.begin(&mut reader)? };
-        Ok((item, from.len() - reader.left))
+    /// Returns a [`RdbError`] if the input is incomplete, malformed or unsupported.
+    pub fn next(&mut self, input: &Bytes) -> Result<(Item, usize), RdbError> {
+        let mut reader = Reader { cursor: Cursor::new(input, 0), remaining: input.len() };
+        let item = if self.has_header { self.item(&mut reader)? } else { self.header(&mut reader)? };
+        Ok((item, input.len() - reader.remaining))
     }
 
-    fn begin(&mut self, reader: &mut Reader<'_>) -> Result<Item, Fault> {
-        let head = reader.bytes(HEAD)?;
-        self.valkey = head.starts_with(MAGIC_OF_VALKEY);
-        let version = head.strip_prefix(if self.valkey { &MAGIC_OF_VALKEY[..] } else { MAGIC });
-        self.begun = version.is_some_and(|version| version.iter().all(u8::is_ascii_digit));
-        if self.begun { Ok(Item::Nothing) } else { Err(Fault::Foreign) }
+    fn header(&mut self, reader: &mut Reader<'_>) -> Result<Item, RdbError> {
+        let header = reader.bytes(HEADER_LEN)?;
+        self.valkey = header.starts_with(VALKEY_MAGIC);
+        let version = header.strip_prefix(if self.valkey { &VALKEY_MAGIC[..] } else { MAGIC });
+        self.has_header = version.is_some_and(|version| version.iter().all(u8::is_ascii_digit));
+        if self.has_header { Ok(Item::Metadata) } else { Err(RdbError::NotADump) }
     }
 
-    fn item(&mut self, reader: &mut Reader<'_>) -> Result<Item, Fault> {
+    fn item(&mut self, reader: &mut Reader<'_>) -> Result<Item, RdbError> {
         match reader.byte()? {
             code::END => return Ok(Item::End(reader.number(8)?)),
             code::DATABASE => self.database = reader.length()?,
@@ -93,92 +93,92 @@ impl Dump {
             code::EXPIRES => self.expires_at = Some(reader.number(4)?.saturating_mul(1_000)),
             code::SIZES => drop((reader.length()?, reader.length()?)),
             code::SLOT_INFO => drop((reader.length()?, reader.length()?, reader.length()?)),
-            code::ABOUT => drop((reader.string()?, reader.string()?)),
+            code::AUX => drop((reader.string()?, reader.string()?)),
             code::FUNCTION => drop(reader.string()?),
             code::IDLE => drop(reader.length()?),
             code::FREQUENCY => drop(reader.byte()?),
             code::MODULE => reader.module()?,
             form => {
                 let key = reader.string()?;
-                let found =
-                    if self.valkey && form > form::STREAM_3 { reader.of_valkey(form)? } else { reader.found(form)? };
+                let value =
+                    if self.valkey && form > form::STREAM_3 { reader.valkey_value(form)? } else { reader.value(form)? };
                 let expires_at = self.expires_at.take();
-                return Ok(Item::Key { database: self.database, key, found, expires_at });
+                return Ok(Item::Key { database: self.database, key, value, expires_at });
             }
         }
-        Ok(Item::Nothing)
+        Ok(Item::Metadata)
     }
 }
 
 impl Reader<'_> {
-    fn bytes(&mut self, count: usize) -> Result<Bytes, Fault> {
-        self.left = self.left.checked_sub(count).ok_or(Fault::Short)?;
-        self.walk.take(count).ok_or(Fault::Short)
+    fn bytes(&mut self, count: usize) -> Result<Bytes, RdbError> {
+        self.remaining = self.remaining.checked_sub(count).ok_or(RdbError::Truncated)?;
+        self.cursor.take(count).ok_or(RdbError::Truncated)
     }
 
-    fn byte(&mut self) -> Result<u8, Fault> {
+    fn byte(&mut self) -> Result<u8, RdbError> {
         Ok(self.bytes(1)?[0])
     }
 
     /// Reads an unsigned little-endian integer of `width` bytes.
-    fn number(&mut self, width: usize) -> Result<u64, Fault> {
+    fn number(&mut self, width: usize) -> Result<u64, RdbError> {
         Ok(self.bytes(width)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
     /// Reads a length. An inner `Err` is not a failure: it holds the special encoding of the string that follows.
-    fn length_or_kind(&mut self) -> Result<Result<u64, u8>, Fault> {
+    fn length_or_kind(&mut self) -> Result<Result<u64, u8>, RdbError> {
         let first = self.byte()?;
-        let most_first = |bytes: Bytes| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let big_endian = |bytes: Bytes| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
         Ok(match (first >> 6, first & 0x3f) {
             (0, rest) => Ok(rest.into()),
             (1, rest) => Ok(u64::from(rest) << 8 | u64::from(self.byte()?)),
-            (2, 0) => Ok(most_first(self.bytes(4)?)),
-            (2, 1) => Ok(most_first(self.bytes(8)?)),
+            (2, 0) => Ok(big_endian(self.bytes(4)?)),
+            (2, 1) => Ok(big_endian(self.bytes(8)?)),
             (3, kind) => Err(kind),
-            _ => return Err(Fault::Damaged),
+            _ => return Err(RdbError::Corrupt),
         })
     }
 
-    fn length(&mut self) -> Result<u64, Fault> {
-        self.length_or_kind()?.map_err(|_| Fault::Damaged)
+    fn length(&mut self) -> Result<u64, RdbError> {
+        self.length_or_kind()?.map_err(|_| RdbError::Corrupt)
     }
 
-    fn count(&mut self) -> Result<usize, Fault> {
-        usize::try_from(self.length()?).map_err(|_| Fault::Damaged)
+    fn count(&mut self) -> Result<usize, RdbError> {
+        usize::try_from(self.length()?).map_err(|_| RdbError::Corrupt)
     }
 
-    fn string(&mut self) -> Result<Bytes, Fault> {
+    fn string(&mut self) -> Result<Bytes, RdbError> {
         let signed = |number: u64, width: u32| ((number << (64 - width)) as i64 >> (64 - width)).to_string().into();
         match self.length_or_kind()? {
-            Ok(length) => self.bytes(usize::try_from(length).map_err(|_| Fault::Damaged)?),
+            Ok(length) => self.bytes(usize::try_from(length).map_err(|_| RdbError::Corrupt)?),
             Err(0) => Ok(signed(self.number(1)?, 8)),
             Err(1) => Ok(signed(self.number(2)?, 16)),
             Err(2) => Ok(signed(self.number(4)?, 32)),
             Err(3) => {
                 let (packed, plain) = (self.count()?, self.count()?);
-                unpack(&self.bytes(packed)?, plain).ok_or(Fault::Damaged)
+                decompress_lzf(&self.bytes(packed)?, plain).ok_or(RdbError::Corrupt)
             }
-            Err(_) => Err(Fault::Damaged),
+            Err(_) => Err(RdbError::Corrupt),
         }
     }
 
     /// Reads a count followed by that many elements.
-    fn many<T>(&mut self, mut one: impl FnMut(&mut Self) -> Result<T, Fault>) -> Result<Vec<T>, Fault> {
+    fn many<T>(&mut self, mut element: impl FnMut(&mut Self) -> Result<T, RdbError>) -> Result<Vec<T>, RdbError> {
         let count = self.count()?;
         // The count is untrusted, so do not preallocate.
-        let mut many = Vec::new();
+        let mut elements = Vec::new();
         for _ in 0..count {
-            many.push(one(self)?);
+            elements.push(element(self)?);
         }
-        Ok(many)
+        Ok(elements)
     }
 
-    fn packed(&mut self, unpack: fn(&Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, Fault> {
-        unpack(&self.string()?).ok_or(Fault::Damaged)
+    fn packed(&mut self, decode: fn(&Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, RdbError> {
+        decode(&self.string()?).ok_or(RdbError::Corrupt)
     }
 
-    fn found(&mut self, form: u8) -> Result<Found, Fault> {
-        Ok(Found::Value(match form {
+    fn value(&mut self, form: u8) -> Result<DumpValue, RdbError> {
+        Ok(DumpValue::Value(match form {
             form::STRING => Value::String(self.string()?),
             form::LIST => Value::List(self.many(Self::string)?),
             form::SET => Value::Set(self.many(Self::string)?),
@@ -193,8 +193,8 @@ impl Reader<'_> {
             })?),
             form::LIST_ZIP => Value::List(self.packed(ziplist)?),
             form::LIST_QUICK => Value::List(self.many(|reader| reader.packed(ziplist))?.concat()),
-            form::LIST_QUICK_2 => Value::List(self.many(Self::node)?.concat()),
-            form::SET_INTEGERS => Value::Set(self.packed(integers)?),
+            form::LIST_QUICK_2 => Value::List(self.many(Self::quicklist_node)?.concat()),
+            form::SET_INTEGERS => Value::Set(self.packed(intset)?),
             form::SET_PACK => Value::Set(self.packed(listpack)?),
             form::HASH_ZIP => Value::Hash(pairs(self.packed(ziplist)?)?),
             form::HASH_PACK => Value::Hash(pairs(self.packed(listpack)?)?),
@@ -211,47 +211,47 @@ impl Reader<'_> {
             form::HASH_PACK_EXPIRING => {
                 self.bytes(8)?;
                 let members = self.packed(listpack)?;
-                let field = |three: &[Bytes]| (three[0].clone(), three[1].clone());
+                let field = |triple: &[Bytes]| (triple[0].clone(), triple[1].clone());
                 Value::Hash(members.chunks_exact(3).map(field).collect())
             }
             form::STREAM | form::STREAM_2 | form::STREAM_3 => {
                 self.stream(form)?;
-                return Ok(Found::Other("stream"));
+                return Ok(DumpValue::Unsupported("stream"));
             }
             form::MODULE => {
                 self.module()?;
-                return Ok(Found::Other("value of a module"));
+                return Ok(DumpValue::Unsupported("module value"));
             }
-            form => return Err(Fault::Unknown(form)),
+            form => return Err(RdbError::UnknownType(form)),
         }))
     }
 
     /// Reads a value of a Valkey-specific type.
-    fn of_valkey(&mut self, form: u8) -> Result<Found, Fault> {
-        if form != form::HASH_EXPIRING_OF_VALKEY {
-            return Err(Fault::Unknown(form));
+    fn valkey_value(&mut self, form: u8) -> Result<DumpValue, RdbError> {
+        if form != form::VALKEY_HASH_EXPIRING {
+            return Err(RdbError::UnknownType(form));
         }
         let field = |reader: &mut Self| {
             let pair = (reader.string()?, reader.string()?);
             reader.bytes(8)?;
             Ok(pair)
         };
-        Ok(Found::Value(Value::Hash(self.many(field)?)))
+        Ok(DumpValue::Value(Value::Hash(self.many(field)?)))
     }
 
     /// Reads a quicklist node, which is either a single element or a listpack.
-    fn node(&mut self) -> Result<Vec<Bytes>, Fault> {
+    fn quicklist_node(&mut self) -> Result<Vec<Bytes>, RdbError> {
         match self.length()? {
             1 => Ok(vec![self.string()?]),
             2 => self.packed(listpack),
-            _ => Err(Fault::Damaged),
+            _ => Err(RdbError::Corrupt),
         }
     }
 
     /// Reads a score in the old encoding: length-prefixed text, with special lengths for NaN and the infinities.
-    fn old_score(&mut self) -> Result<f64, Fault> {
+    fn old_score(&mut self) -> Result<f64, RdbError> {
         match self.byte()? {
-            253 => Err(Fault::Damaged),
+            253 => Err(RdbError::Corrupt),
             254 => Ok(f64::INFINITY),
             255 => Ok(f64::NEG_INFINITY),
             length => score(&self.bytes(length.into())?),
@@ -259,7 +259,7 @@ impl Reader<'_> {
     }
 
     /// Skips module data: a module ID, then typed fields up to an end marker.
-    fn module(&mut self) -> Result<(), Fault> {
+    fn module(&mut self) -> Result<(), RdbError> {
         self.length()?;
         loop {
             match self.length()? {
@@ -268,13 +268,13 @@ impl Reader<'_> {
                 3 => drop(self.bytes(4)?),
                 4 => drop(self.bytes(8)?),
                 5 => drop(self.string()?),
-                _ => return Err(Fault::Damaged),
+                _ => return Err(RdbError::Corrupt),
             }
         }
     }
 
     /// Skips a stream: its entries, its metadata, and its consumer groups with their pending entries.
-    fn stream(&mut self, form: u8) -> Result<(), Fault> {
+    fn stream(&mut self, form: u8) -> Result<(), RdbError> {
         let numbers = |reader: &mut Self, count: usize| (0..count).try_for_each(|_| reader.length().map(drop));
         self.many(|reader| {
             reader.string()?;
@@ -298,9 +298,9 @@ impl Reader<'_> {
     }
 }
 
-fn score(text: &[u8]) -> Result<f64, Fault> {
+fn score(text: &[u8]) -> Result<f64, RdbError> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    number.filter(|number: &f64| !number.is_nan()).ok_or(Fault::Damaged)
+    number.filter(|number: &f64| !number.is_nan()).ok_or(RdbError::Corrupt)
 }
 
 fn sorted(mut members: Vec<(f64, Bytes)>) -> Value {
@@ -309,12 +309,12 @@ fn sorted(mut members: Vec<(f64, Bytes)>) -> Value {
     Value::SortedSet(members)
 }
 
-fn pairs(members: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, Fault> {
-    let pair = |two: &[Bytes]| (two[0].clone(), two[1].clone());
-    if members.len().is_multiple_of(2) { Ok(members.chunks_exact(2).map(pair).collect()) } else { Err(Fault::Damaged) }
+fn pairs(members: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, RdbError> {
+    let pair = |entry: &[Bytes]| (entry[0].clone(), entry[1].clone());
+    if members.len().is_multiple_of(2) { Ok(members.chunks_exact(2).map(pair).collect()) } else { Err(RdbError::Corrupt) }
 }
 
-fn scored(members: Vec<Bytes>) -> Result<Value, Fault> {
+fn scored(members: Vec<Bytes>) -> Result<Value, RdbError> {
     let scored = pairs(members)?.into_iter().map(|(member, text)| Ok((score(&text)?, member)));
-    Ok(sorted(scored.collect::<Result<_, Fault>>()?))
+    Ok(sorted(scored.collect::<Result<_, RdbError>>()?))
 }

@@ -3,28 +3,28 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::packed::{integers, listpack, unpack, ziplist};
+use super::packed::{intset, listpack, decompress_lzf, ziplist};
 use super::*;
 use crate::model::collection::{Value, by_score};
 
 /// Parses all keys and the end marker of a dump, supplying the input in chunks of `piece` bytes.
-fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, Fault> {
-    let mut reader = Dump::default();
+fn read(dump: &[u8], piece: usize) -> Result<Vec<Item>, RdbError> {
+    let mut reader = Parser::default();
     let mut items = Vec::new();
     let mut from = 0;
-    let mut given = piece;
+    let mut available = piece;
     loop {
-        match reader.next(&Bytes::copy_from_slice(&dump[from..dump.len().min(given)])) {
+        match reader.next(&Bytes::copy_from_slice(&dump[from..dump.len().min(available)])) {
             Ok((item @ Item::End(_), _)) => {
                 items.push(item);
                 return Ok(items);
             }
-            Ok((item, took)) => {
-                from += took;
-                items.extend(Some(item).filter(|item| *item != Item::Nothing));
+            Ok((item, consumed)) => {
+                from += consumed;
+                items.extend(Some(item).filter(|item| *item != Item::Metadata));
             }
-            Err(Fault::Short) if given < dump.len() => given += piece,
-            Err(fault) => return Err(fault),
+            Err(RdbError::Truncated) if available < dump.len() => available += piece,
+            Err(error) => return Err(error),
         }
     }
 }
@@ -34,7 +34,7 @@ fn texts(members: Option<Vec<Bytes>>) -> Vec<String> {
 }
 
 #[test]
-fn the_checksum_is_that_of_redis() {
+fn checksum_matches_redis() {
     let mut crc = Crc::default();
     crc.add(b"1234");
     crc.add(b"56789");
@@ -42,7 +42,7 @@ fn the_checksum_is_that_of_redis() {
 }
 
 #[test]
-fn packed_members_are_unpacked() {
+fn decodes_compact_encodings() {
     // The example from Redis's description of ziplists: 2 and 5, encoded as immediate integers.
     let zip = b"\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff";
     assert_eq!(texts(ziplist(&Bytes::from_static(zip))), ["2", "5"]);
@@ -51,31 +51,31 @@ fn packed_members_are_unpacked() {
     let pack = b"\0\0\0\0\0\0\x7f\x01\xdf\xff\x02\x82hi\x03\xf1\x00\x80\x03\xf2\xa0\x86\x01\x04\xe0\x01x\x03\xff";
     assert_eq!(texts(listpack(&Bytes::from_static(pack))), ["127", "-1", "hi", "-32768", "100000", "x"]);
     let set = b"\x02\0\0\0\x02\0\0\0\xff\xff\x01\0";
-    assert_eq!(texts(integers(&Bytes::from_static(set))), ["-1", "1"]);
-    assert_eq!(unpack(b"\x00a\xe0\x01\x00", 11).unwrap(), "aaaaaaaaaaa");
-    assert_eq!(unpack(b"\x00a\xe0\x01\x00", 10), None);
-    assert_eq!(unpack(b"\x00a\x20\x05", 4), None, "it points before the beginning");
+    assert_eq!(texts(intset(&Bytes::from_static(set))), ["-1", "1"]);
+    assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 11).unwrap(), "aaaaaaaaaaa");
+    assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 10), None);
+    assert_eq!(decompress_lzf(b"\x00a\x20\x05", 4), None, "the back-reference points before the start");
 }
 
 #[test]
-fn what_has_no_place_here_is_told_and_what_follows_is_read() {
+fn skips_unsupported_values() {
     let module = b"\x07\x01m\x05\x02\x07\x05\x01x\x00";
     let stream = b"\x0f\x01s\x01\x01k\x01p\x01\x02\x03\x01\x01g\x04\x05\x00\x01\x01c12345678\x01abcdefghijklmnop";
     let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff12345678"].concat();
     let items = read(&dump, 7).unwrap();
-    let found = |item: &Item| match item {
-        Item::Key { database: 3, found, .. } => Some(found.clone()),
+    let value_of = |item: &Item| match item {
+        Item::Key { database: 3, value: value_of, .. } => Some(value_of.clone()),
         _ => None,
     };
-    let found: Vec<Found> = items.iter().filter_map(found).collect();
-    let last = Found::Value(Value::String("-2".into()));
-    assert_eq!(found, [Found::Other("value of a module"), Found::Other("stream"), last]);
+    let values: Vec<DumpValue> = items.iter().filter_map(value_of).collect();
+    let last = DumpValue::Value(Value::String("-2".into()));
+    assert_eq!(values, [DumpValue::Unsupported("module value"), DumpValue::Unsupported("stream"), last]);
     let hash = read(b"VALKEY080\x16\x01h\x01\x01f\x01v\xff\xff\xff\xff\xff\xff\xff\xff\xff12345678", 100).unwrap();
-    let value = Found::Value(Value::Hash(vec![("f".into(), "v".into())]));
-    assert!(matches!(&hash[0], Item::Key { found, .. } if *found == value), "{hash:?}");
-    assert_eq!(read(b"REDIS0011\x63\x01k", 100), Err(Fault::Unknown(0x63)));
-    assert_eq!(read(b"RADIS0011", 100), Err(Fault::Foreign));
-    assert_eq!(read(&dump[..dump.len() - 1], 100), Err(Fault::Short));
+    let value = DumpValue::Value(Value::Hash(vec![("f".into(), "v".into())]));
+    assert!(matches!(&hash[0], Item::Key { value: found, .. } if *found == value), "{hash:?}");
+    assert_eq!(read(b"REDIS0011\x63\x01k", 100), Err(RdbError::UnknownType(0x63)));
+    assert_eq!(read(b"RADIS0011", 100), Err(RdbError::NotADump));
+    assert_eq!(read(&dump[..dump.len() - 1], 100), Err(RdbError::Truncated));
 }
 
 fn bytes() -> impl Strategy<Value = Bytes> {
@@ -98,7 +98,7 @@ fn value() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_back(all in prop::collection::vec((bytes(), value(), any::<Option<u64>>()), 0..8), piece in 1..500_usize) {
+    fn dumps_round_trip(all in prop::collection::vec((bytes(), value(), any::<Option<u64>>()), 0..8), piece in 1..500_usize) {
         let mut writer = Writer::default();
         let mut dump = Vec::new();
         for (key, value, expires_at) in &all {
@@ -108,17 +108,17 @@ proptest! {
         dump.extend(writer.end());
         let mut crc = Crc::default();
         crc.add(&dump[..dump.len() - 8]);
-        let key = |(key, value, expires_at)| Item::Key { database: 0, key, found: Found::Value(value), expires_at };
+        let key = |(key, value, expires_at)| Item::Key { database: 0, key, value: DumpValue::Value(value), expires_at };
         let mut expected: Vec<Item> = all.into_iter().map(key).collect();
         expected.push(Item::End(crc.value()));
         prop_assert_eq!(read(&dump, piece).unwrap(), expected);
     }
 
     #[test]
-    fn whatever_is_read_there_is_no_panic(form in any::<u8>(), rest in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_input_does_not_panic(form in any::<u8>(), rest in prop::collection::vec(any::<u8>(), 0..300)) {
         let dump = [&b"REDIS0009"[..], &[form, 1, b'k'], &rest].concat();
         drop(read(&dump, 1_000));
         let packed = Bytes::from(rest);
-        drop((ziplist(&packed), listpack(&packed), integers(&packed), unpack(&packed, 1_000)));
+        drop((ziplist(&packed), listpack(&packed), intset(&packed), decompress_lzf(&packed, 1_000)));
     }
 }

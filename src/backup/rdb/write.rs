@@ -11,52 +11,52 @@ const VERSION: &[u8; 4] = b"0009";
 /// An incremental dump writer. The caller drains the buffered output periodically with `take`.
 #[derive(Debug)]
 pub struct Writer {
-    ready: Vec<u8>,
+    buffer: Vec<u8>,
     crc: Crc,
 }
 
 impl Default for Writer {
     fn default() -> Self {
-        let mut ready = [&MAGIC[..], VERSION].concat();
-        ready.extend([code::DATABASE, 0]);
-        Self { ready, crc: Crc::default() }
+        let mut buffer = [&MAGIC[..], VERSION].concat();
+        buffer.extend([code::DATABASE, 0]);
+        Self { buffer, crc: Crc::default() }
     }
 }
 
 impl Writer {
     /// Appends a key. `expires_at` is in milliseconds since the Unix epoch.
     pub fn key(&mut self, key: &[u8], value: &Value, expires_at: Option<u64>) {
-        let to = &mut self.ready;
+        let out = &mut self.buffer;
         if let Some(at) = expires_at {
-            to.put_u8(code::EXPIRES_MS);
-            to.put_u64_le(at);
+            out.put_u8(code::EXPIRES_MS);
+            out.put_u64_le(at);
         }
-        to.put_u8(match value {
+        out.put_u8(match value {
             Value::String(_) => form::STRING,
             Value::Hash(_) => form::HASH,
             Value::Set(_) => form::SET,
             Value::List(_) => form::LIST,
             Value::SortedSet(_) => form::SORTED_SET,
         });
-        string(to, key);
+        string(out, key);
         match value {
-            Value::String(text) => string(to, text),
+            Value::String(text) => string(out, text),
             Value::Hash(fields) => {
-                length(to, fields.len());
+                length(out, fields.len());
                 for (field, value) in fields {
-                    string(to, field);
-                    string(to, value);
+                    string(out, field);
+                    string(out, value);
                 }
             }
             Value::Set(members) | Value::List(members) => {
-                length(to, members.len());
-                members.iter().for_each(|member| string(to, member));
+                length(out, members.len());
+                members.iter().for_each(|member| string(out, member));
             }
             Value::SortedSet(members) => {
-                length(to, members.len());
+                length(out, members.len());
                 for (score, member) in members {
-                    string(to, member);
-                    to.put_f64_le(*score);
+                    string(out, member);
+                    out.put_f64_le(*score);
                 }
             }
         }
@@ -64,34 +64,34 @@ impl Writer {
 
     /// Removes and returns the buffered output.
     pub fn take(&mut self) -> Vec<u8> {
-        self.crc.add(&self.ready);
-        std::mem::take(&mut self.ready)
+        self.crc.add(&self.buffer);
+        std::mem::take(&mut self.buffer)
     }
 
     /// Finishes the dump and returns the remaining output, including the end marker and checksum.
     pub fn end(mut self) -> Vec<u8> {
-        self.ready.push(code::END);
+        self.buffer.push(code::END);
         let mut last = self.take();
         last.put_u64_le(self.crc.value());
         last
     }
 }
 
-fn length(to: &mut Vec<u8>, length: usize) {
+fn length(out: &mut Vec<u8>, length: usize) {
     match (u8::try_from(length), u32::try_from(length)) {
-        (Ok(short @ 0..=0x3f), _) => to.put_u8(short),
+        (Ok(short @ 0..=0x3f), _) => out.put_u8(short),
         (_, Ok(long)) => {
-            to.put_u8(0x80);
-            to.put_u32(long);
+            out.put_u8(0x80);
+            out.put_u32(long);
         }
         (_, Err(_)) => {
-            to.put_u8(0x81);
-            to.put_u64(length as u64);
+            out.put_u8(0x81);
+            out.put_u64(length as u64);
         }
     }
 }
 
-fn string(to: &mut Vec<u8>, text: &[u8]) {
-    length(to, text.len());
-    to.put_slice(text);
+fn string(out: &mut Vec<u8>, text: &[u8]) {
+    length(out, text.len());
+    out.put_slice(text);
 }

@@ -1,13 +1,13 @@
-//! What a backup adds to those before it: keys whose records are different, and keys that are gone.
+//! Computes an incremental backup: the keys that changed or disappeared since the previous backup.
 //!
-//! Both sides are in the same order, so they are compared as they are read: the cluster tells digests, and only the
-//! records of what differs are asked for.
+//! The cluster and the previous backups list their keys in the same order, so they are compared in one pass. The
+//! cluster sends only digests, and full records are fetched just for the keys that differ.
 
 use bytes::Bytes;
 
-use crate::backup::{Entry, Place, Position};
-use crate::cli::backup::Source;
-use crate::cli::backup::write::Target;
+use crate::backup::{Entry, ResumePoint, KeyPosition};
+use crate::cli::backup::BackupReader;
+use crate::cli::backup::write::BackupWriter;
 use crate::client::Client;
 use crate::common::limits;
 use crate::model::record;
@@ -16,110 +16,117 @@ use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
-/// The backups before, read beside the cluster.
-pub(super) struct Changes {
-    known: Source,
-    /// Keys that differ, and whether they are gone.
-    found: Vec<(Bytes, bool)>,
+/// The comparison of the cluster with the previous backups.
+pub(super) struct Diff {
+previous: BackupReader,
+/// Differences that have not been written yet, in key order.
+pending: Vec<Difference>,
 }
 
-impl Changes {
-    /// Against these backups.
-    pub(super) fn new(known: Source) -> Self {
-        Self { known, found: Vec::new() }
+/// A key that differs from the previous backups.
+struct Difference {
+key: Bytes,
+removed: bool,
+}
+
+impl Diff {
+    pub(super) fn new(previous: BackupReader) -> Self {
+        Self { previous, pending: Vec::new() }
     }
 
-    /// Passes over what lies before the place where an interrupted backup goes on.
-    pub(super) fn skip(&mut self, place: &Place) -> anyhow::Result<()> {
-        while self.known.peek()?.is_some_and(|position| place.includes(position)) {
-            self.known.next()?;
+    /// Skips the keys that an interrupted backup has already covered.
+    pub(super) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
+        while self.previous.peek()?.is_some_and(|position| resume.includes(position)) {
+            self.previous.next()?;
         }
         Ok(())
     }
 
-    /// Compares a page of digests that ends at `end`; `None` is the end of the namespace. What was saved of namespaces
-    /// that are no more stays as it was.
+    /// Compares one page of digests, and writes the differences. The page ends at `end`, or at the end of the namespace
+    /// for `None`. Keys of namespaces that no longer exist are not marked as removed.
     pub(super) async fn compare(
         &mut self,
-        asker: &Asker<'_>,
+        fetcher: &RecordFetcher<'_>,
         items: Vec<(Blob, Fetched)>,
-        end: Option<&Place>,
-        to: &mut Target,
+        end: Option<&ResumePoint>,
+        writer: &mut BackupWriter,
     ) -> anyhow::Result<()> {
-        let name = asker.namespace.as_str();
+        let name = fetcher.namespace.as_str();
         for (key, fetched) in items {
-            let stored = record::namespaced_key(asker.namespace, &key);
-            let place = Position::of(&self.known.hash, self.known.about.partitions, &stored);
-            let mut known = None;
-            while let (Some(next), Some(place)) = (self.known.peek()?, &place) {
-                if next > place {
+            let stored = record::namespaced_key(fetcher.namespace, &key);
+            let position_now = KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &stored);
+            let mut previous_digest = None;
+            // Advance the previous backups up to this key. Any earlier key is missing from the cluster.
+            while let (Some(next), Some(current)) = (self.previous.peek()?, &position_now) {
+                if next > current {
                     break;
                 }
-                let Some((position, entry)) = self.known.next()? else { break };
-                if position == *place {
-                    known = entry.record.as_deref().and_then(record::digest);
+                let Some((position, entry)) = self.previous.next()? else { break };
+                if position == *current {
+                    previous_digest = entry.record.as_deref().and_then(record::digest);
                 } else if entry.record.is_some() && position.namespace == name {
-                    self.note(asker, (position.key, true), to).await?;
+                    self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
                 }
             }
-            let now = if let Fetched::Digest(digest) = fetched { Some(digest) } else { None };
-            if now != known {
-                self.note(asker, (key.0, now.is_none()), to).await?;
+            let digest_now = if let Fetched::Digest(digest) = fetched { Some(digest) } else { None };
+            if digest_now != previous_digest {
+                self.push(fetcher, Difference { key: key.0, removed: digest_now.is_none() }, writer).await?;
             }
         }
-        while self.known.peek()?.is_some_and(|next| match end {
+        // Keys between the last item and the end of the page are missing from the cluster too.
+        while self.previous.peek()?.is_some_and(|next| match end {
             Some(end) => end.includes(next),
             None => *next.namespace <= *name,
         }) {
-            let Some((position, entry)) = self.known.next()? else { break };
+            let Some((position, entry)) = self.previous.next()? else { break };
             if position.namespace == name && entry.record.is_some() {
-                self.note(asker, (position.key, true), to).await?;
+                self.push(fetcher, Difference { key: position.key, removed: true }, writer).await?;
             }
         }
-        self.settle(asker, to).await
+        self.flush(fetcher, writer).await
     }
 
-    async fn note(&mut self, asker: &Asker<'_>, found: (Bytes, bool), to: &mut Target) -> anyhow::Result<()> {
-        self.found.push(found);
-        if self.found.len() >= limits::BATCH_KEYS_MAX { self.settle(asker, to).await } else { Ok(()) }
+    async fn push(&mut self, fetcher: &RecordFetcher<'_>, difference: Difference, writer: &mut BackupWriter) -> anyhow::Result<()> {
+    self.pending.push(difference);
+        if self.pending.len() >= limits::BATCH_KEYS_MAX { self.flush(fetcher, writer).await } else { Ok(()) }
     }
 
-    /// Saves what was found to differ, as it is now.
-    async fn settle(&mut self, asker: &Asker<'_>, to: &mut Target) -> anyhow::Result<()> {
-        let found = std::mem::take(&mut self.found);
-        let changed = found.iter().filter(|(_, gone)| !gone).map(|(key, _)| Blob(key.clone())).collect();
-        let mut records = asker.read(changed).await?.into_iter();
-        for (key, gone) in found {
-            let record = if gone { None } else { records.next().flatten() };
-            to.push(Entry { key: Blob(record::namespaced_key(asker.namespace, &key)), record })?;
+    /// Fetches the current records of the pending keys, and writes them.
+    async fn flush(&mut self, fetcher: &RecordFetcher<'_>, writer: &mut BackupWriter) -> anyhow::Result<()> {
+        let pending = std::mem::take(&mut self.pending);
+        let changed = pending.iter().filter(|diff| !diff.removed).map(|diff| Blob(diff.key.clone())).collect();
+        let mut records = fetcher.read(changed).await?.into_iter();
+        for Difference { key, removed } in pending {
+        let record = if removed { None } else { records.next().flatten() };
+            writer.push(Entry { key: Blob(record::namespaced_key(fetcher.namespace, &key)), record })?;
         }
         Ok(())
     }
 }
 
-/// Who reads records of one namespace.
-pub(super) struct Asker<'a> {
+/// Fetches records from one namespace.
+pub(super) struct RecordFetcher<'a> {
     pub(super) client: &'a Client,
     pub(super) namespace: &'a Namespace,
     pub(super) r: Option<Consistency>,
-    /// Which node is asked first.
+    /// Selects the node that is tried first.
     pub(super) turn: usize,
 }
 
-impl Asker<'_> {
-    /// The records of these keys; `None` for those that are gone.
+impl RecordFetcher<'_> {
+    /// Returns the records of `keys`, with `None` for keys that no longer exist.
     async fn read(&self, mut keys: Vec<Blob>) -> anyhow::Result<Vec<Option<Blob>>> {
         let mut records = Vec::with_capacity(keys.len());
         while !keys.is_empty() {
             let namespace = self.namespace.clone();
             let r = self.r;
             let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
-            let found = match self.client.backup(self.turn, &request).await? {
-                BackupReply::Read(found) if !found.is_empty() && found.len() <= keys.len() => found,
-                _ => anyhow::bail!("a node answered for other keys: upgrade it or this program"),
+            let fetched = match self.client.backup(self.turn, &request).await? {
+                BackupReply::Read(fetched) if !fetched.is_empty() && fetched.len() <= keys.len() => fetched,
+                _ => anyhow::bail!("a node responded for different keys; upgrade the node or this program"),
             };
-            keys.drain(..found.len());
-            records.extend(found.into_iter().map(|fetched| match fetched {
+            keys.drain(..fetched.len());
+            records.extend(fetched.into_iter().map(|fetched| match fetched {
                 Fetched::Record(record) => Some(record),
                 Fetched::Missing | Fetched::Digest(_) | Fetched::Unconfirmed => None,
             }));

@@ -7,12 +7,12 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::backup::{About, Entry, Manifest, Place, Scope};
-use crate::cli::backup::changes::{Asker, Changes};
-use crate::cli::backup::folder::Run;
+use crate::backup::{BackupMetadata, Entry, Manifest, ResumePoint, Scope};
+use crate::cli::backup::changes::{RecordFetcher, Diff};
+use crate::cli::backup::folder::Backup;
 use crate::cli::backup::progress::{Progress, share};
-use crate::cli::backup::write::{Files, Target};
-use crate::cli::backup::{Source, folder, lineages, write};
+use crate::cli::backup::write::{DirWriter, BackupWriter};
+use crate::cli::backup::{BackupReader, folder, lineages, write};
 use crate::cli::connect::Connect;
 use crate::cli::{Context, output};
 use crate::client::Client;
@@ -72,7 +72,7 @@ impl Args {
             // Held until the backup has ended.
             let _lock = if streams { None } else { Some(lock(&place)?) };
             let Begun { number, after, about, known, target } = match streams {
-                true => Begun { number: None, after: None, known: None, target: Target::stream(&about)?, about },
+                true => Begun { number: None, after: None, known: None, target: BackupWriter::stream(&about)?, about },
                 false => begin(&place, about, scope, full)?,
             };
             let progress = Progress::new(context, !streams);
@@ -112,7 +112,7 @@ fn text(place: &Path, report: &Report) -> String {
 }
 
 /// What is to be saved.
-async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Result<About> {
+async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Result<BackupMetadata> {
     let lineages = lineages(context, client).await?;
     let view = client.view();
     let all = view.namespaces().map(|(name, _)| name.clone());
@@ -127,7 +127,7 @@ async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Res
     }
     let cluster = view.info().cluster.clone();
     let partitions = view.info().partitions;
-    Ok(About { cluster, lineages, partitions, namespaces, begun_ms: context.env.wall_ms() })
+    Ok(BackupMetadata { cluster, lineages, partitions, namespaces, begun_ms: context.env.wall_ms() })
 }
 
 /// Makes the folder, and keeps others from writing to it.
@@ -140,18 +140,18 @@ fn lock(place: &Path) -> anyhow::Result<Lock> {
 struct Begun {
     number: Option<u32>,
     after: Option<u32>,
-    about: About,
-    known: Option<Changes>,
-    target: Target,
+    about: BackupMetadata,
+    known: Option<Diff>,
+    target: BackupWriter,
 }
 
 /// Goes on with a backup that was interrupted, or begins one after the last that fits, or a whole one.
-fn begin(place: &Path, about: About, scope: Scope, full: bool) -> anyhow::Result<Begun> {
-    let runs = folder::runs(place)?;
+fn begin(place: &Path, about: BackupMetadata, scope: Scope, full: bool) -> anyhow::Result<Begun> {
+    let runs = folder::list(place)?;
     let last = runs.last().map_or(0, |run| run.number);
-    let fits = |run: &&Run| run.manifest.scope == scope && run.manifest.about.is_of(&about.lineages);
+    let fits = |run: &&Backup| run.manifest.scope == scope && run.manifest.metadata.shares_lineage(&about.lineages);
     let unfinished = runs.iter().filter(|run| !run.is_complete());
-    let (goes_on, left): (Vec<&Run>, Vec<&Run>) =
+    let (goes_on, left): (Vec<&Backup>, Vec<&Backup>) =
         unfinished.partition(|run| run.number == last && fits(run) && (run.manifest.after.is_none() || !full));
     left.into_iter().try_for_each(|run| write::remove(&run.path))?;
     let (number, manifest) = match goes_on.first() {
@@ -169,26 +169,26 @@ fn begin(place: &Path, about: About, scope: Scope, full: bool) -> anyhow::Result
     let mut known = match after {
         Some(after) => {
             let before = folder::chain(place, Some(after)).context("a whole backup is needed: use --full")?;
-            Some(Changes::new(Source::of(&before, false)))
+            Some(Diff::new(BackupReader::from_chain(&before, false)))
         }
         None => None,
     };
     if let (Some(known), Some(next)) = (&mut known, &manifest.next) {
         known.skip(next)?;
     }
-    let about = manifest.about.clone();
-    let files = Files::new(Run::place(place, number), manifest)?;
-    Ok(Begun { number: Some(number), after, about, known, target: Target::Files(Box::new(files)) })
+    let about = manifest.metadata.clone();
+    let files = DirWriter::new(Backup::path_for(place, number), manifest)?;
+    Ok(Begun { number: Some(number), after, about, known, target: BackupWriter::Files(Box::new(files)) })
 }
 
 /// A backup that is being made.
 struct Saving<'a> {
     client: &'a Client,
     r: Option<Consistency>,
-    about: About,
-    target: Target,
+    about: BackupMetadata,
+    target: BackupWriter,
     /// The backups before, if only changes are saved.
-    known: Option<Changes>,
+    known: Option<Diff>,
     progress: Progress,
     interrupt: Signal,
 }
@@ -196,8 +196,8 @@ struct Saving<'a> {
 impl Saving<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
         let next = match &self.target {
-            Target::Files(files) => files.manifest.next.clone(),
-            Target::Stream(_) => None,
+            BackupWriter::Files(files) => files.manifest.next.clone(),
+            BackupWriter::Stream(_) => None,
         };
         let mut turn = 0;
         for namespace in self.about.namespaces.clone() {
@@ -205,14 +205,14 @@ impl Saving<'_> {
             let mut place = match next {
                 Some(next) if next.namespace > namespace => continue,
                 Some(next) => next.clone(),
-                None => Place::new(&namespace, None),
+                None => ResumePoint::new(&namespace, None),
             };
             loop {
                 turn += 1;
                 let end = self.page(&namespace, &place, turn).await?;
                 let Some(end) = end else { break };
                 place = end;
-                self.target.reached(&place)?;
+                self.target.advance(&place)?;
                 let share = share(&self.about.namespaces, self.about.partitions, namespace.as_str(), place.bucket);
                 let (keys, _, bytes) = self.target.counts();
                 self.progress.show(share, keys, bytes)?;
@@ -222,7 +222,7 @@ impl Saving<'_> {
     }
 
     /// Saves a page, and returns where the next one begins; `None` at the end of the namespace.
-    async fn page(&mut self, namespace: &Namespace, place: &Place, turn: usize) -> anyhow::Result<Option<Place>> {
+    async fn page(&mut self, namespace: &Namespace, place: &ResumePoint, turn: usize) -> anyhow::Result<Option<ResumePoint>> {
         let request = BackupRequest::Page(RecordsPageRequest {
             namespace: namespace.clone(),
             cursor: Some(place.cursor()),
@@ -239,8 +239,8 @@ impl Saving<'_> {
             Err(error) => {
                 self.progress.end();
                 // What there is stays, and the next run goes on behind it.
-                if let Target::Files(files) = &mut self.target {
-                    files.pause(place)?;
+                if let BackupWriter::Files(files) = &mut self.target {
+                    files.checkpoint(place)?;
                 }
                 return Err(error);
             }
@@ -248,10 +248,10 @@ impl Saving<'_> {
         let BackupReply::Page { items, next } = reply else {
             bail!("a node sent a reply of the wrong kind: upgrade it or this program");
         };
-        let end = next.map(|next| Place::new(namespace, Some(&next)));
+        let end = next.map(|next| ResumePoint::new(namespace, Some(&next)));
         match &mut self.known {
             Some(known) => {
-                let asker = Asker { client: self.client, namespace, r: self.r, turn };
+                let asker = RecordFetcher { client: self.client, namespace, r: self.r, turn };
                 known.compare(&asker, items, end.as_ref(), &mut self.target).await?;
             }
             None => {

@@ -1,4 +1,4 @@
-//! A folder of backups: each a folder in it with a number for a name, and a manifest inside.
+//! A backup directory. Each backup is a numbered subdirectory with a manifest and data files.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -6,84 +6,83 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
-use crate::backup::{FILE, Manifest};
+use crate::backup::{MANIFEST_FILE, Manifest};
 use crate::common::limits;
 
-/// One backup in a folder.
-pub(super) struct Run {
-    /// Its number: later ones have higher ones.
+/// One backup in a backup directory.
+pub(super) struct Backup {
+    /// The backup's number. Later backups have higher numbers.
     pub(super) number: u32,
-    /// Its own folder.
+    /// The backup's subdirectory.
     pub(super) path: PathBuf,
-    /// What it says of itself.
     pub(super) manifest: Manifest,
 }
 
-impl Run {
-    /// The place of a backup with this number.
-    pub(super) fn place(folder: &Path, number: u32) -> PathBuf {
-        folder.join(format!("{number:04}"))
+impl Backup {
+    /// Returns the subdirectory for the backup with this number.
+    pub(super) fn path_for(dir: &Path, number: u32) -> PathBuf {
+        dir.join(format!("{number:04}"))
     }
 
-    /// Whether it was finished.
+    /// Returns whether the backup was completed.
     pub(super) fn is_complete(&self) -> bool {
         self.manifest.ended_ms.is_some()
     }
 }
 
-/// The backups in a folder, the earliest first.
-pub(super) fn runs(folder: &Path) -> anyhow::Result<Vec<Run>> {
-    let shown = folder.display();
-    let mut runs = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("{shown} cannot be read"))? {
-        let path = entry.with_context(|| format!("{shown} cannot be read"))?.path();
+/// Lists the backups in a directory, oldest first.
+pub(super) fn list(dir: &Path) -> anyhow::Result<Vec<Backup>> {
+    let dir_name = dir.display();
+    let mut backups = Vec::new();
+    for entry in fs::read_dir(dir).with_context(|| format!("failed to read {dir_name}"))? {
+        let path = entry.with_context(|| format!("failed to read {dir_name}"))?.path();
         let number = path.file_name().and_then(|name| name.to_str()?.parse().ok());
         let Some(number) = number else { continue };
-        if let Some(manifest) = manifest(&path)? {
-            runs.push(Run { number, path, manifest });
+        if let Some(manifest) = read_manifest(&path)? {
+            backups.push(Backup { number, path, manifest });
         }
     }
-    runs.sort_by_key(|run| run.number);
-    Ok(runs)
+    backups.sort_by_key(|backup| backup.number);
+    Ok(backups)
 }
 
-/// What a backup says of itself; `None` where nothing was written yet.
-fn manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
-    let file = path.join(FILE);
+/// Reads a backup's manifest. Returns `None` if it has not been written yet.
+fn read_manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
+    let file = path.join(MANIFEST_FILE);
     let size = match fs::metadata(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        found => found.with_context(|| format!("{} cannot be read", file.display()))?.len(),
+        metadata => metadata.with_context(|| format!("failed to read {}", file.display()))?.len(),
     };
     if size > limits::BACKUP_MANIFEST_MAX {
-        bail!("{} is longer than {} bytes: it is no manifest", file.display(), limits::BACKUP_MANIFEST_MAX);
+        bail!("{} is too large for a manifest (over {} bytes)", file.display(), limits::BACKUP_MANIFEST_MAX);
     }
-    let bytes = fs::read(&file).with_context(|| format!("{} cannot be read", file.display()))?;
-    Manifest::decode(&bytes).map(Some).with_context(|| format!("{} cannot be used", file.display()))
+    let bytes = fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
+    Manifest::decode(&bytes).map(Some).with_context(|| format!("failed to load {}", file.display()))
 }
 
-/// A complete backup with those that it builds on, the latest first: the one with this number, or else the last.
-pub(super) fn chain(folder: &Path, number: Option<u32>) -> anyhow::Result<Vec<Run>> {
-    let shown = folder.display();
-    let mut runs: Vec<Run> = runs(folder)?.into_iter().filter(Run::is_complete).collect();
-    let Some(mut wanted) = number.or_else(|| Some(runs.last()?.number)) else {
-        bail!("{shown} holds no complete backup: make one with `dynamomini backup create {shown}`");
+/// Returns a complete backup and the backups that it builds on, newest first. `number` defaults to the latest backup.
+pub(super) fn chain(dir: &Path, number: Option<u32>) -> anyhow::Result<Vec<Backup>> {
+    let dir_name = dir.display();
+    let mut backups: Vec<Backup> = list(dir)?.into_iter().filter(Backup::is_complete).collect();
+    let Some(mut next) = number.or_else(|| Some(backups.last()?.number)) else {
+        bail!("{dir_name} contains no complete backup; create one with `dynamomini backup create {dir_name}`");
     };
-    let mut chain: Vec<Run> = Vec::new();
+    let mut chain: Vec<Backup> = Vec::new();
     loop {
-        let Some(at) = runs.iter().position(|run| run.number == wanted) else {
+        let Some(index) = backups.iter().position(|backup| backup.number == next) else {
             match chain.last() {
                 Some(later) => bail!(
-                    "backup {wanted} is missing in {shown}, and {} holds only what had changed since: take an earlier one \
-                     with --run",
+                    "backup {next} is missing from {dir_name}, and incremental backup {} depends on it; choose an \
+                     earlier backup with --run",
                     later.number
                 ),
-                None => bail!("{shown} holds no complete backup {wanted}: `dynamomini backup list {shown}` shows them"),
+                None => bail!("{dir_name} contains no complete backup {next}; see `dynamomini backup list {dir_name}`"),
             }
         };
-        chain.push(runs.swap_remove(at));
-        match chain.last().and_then(|run| run.manifest.after) {
-            Some(before) if chain.len() < limits::BACKUP_CHAIN_MAX => wanted = before,
-            Some(_) => bail!("more than {} backups build on each other in {shown}", limits::BACKUP_CHAIN_MAX),
+        chain.push(backups.swap_remove(index));
+        match chain.last().and_then(|backup| backup.manifest.after) {
+            Some(parent) if chain.len() < limits::BACKUP_CHAIN_MAX => next = parent,
+            Some(_) => bail!("the chain of incremental backups in {dir_name} is longer than the limit of {}", limits::BACKUP_CHAIN_MAX),
             None => return Ok(chain),
         }
     }

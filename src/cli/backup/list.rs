@@ -1,10 +1,10 @@
-//! `dynamomini backup list`: the backups in a folder.
+//! `dynamomini backup list`: lists the backups in a directory.
 
 use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::cli::backup::folder::{Run, runs};
+use crate::cli::backup::folder::{Backup, list};
 use crate::cli::table::row;
 use crate::cli::{Context, table};
 use crate::common::meter::quantity;
@@ -13,54 +13,53 @@ use crate::net::certs::describe::date;
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "KIND is full, or the number of the backup that one builds on: a folder can be restored as of each of them, as \
-long as those that it builds on are there.
+    after_help = "KIND is `full`, `since N` for an incremental backup that builds on backup N, or `unfinished`. Any complete backup can \
+be restored, provided that the backups it builds on still exist.
 
 Examples:
   dynamomini backup list /mnt/backups
   dynamomini backup list /mnt/backups --json"
 )]
 pub(super) struct Args {
-    /// The folder.
+    /// The backup directory.
     #[arg(value_name = "DIR")]
-    place: PathBuf,
+    dir: PathBuf,
 }
 
 impl Args {
-    /// Lists.
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let runs = runs(&self.place)?;
-        let value: Vec<serde_json::Value> = runs.iter().map(object).collect();
-        context.output.print(&json!({ "backups": value }), |_| text(&runs))
+        let backups = list(&self.dir)?;
+        let value: Vec<serde_json::Value> = backups.iter().map(object).collect();
+        context.output.print(&json!({ "backups": value }), |_| text(&backups))
     }
 }
 
-fn object(run: &Run) -> serde_json::Value {
-    let manifest = &run.manifest;
+fn object(backup: &Backup) -> serde_json::Value {
+    let manifest = &backup.manifest;
     json!({
-        "run": run.number, "after": manifest.after, "complete": run.is_complete(), "cluster": manifest.about.cluster,
-        "namespaces": manifest.about.namespaces, "begun_ms": manifest.about.begun_ms, "ended_ms": manifest.ended_ms,
-        "keys": manifest.keys(), "gone": manifest.gone(), "bytes": manifest.bytes(), "files": manifest.files.len(),
+        "run": backup.number, "after": manifest.after, "complete": backup.is_complete(), "cluster": manifest.metadata.cluster,
+        "namespaces": manifest.metadata.namespaces, "begun_ms": manifest.metadata.begun_ms, "ended_ms": manifest.ended_ms,
+        "keys": manifest.keys(), "gone": manifest.removed(), "bytes": manifest.bytes(), "files": manifest.files.len(),
     })
 }
 
-fn text(runs: &[Run]) -> String {
-    let mut rows = vec![row(["RUN", "BEGUN", "KIND", "KEYS", "GONE", "SIZE", "CLUSTER"])];
-    rows.extend(runs.iter().map(|run| {
-        let manifest = &run.manifest;
+fn text(backups: &[Backup]) -> String {
+    let mut rows = vec![row(["RUN", "STARTED", "KIND", "KEYS", "REMOVED", "SIZE", "CLUSTER"])];
+    rows.extend(backups.iter().map(|backup| {
+        let manifest = &backup.manifest;
         let kind = match manifest.after {
-            _ if !run.is_complete() => "unfinished".to_owned(),
+            _ if !backup.is_complete() => "unfinished".to_owned(),
             Some(after) => format!("since {after}"),
             None => "full".to_owned(),
         };
         row([
-            &run.number.to_string(),
-            &date(i64::try_from(manifest.about.begun_ms / 1_000).unwrap_or(i64::MAX)),
+            &backup.number.to_string(),
+            &date(i64::try_from(manifest.metadata.begun_ms / 1_000).unwrap_or(i64::MAX)),
             &kind,
             &manifest.keys().to_string(),
-            &manifest.gone().to_string(),
+            &manifest.removed().to_string(),
             &quantity::bytes(manifest.bytes()),
-            manifest.about.cluster.as_str(),
+            manifest.metadata.cluster.as_str(),
         ])
     }));
     table::table(&rows)

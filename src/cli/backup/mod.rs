@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use anyhow::bail;
 use futures_util::future::join_all;
 use rand::RngExt;
-pub(crate) use read::Source;
+pub(crate) use read::BackupReader;
 
 use crate::cli::Context;
 use crate::client::Client;

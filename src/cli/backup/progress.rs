@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::Position;
+use crate::backup::KeyPosition;
 use crate::cli::{Context, output};
 use crate::common::meter::quantity;
 use crate::model::types::{Namespace, Partitions};
@@ -81,7 +81,7 @@ pub(super) fn share(namespaces: &[Namespace], partitions: Partitions, namespace:
 }
 
 /// The same of a key.
-pub(super) fn share_of(namespaces: &[Namespace], partitions: Partitions, position: &Position) -> f64 {
+pub(super) fn share_of(namespaces: &[Namespace], partitions: Partitions, position: &KeyPosition) -> f64 {
     share(namespaces, partitions, &position.namespace, position.bucket.0)
 }
 

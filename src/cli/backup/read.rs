@@ -1,4 +1,4 @@
-//! Reading backups: blocks of files, and keys in order across the backups that build on each other.
+//! Reads backups: the blocks of one file, and the merged key sequence of a chain of incremental backups.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -10,83 +10,82 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 
 use crate::backup::{
-    About, Digest, Entry, FILE_HEAD, Fault, HEAD, Head, Kind, Position, check_file_head, entries, newest,
+    BackupMetadata, FileDigest, Entry, FILE_HEADER_LEN, FormatError, BLOCK_HEADER_LEN, BlockHeader, BlockKind, KeyPosition, check_file_header, decode_entries, merge_step,
 };
 use crate::cli::backup::folder;
-use crate::cli::backup::folder::Run;
+use crate::cli::backup::folder::Backup;
 use crate::cli::connect::escape;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::version::Siblings;
 
-/// The blocks of one file.
-pub(super) struct Blocks {
-    from: Box<dyn Read + Send>,
+/// Reads the blocks of one file.
+pub(super) struct BlockReader {
+    input: Box<dyn Read + Send>,
     name: String,
-    /// Of what was read.
-    digest: Digest,
-    /// How much that is.
+    /// The checksum of the bytes read so far.
+    digest: FileDigest,
+    /// The number of bytes read so far.
     pub(super) bytes: u64,
-    begun: bool,
+    has_header: bool,
 }
 
-impl Blocks {
-    fn new(from: impl Read + Send + 'static, name: String) -> Self {
-        Self { from: Box::new(BufReader::new(from)), name, digest: Digest::default(), bytes: 0, begun: false }
+impl BlockReader {
+    fn new(input: impl Read + Send + 'static, name: String) -> Self {
+        Self { input: Box::new(BufReader::new(input)), name, digest: FileDigest::default(), bytes: 0, has_header: false }
     }
 
-    /// Opens a file.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        let file = File::open(path).with_context(|| format!("{} cannot be read", path.display()))?;
+        let file = File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
         Ok(Self::new(file, path.display().to_string()))
     }
 
-    /// So many bytes; `None` when there are fewer.
+    /// Reads exactly `count` bytes. Returns `None` if the file ends first.
     fn take(&mut self, count: usize) -> anyhow::Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
-        let most = u64::try_from(count)?;
-        let read = self.from.by_ref().take(most).read_to_end(&mut bytes);
-        read.with_context(|| format!("{} cannot be read", self.name))?;
+        let limit = u64::try_from(count)?;
+        let read = self.input.by_ref().take(limit).read_to_end(&mut bytes);
+        read.with_context(|| format!("failed to read {}", self.name))?;
         self.digest.add(&bytes);
         self.bytes += u64::try_from(bytes.len())?;
         Ok((bytes.len() == count).then_some(bytes))
     }
 
-    /// The next block, or what is wrong with it.
-    pub(super) fn next(&mut self) -> anyhow::Result<Result<(Kind, Bytes), Fault>> {
-        if !std::mem::replace(&mut self.begun, true) {
-            let head = self.take(FILE_HEAD)?.and_then(|head| head.try_into().ok());
-            if let Err(fault) = head.ok_or(Fault::Short).and_then(|head| check_file_head(&head)) {
-                return Ok(Err(fault));
+    /// Reads the next block. The outer error is an I/O error, and the inner error is corruption.
+    pub(super) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
+        if !std::mem::replace(&mut self.has_header, true) {
+            let header = self.take(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
+            if let Err(error) = header.ok_or(FormatError::Truncated).and_then(|header| check_file_header(&header)) {
+                return Ok(Err(error));
             }
         }
-        let head = self.take(HEAD)?.and_then(|head| head.try_into().ok());
-        let head = match head.ok_or(Fault::Short).and_then(|head| Head::read(&head)) {
-            Ok(head) => head,
-            Err(fault) => return Ok(Err(fault)),
+        let header = self.take(BLOCK_HEADER_LEN)?.and_then(|header| header.try_into().ok());
+        let header = match header.ok_or(FormatError::Truncated).and_then(|header| BlockHeader::decode(&header)) {
+            Ok(header) => header,
+            Err(error) => return Ok(Err(error)),
         };
-        let Some(body) = self.take(head.packed)? else { return Ok(Err(Fault::Short)) };
-        Ok(head.open(body.into()).map(|plain| (head.kind, plain)))
+        let Some(body) = self.take(header.stored_len)? else { return Ok(Err(FormatError::Truncated)) };
+        Ok(header.decode_body(body.into()).map(|plain| (header.kind, plain)))
     }
 
-    /// What the file belongs to, which its first block says.
-    fn about(&mut self) -> anyhow::Result<About> {
-        let about = match self.next()? {
-            Ok((Kind::About, plain)) => serde_json::from_slice(&plain).map_err(|error| anyhow!(error)),
-            Ok(_) => Err(anyhow!("it does not say what it belongs to")),
-            Err(fault) => Err(anyhow!(fault)),
+    /// Reads the metadata in the first block.
+    fn read_metadata(&mut self) -> anyhow::Result<BackupMetadata> {
+        let read_metadata = match self.next()? {
+            Ok((BlockKind::Metadata, body)) => serde_json::from_slice(&body).map_err(|error| anyhow!(error)),
+            Ok(_) => Err(anyhow!("the file has no metadata block")),
+            Err(error) => Err(anyhow!(error)),
         };
-        about.with_context(|| format!("{} cannot be restored", self.name))
+        read_metadata.with_context(|| format!("failed to open the backup in {}", self.name))
     }
 
-    /// The SHA-256 of the file, which is read to its end.
+    /// Reads the rest of the file, and returns its size and SHA-256.
     pub(super) fn digest(mut self) -> io::Result<(u64, String)> {
-        let mut piece = vec![0; 64 * 1024];
+        let mut buffer = vec![0; 64 * 1024];
         loop {
-            match self.from.read(&mut piece)? {
-                0 => return Ok((self.bytes, self.digest.text())),
+            match self.input.read(&mut buffer)? {
+                0 => return Ok((self.bytes, self.digest.into_hex())),
                 read => {
-                    self.digest.add(&piece[..read]);
+                    self.digest.add(&buffer[..read]);
                     self.bytes += read as u64;
                 }
             }
@@ -94,168 +93,169 @@ impl Blocks {
     }
 }
 
-/// Something that could not be read, and was passed over.
-pub(crate) struct Damage {
+/// Corrupt or unreadable data in a backup.
+pub(crate) struct Corruption {
+    /// The affected file or key.
     pub(crate) file: String,
-    /// What is wrong with it.
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
-/// A key with its record.
-pub(crate) struct Saved {
-    pub(crate) position: Position,
-    /// The key as storages have it.
+/// A key with its record, as read from a backup.
+pub(crate) struct SavedRecord {
+    pub(crate) position: KeyPosition,
+    /// The key including its namespace, as storage engines store it.
     pub(crate) stored: Bytes,
-    /// The record, with the checksums of the cluster that it was read from.
+    /// The encoded record, with the checksums of the source cluster.
     pub(crate) record: Bytes,
-    /// What it says.
+    /// The decoded record.
     pub(crate) state: Siblings,
 }
 
-/// The keys of one backup, in order.
+/// The keys of one backup in the chain, in order.
 struct Layer {
     files: VecDeque<PathBuf>,
-    open: Option<Blocks>,
-    ready: VecDeque<(Position, Entry)>,
+    open: Option<BlockReader>,
+    buffered: VecDeque<(KeyPosition, Entry)>,
 }
 
-/// Backups that build on each other, read as one.
-pub(crate) struct Source {
-    /// What the latest says of itself.
-    pub(crate) about: About,
-    /// The hashes of the cluster that they are of.
+/// Reads a chain of backups as one sorted sequence, in which the newest entry for each key wins.
+pub(crate) struct BackupReader {
+    /// The metadata of the newest backup.
+    pub(crate) metadata: BackupMetadata,
+    /// The hash function of the source cluster.
     pub(crate) hash: ClusterHash,
-    /// The latest first.
+    /// The backups, newest first.
     layers: Vec<Layer>,
-    /// Whether damage is passed over.
+    /// Whether corrupt data is skipped instead of causing an error.
     force: bool,
-    /// What was.
-    pub(crate) damages: Vec<Damage>,
+    /// The corrupt data skipped so far.
+    pub(crate) corruptions: Vec<Corruption>,
 }
 
-impl Source {
-    /// Opens a folder of backups as of the one with this number, by default the last; or a single file, or standard
-    /// input for `-`.
-    pub(crate) fn open(place: &Path, number: Option<u32>, force: bool) -> anyhow::Result<Self> {
-        if place.is_dir() {
-            return Ok(Self::of(&folder::chain(place, number)?, force));
+impl BackupReader {
+    /// Opens backup `number` (by default the latest) in a backup directory, a single backup file, or standard input for
+    /// `-`.
+    pub(crate) fn open(path: &Path, number: Option<u32>, force: bool) -> anyhow::Result<Self> {
+        if path.is_dir() {
+            return Ok(Self::from_chain(&folder::chain(path, number)?, force));
         }
         if number.is_some() {
-            bail!("--run goes with a folder of backups, and {} is none", place.display());
+            bail!("--run requires a backup directory, but {} is not a directory", path.display());
         }
-        let mut blocks = match place == Path::new("-") {
-            true => Blocks::new(io::stdin(), "standard input".to_owned()),
-            false => Blocks::open(place)?,
+        let mut blocks = match path == Path::new("-") {
+            true => BlockReader::new(io::stdin(), "standard input".to_owned()),
+            false => BlockReader::open(path)?,
         };
-        let about = blocks.about()?;
-        let layer = Layer { files: VecDeque::new(), open: Some(blocks), ready: VecDeque::new() };
-        Ok(Self::new(about, vec![layer], force))
+        let metadata = blocks.read_metadata()?;
+        let layer = Layer { files: VecDeque::new(), open: Some(blocks), buffered: VecDeque::new() };
+        Ok(Self::new(metadata, vec![layer], force))
     }
 
-    /// These backups, the latest first, of which there is one at least.
-    pub(super) fn of(runs: &[Run], force: bool) -> Self {
-        let layer = |run: &Run| Layer {
-            files: run.manifest.files.iter().map(|file| run.path.join(&file.name)).collect(),
+    /// Opens a non-empty chain of backups, given newest first.
+    pub(super) fn from_chain(backups: &[Backup], force: bool) -> Self {
+        let layer = |backup: &Backup| Layer {
+            files: backup.manifest.files.iter().map(|file| backup.path.join(&file.name)).collect(),
             open: None,
-            ready: VecDeque::new(),
+            buffered: VecDeque::new(),
         };
-        Self::new(runs[0].manifest.about.clone(), runs.iter().map(layer).collect(), force)
+        Self::new(backups[0].manifest.metadata.clone(), backups.iter().map(layer).collect(), force)
     }
 
-    fn new(about: About, layers: Vec<Layer>, force: bool) -> Self {
-        let hash = ClusterHash::new(&about.cluster);
-        Self { about, hash, layers, force, damages: Vec::new() }
+    fn new(metadata: BackupMetadata, layers: Vec<Layer>, force: bool) -> Self {
+        let hash = ClusterHash::new(&metadata.cluster);
+        Self { metadata, hash, layers, force, corruptions: Vec::new() }
     }
 
-    /// Has each layer know its next key.
-    fn look(&mut self) -> anyhow::Result<()> {
-        for at in 0..self.layers.len() {
-            while self.layers[at].ready.is_empty() && self.read_on(at)? {}
+    /// Buffers at least one key for each layer that is not exhausted.
+    fn fill(&mut self) -> anyhow::Result<()> {
+        for index in 0..self.layers.len() {
+            while self.layers[index].buffered.is_empty() && self.read_block(index)? {}
         }
         Ok(())
     }
 
-    /// Reads the next block of a layer. False at its end.
-    fn read_on(&mut self, at: usize) -> anyhow::Result<bool> {
-        let layer = &mut self.layers[at];
+    /// Reads the next block of a layer. Returns false once the layer is exhausted.
+    fn read_block(&mut self, index: usize) -> anyhow::Result<bool> {
+        let layer = &mut self.layers[index];
         let mut blocks = match layer.open.take() {
             Some(blocks) => blocks,
             None => {
                 let Some(path) = layer.files.pop_front() else { return Ok(false) };
-                match Blocks::open(&path) {
+                match BlockReader::open(&path) {
                     Ok(blocks) => blocks,
-                    Err(error) => return self.pass_over(path.display().to_string(), format!("{error:#}")),
+                    Err(error) => return self.skip_corrupt(path.display().to_string(), format!("{error:#}")),
                 }
             }
         };
         let name = blocks.name.clone();
         let block = match blocks.next() {
             Ok(block) => block,
-            Err(error) => return self.pass_over(name, format!("{error:#}")),
+            Err(error) => return self.skip_corrupt(name, format!("{error:#}")),
         };
-        let fault = match block {
-            Ok((Kind::End, _)) => return Ok(true),
-            Ok((Kind::About, _)) => None,
-            Ok((Kind::Records, plain)) => match entries(&plain) {
+        let corruption = match block {
+            Ok((BlockKind::End, _)) => return Ok(true),
+            Ok((BlockKind::Metadata, _)) => None,
+            Ok((BlockKind::Records, body)) => match decode_entries(&body) {
                 Ok(entries) => {
-                    let place =
-                        |entry: Entry| Some((Position::of(&self.hash, self.about.partitions, &entry.key.0)?, entry));
-                    layer.ready.extend(entries.into_iter().filter_map(place));
+                    let with_position =
+                        |entry: Entry| Some((KeyPosition::new(&self.hash, self.metadata.partitions, &entry.key.0)?, entry));
+                    layer.buffered.extend(entries.into_iter().filter_map(with_position));
                     None
                 }
-                Err(fault) => Some(fault),
+                Err(corruption) => Some(corruption),
             },
-            Err(fault) => Some(fault),
+            Err(corruption) => Some(corruption),
         };
-        if fault.as_ref().is_none_or(|fault| *fault == Fault::Block) {
+        // After a corrupt body the next header can still be found. Any other error abandons the rest of the file.
+        if corruption.as_ref().is_none_or(|corruption| *corruption == FormatError::CorruptBlock) {
             layer.open = Some(blocks);
         }
-        match fault {
+        match corruption {
             None => Ok(true),
-            Some(fault) => self.pass_over(name, fault.to_string()),
+            Some(corruption) => self.skip_corrupt(name, corruption.to_string()),
         }
     }
 
-    /// Notes what cannot be read, or fails. True, since there may be more behind it.
-    pub(crate) fn pass_over(&mut self, file: String, why: String) -> anyhow::Result<bool> {
+    /// Records corrupt data with `force`, and fails otherwise. Returns true, because more data may follow.
+    pub(crate) fn skip_corrupt(&mut self, file: String, reason: String) -> anyhow::Result<bool> {
         if !self.force {
-            bail!("{file}: {why}. With --force, what cannot be read is passed over");
+            bail!("{file}: {reason}; use --force to skip unreadable data");
         }
-        self.damages.push(Damage { file, why });
+        self.corruptions.push(Corruption { file, reason });
         Ok(true)
     }
 
-    /// The place of the next key; `None` at the end.
-    pub(super) fn peek(&mut self) -> anyhow::Result<Option<&Position>> {
-        self.look()?;
-        Ok(self.layers.iter().filter_map(|layer| layer.ready.front()).map(|(position, _)| position).min())
+    /// Returns the position of the next key without consuming it.
+    pub(super) fn peek(&mut self) -> anyhow::Result<Option<&KeyPosition>> {
+        self.fill()?;
+        Ok(self.layers.iter().filter_map(|layer| layer.buffered.front()).map(|(position, _)| position).min())
     }
 
-    /// The next record among the keys that are wanted.
-    pub(crate) fn next_record(&mut self, wants: impl Fn(&Position) -> bool) -> anyhow::Result<Option<Saved>> {
+    /// Returns the next record whose key matches `filter`.
+    pub(crate) fn next_record(&mut self, filter: impl Fn(&KeyPosition) -> bool) -> anyhow::Result<Option<SavedRecord>> {
         while let Some((position, entry)) = self.next()? {
-            let Some(record) = entry.record.filter(|_| wants(&position)) else { continue };
+            let Some(record) = entry.record.filter(|_| filter(&position)) else { continue };
             match record::decode(&self.hash, &entry.key, &record.0) {
-                Ok(state) => return Ok(Some(Saved { position, stored: entry.key.0, record: record.0, state })),
+                Ok(state) => return Ok(Some(SavedRecord { position, stored: entry.key.0, record: record.0, state })),
                 Err(error) => {
-                    let key = format!("key {} of namespace {}", escape(&position.key), position.namespace);
-                    self.pass_over(key, error.to_string())?;
+                    let key = format!("key {} in namespace {}", escape(&position.key), position.namespace);
+                    self.skip_corrupt(key, error.to_string())?;
                 }
             }
         }
         Ok(None)
     }
 
-    /// The next key with what the latest backup that has it says, which may be that it is gone.
-    pub(super) fn next(&mut self) -> anyhow::Result<Option<(Position, Entry)>> {
-        self.look()?;
-        let heads: Vec<Option<&Position>> =
-            self.layers.iter().map(|layer| layer.ready.front().map(|(position, _)| position)).collect();
-        let mut found = None;
-        for at in newest(&heads) {
-            let next = self.layers[at].ready.pop_front();
-            found = found.or(next);
+    /// Returns the next key with its newest entry, which may mark the key as removed.
+    pub(super) fn next(&mut self) -> anyhow::Result<Option<(KeyPosition, Entry)>> {
+        self.fill()?;
+        let heads: Vec<Option<&KeyPosition>> =
+            self.layers.iter().map(|layer| layer.buffered.front().map(|(position, _)| position)).collect();
+        let mut newest_entry = None;
+        for index in merge_step(&heads) {
+            let next = self.layers[index].buffered.pop_front();
+            newest_entry = newest_entry.or(next);
         }
-        Ok(found)
+        Ok(newest_entry)
     }
 }

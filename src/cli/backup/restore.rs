@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::{Place, Position};
+use crate::backup::{ResumePoint, KeyPosition};
 use crate::cli::Context;
 use crate::cli::backup::progress::{Progress, share_of};
-use crate::cli::backup::read::Saved;
-use crate::cli::backup::{Source, lineages};
+use crate::cli::backup::read::SavedRecord;
+use crate::cli::backup::{BackupReader, lineages};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::Client;
 use crate::common::env::millis;
@@ -76,7 +76,7 @@ struct Wanted {
 }
 
 impl Wanted {
-    fn has(&self, position: &Position) -> bool {
+    fn has(&self, position: &KeyPosition) -> bool {
         self.namespace.as_ref().is_none_or(|only| only.as_str() == position.namespace)
             && position.key.starts_with(&self.prefix)
     }
@@ -86,14 +86,14 @@ impl Wanted {
 #[derive(Debug, Serialize, Deserialize)]
 struct Note {
     wanted: Wanted,
-    reached: Place,
+    reached: ResumePoint,
 }
 
 /// Records that are sent together.
 struct Batch {
     namespace: Namespace,
     items: Vec<(Blob, Blob)>,
-    last: Position,
+    last: KeyPosition,
     bytes: usize,
 }
 
@@ -110,8 +110,8 @@ impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { place, run, prefix, force, encoding, connect } = self;
         let namespace = connect.namespace()?;
-        let mut source = Source::open(&place, run, force)?;
-        let begun_ms = source.about.begun_ms;
+        let mut source = BackupReader::open(&place, run, force)?;
+        let begun_ms = source.metadata.begun_ms;
         let wanted = Wanted { run, namespace, prefix: encoding.decode(&prefix)?.to_vec(), begun_ms };
         let (tally, took) = connect.run(context, async |client, config| {
             check_namespaces(client, &source, &wanted)?;
@@ -120,7 +120,7 @@ impl Args {
             let mut bringing = Bringing {
                 client,
                 w: config.w,
-                returns: source.about.is_of(&lineages),
+                returns: source.metadata.shares_lineage(&lineages),
                 to: *client.view().hash(),
                 note: place.is_dir().then(|| place.join(name)),
                 noted: Instant::now(),
@@ -133,7 +133,7 @@ impl Args {
             Ok((bringing.tally, bringing.progress.end()))
         })?;
         let Tally { keys, bytes, left_out } = tally;
-        let damaged = source.damages.iter().map(|damage| json!({"file": damage.file, "why": damage.why}));
+        let damaged = source.corruptions.iter().map(|damage| json!({"file": damage.file, "why": damage.why}));
         let value = json!({
             "done": true, "keys": keys, "bytes": bytes, "left_out": left_out,
             "damaged": damaged.collect::<Vec<_>>(), "took_ms": millis(took),
@@ -143,7 +143,7 @@ impl Args {
             if left_out > 0 {
                 text.push_str(&format!("{left_out} keys stay deleted: the cluster has deleted them since\n"));
             }
-            for damage in &source.damages {
+            for damage in &source.corruptions {
                 text.push_str(&format!("passed over: {}: {}\n", damage.file, damage.why));
             }
             text
@@ -152,9 +152,9 @@ impl Args {
 }
 
 /// Refuses what has nowhere to go, before anything is written.
-fn check_namespaces(client: &Client, source: &Source, wanted: &Wanted) -> anyhow::Result<()> {
+fn check_namespaces(client: &Client, source: &BackupReader, wanted: &Wanted) -> anyhow::Result<()> {
     let view = client.view();
-    let saved = &source.about.namespaces;
+    let saved = &source.metadata.namespaces;
     if let Some(only) = wanted.namespace.as_ref().filter(|only| !saved.contains(only)) {
         bail!("the backup has no namespace {only}");
     }
@@ -181,14 +181,14 @@ struct Bringing<'a> {
     note: Option<PathBuf>,
     noted: Instant,
     /// The last key up to which all are restored.
-    reached: Option<Position>,
+    reached: Option<KeyPosition>,
     wanted: Wanted,
     tally: Tally,
     progress: Progress,
 }
 
 impl Bringing<'_> {
-    async fn run(&mut self, source: &mut Source) -> anyhow::Result<()> {
+    async fn run(&mut self, source: &mut BackupReader) -> anyhow::Result<()> {
         self.skip(source)?;
         if let Err(error) = self.bring(source).await {
             self.write_down()?;
@@ -200,11 +200,11 @@ impl Bringing<'_> {
         }
     }
 
-    async fn bring(&mut self, source: &mut Source) -> anyhow::Result<()> {
+    async fn bring(&mut self, source: &mut BackupReader) -> anyhow::Result<()> {
         let client = self.client;
         let w = self.w;
         let returns = self.returns;
-        let about = source.about.clone();
+        let about = source.metadata.clone();
         let to = self.to;
         let wanted = self.wanted.clone();
         let mut waiting = None;
@@ -235,7 +235,7 @@ impl Bringing<'_> {
     }
 
     /// Passes over what an interrupted run has restored.
-    fn skip(&self, source: &mut Source) -> anyhow::Result<()> {
+    fn skip(&self, source: &mut BackupReader) -> anyhow::Result<()> {
         let Some(path) = &self.note else { return Ok(()) };
         let note = match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -259,7 +259,7 @@ impl Bringing<'_> {
         let (Some(path), Some(last)) = (&self.note, &self.reached) else { return Ok(()) };
         let namespace = Namespace::new(&last.namespace)?;
         let after = Some(last.key.to_vec());
-        let reached = Place { namespace, bucket: last.bucket.0, after };
+        let reached = ResumePoint { namespace, bucket: last.bucket.0, after };
         let note = serde_json::to_vec(&Note { wanted: self.wanted.clone(), reached })?;
         if let Err(error) = storage::replace_file(path, &note) {
             tracing::info!(%error, "an interrupted run will begin anew: nothing can be noted beside the backups");
@@ -273,11 +273,11 @@ impl Bringing<'_> {
 /// The next records to be sent together, encoded for the cluster that they go to. One that did not fit waits for the
 /// next call.
 fn next(
-    source: &mut Source,
+    source: &mut BackupReader,
     wanted: &Wanted,
     to: &ClusterHash,
     returns: bool,
-    waiting: &mut Option<(Position, Bytes)>,
+    waiting: &mut Option<(KeyPosition, Bytes)>,
 ) -> anyhow::Result<Option<Batch>> {
     let mut batch: Option<Batch> = None;
     loop {
@@ -285,9 +285,9 @@ fn next(
             Some(waiting) => waiting,
             None => {
                 let Some(saved) = source.next_record(|position| wanted.has(position))? else { return Ok(batch) };
-                let Saved { position, stored, record, state } = saved;
+                let SavedRecord { position, stored, record, state } = saved;
                 if !returns && state.ballot() > Ballot::NONE {
-                    let lineage = source.about.lineages.first().map_or("", String::as_str);
+                    let lineage = source.metadata.lineages.first().map_or("", String::as_str);
                     let origin = source.hash.checksum(lineage.as_bytes(), &[]);
                     (position, record::encode(to, &stored, &state.imported_from(origin)))
                 } else {

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use serde_json::json;
 
-use crate::backup::{Done, End, Kind, Position, entries};
-use crate::cli::backup::Source;
-use crate::cli::backup::folder::{Run, runs};
-use crate::cli::backup::read::{Blocks, Damage};
+use crate::backup::{DataFile, EntryCounts, BlockKind, KeyPosition, decode_entries};
+use crate::cli::backup::BackupReader;
+use crate::cli::backup::folder::{Backup, list};
+use crate::cli::backup::read::{BlockReader, Corruption};
 use crate::cli::{AlreadyReported, Context};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
@@ -35,7 +35,7 @@ pub(super) struct Args {
 struct Found {
     files: usize,
     keys: u64,
-    damages: Vec<Damage>,
+    damages: Vec<Corruption>,
 }
 
 impl Args {
@@ -62,12 +62,12 @@ impl Args {
 
 fn folder(place: &Path) -> anyhow::Result<Found> {
     let mut found = Found::default();
-    let runs = runs(place)?;
+    let runs = list(place)?;
     for run in &runs {
         let is_there = |before| runs.iter().any(|run| run.number == before && run.is_complete());
         if let Some(before) = run.manifest.after.filter(|before| !is_there(*before)) {
             let why = format!("it has only what changed since backup {before}, which is missing");
-            found.damages.push(Damage { file: run.path.display().to_string(), why });
+            found.damages.push(Corruption { file: run.path.display().to_string(), why });
         }
         for file in &run.manifest.files {
             found.files += 1;
@@ -75,7 +75,7 @@ fn folder(place: &Path) -> anyhow::Result<Found> {
             match check(run, &path, file) {
                 Ok(keys) => found.keys += keys,
                 Err(error) => {
-                    found.damages.push(Damage { file: path.display().to_string(), why: format!("{error:#}") });
+                    found.damages.push(Corruption { file: path.display().to_string(), why: format!("{error:#}") });
                 }
             }
         }
@@ -84,18 +84,18 @@ fn folder(place: &Path) -> anyhow::Result<Found> {
 }
 
 /// Reads one file of a folder. Returns how many keys are in it.
-fn check(run: &Run, path: &Path, file: &Done) -> anyhow::Result<u64> {
-    let about = &run.manifest.about;
+fn check(run: &Backup, path: &Path, file: &DataFile) -> anyhow::Result<u64> {
+    let about = &run.manifest.metadata;
     let hash = ClusterHash::new(&about.cluster);
-    let mut blocks = Blocks::open(path)?;
+    let mut blocks = BlockReader::open(path)?;
     let mut last = None;
-    let mut counted = End::default();
+    let mut counted = EntryCounts::default();
     loop {
         match blocks.next()?? {
-            (Kind::About, _) => {}
-            (Kind::Records, plain) => {
-                for entry in entries(&plain)? {
-                    let place = Position::of(&hash, about.partitions, &entry.key.0);
+            (BlockKind::Metadata, _) => {}
+            (BlockKind::Records, plain) => {
+                for entry in decode_entries(&plain)? {
+                    let place = KeyPosition::new(&hash, about.partitions, &entry.key.0);
                     if place.is_none() || place <= last {
                         bail!("its keys are not in order");
                     }
@@ -107,8 +107,8 @@ fn check(run: &Run, path: &Path, file: &Done) -> anyhow::Result<u64> {
                     }
                 }
             }
-            (Kind::End, plain) => {
-                if serde_json::from_slice::<End>(&plain)? != counted {
+            (BlockKind::End, plain) => {
+                if serde_json::from_slice::<EntryCounts>(&plain)? != counted {
                     bail!("it holds another number of keys than it says");
                 }
                 break;
@@ -122,10 +122,10 @@ fn check(run: &Run, path: &Path, file: &Done) -> anyhow::Result<u64> {
 }
 
 fn stream(place: &Path) -> anyhow::Result<Found> {
-    let mut source = Source::open(place, None, true)?;
+    let mut source = BackupReader::open(place, None, true)?;
     let mut keys = 0;
     while source.next_record(|_| true)?.is_some() {
         keys += 1;
     }
-    Ok(Found { files: 1, keys, damages: source.damages })
+    Ok(Found { files: 1, keys, damages: source.corruptions })
 }

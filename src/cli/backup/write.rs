@@ -1,4 +1,7 @@
-//! Writing backups: as files that each are whole once they have their names, or as one stream.
+//! Writes a backup as a directory of data files, or as a single stream.
+//!
+//! A data file is written under a temporary name, synced and renamed. Only then is it added to the manifest, together
+//! with the point from which an interrupted backup resumes.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufWriter, Write};
@@ -9,125 +12,141 @@ use std::{fs, io};
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 
-use crate::backup::{About, Digest, Done, End, Entry, FILE, Kind, Manifest, Place, file_head, seal};
+use crate::backup::{BackupMetadata, FileDigest, DataFile, EntryCounts, Entry, MANIFEST_FILE, BlockKind, Manifest, ResumePoint, file_header, encode_block};
 use crate::common::limits;
 use crate::storage;
 
-/// One file, or stream, that is being written.
-struct Sealer<W> {
-    to: W,
-    digest: Digest,
+/// Encodes entries into the blocks of one file or stream.
+struct BlockWriter<W> {
+    output: W,
+    digest: FileDigest,
     bytes: u64,
     entries: Vec<Entry>,
-    /// Bytes of them.
-    held: usize,
-    end: End,
+    /// The encoded size of `entries`.
+    buffered_bytes: usize,
+    counts: EntryCounts,
 }
 
-impl<W: Write> Sealer<W> {
-    fn begin(to: W, about: &About) -> anyhow::Result<Self> {
-        let end = End::default();
-        let mut sealer = Self { to, digest: Digest::default(), bytes: 0, entries: Vec::new(), held: 0, end };
-        sealer.write(&file_head())?;
-        sealer.seal(Kind::About, about)?;
-        Ok(sealer)
+impl<W: Write> BlockWriter<W> {
+    fn begin(output: W, metadata: &BackupMetadata) -> anyhow::Result<Self> {
+        let counts = EntryCounts::default();
+        let mut blocks = Self { output, digest: FileDigest::default(), bytes: 0, entries: Vec::new(), buffered_bytes: 0, counts };
+        blocks.write(&file_header())?;
+        blocks.write_json(BlockKind::Metadata, metadata)?;
+        Ok(blocks)
+    }
+
+    fn size(&self) -> BackupSize {
+    BackupSize { keys: self.counts.keys, removed: self.counts.gone, bytes: self.bytes }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.to.write_all(bytes)?;
+        self.output.write_all(bytes)?;
         self.digest.add(bytes);
         self.bytes += bytes.len() as u64;
         Ok(())
     }
 
-    fn seal(&mut self, kind: Kind, what: &impl Serialize) -> anyhow::Result<()> {
-        Ok(self.write(&seal(kind, &serde_json::to_vec(what)?))?)
+    fn write_json(&mut self, kind: BlockKind, value: &impl Serialize) -> anyhow::Result<()> {
+        Ok(self.write(&encode_block(kind, &serde_json::to_vec(value)?))?)
     }
 
     fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         match entry.record {
-            Some(_) => self.end.keys += 1,
-            None => self.end.gone += 1,
+            Some(_) => self.counts.keys += 1,
+            None => self.counts.gone += 1,
         }
-        self.held += entry.size();
+        self.buffered_bytes += entry.size();
         self.entries.push(entry);
-        if self.held >= limits::BACKUP_BLOCK_BYTES { self.flush() } else { Ok(()) }
+        if self.buffered_bytes >= limits::BACKUP_BLOCK_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
-        self.held = 0;
-        let plain = postcard::to_stdvec(&std::mem::take(&mut self.entries))?;
-        // Nobody could read it.
-        if plain.len() > limits::BACKUP_BLOCK_MAX {
+        self.buffered_bytes = 0;
+        let body = postcard::to_stdvec(&std::mem::take(&mut self.entries))?;
+        // Readers would reject a larger block.
+        if body.len() > limits::BACKUP_BLOCK_MAX {
             bail!("a key's record is too large for a block of {} bytes", limits::BACKUP_BLOCK_MAX);
         }
-        Ok(self.write(&seal(Kind::Records, &plain))?)
+        Ok(self.write(&encode_block(BlockKind::Records, &body))?)
     }
 
     fn finish(&mut self) -> anyhow::Result<()> {
         if !self.entries.is_empty() {
             self.flush()?;
         }
-        let end = self.end;
-        self.seal(Kind::End, &end)?;
-        Ok(self.to.flush()?)
+        let counts = self.counts;
+        self.write_json(BlockKind::End, &counts)?;
+        Ok(self.output.flush()?)
     }
 }
 
-/// Where a backup goes.
-pub(super) enum Target {
-    /// Into a folder of its own.
-    Files(Box<Files>),
-    /// To standard output.
+/// The destination of a backup.
+pub(super) enum BackupWriter {
+    /// A numbered subdirectory of a backup directory.
+    Files(Box<DirWriter>),
+    /// A single stream, such as standard output.
     Stream(Stream),
 }
 
-/// A stream that is being written.
-pub(super) struct Stream(Box<Sealer<BufWriter<io::Stdout>>>);
+/// A backup that is being written to a stream.
+pub(super) struct Stream(Box<BlockWriter<BufWriter<Box<dyn Write>>>>);
 
-/// A backup in a folder, as far as it has come.
-pub(super) struct Files {
-    folder: PathBuf,
-    pub(super) manifest: Manifest,
-    open: Option<Sealer<BufWriter<File>>>,
+/// The size of a backup so far.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BackupSize {
+/// The number of keys with records.
+pub(crate) keys: u64,
+/// The number of keys removed since the previous backup.
+pub(crate) removed: u64,
+pub(crate) bytes: u64,
 }
 
-impl Target {
-    /// One file on standard output.
-    pub(super) fn stream(about: &About) -> anyhow::Result<Self> {
-        Ok(Self::Stream(Stream(Box::new(Sealer::begin(BufWriter::new(io::stdout()), about)?))))
+/// A backup that is being written to a directory.
+pub(super) struct DirWriter {
+    dir: PathBuf,
+    pub(super) manifest: Manifest,
+    open: Option<BlockWriter<BufWriter<File>>>,
+}
+
+impl BackupWriter {
+    /// Starts a backup that consists of a single stream.
+    pub(super) fn stream(output: Box<dyn Write>, metadata: &BackupMetadata) -> anyhow::Result<Self> {
+    Ok(Self::Stream(Stream(Box::new(BlockWriter::begin(BufWriter::new(output), metadata)?))))
     }
 
-    /// Adds a key, in order.
+    /// Appends an entry. Entries must be in key order.
     pub(super) fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         match self {
-            Self::Files(files) => files.push(entry).with_context(|| format!("{} cannot be written", files.shown())),
-            Self::Stream(Stream(sealer)) => sealer.push(entry).context("standard output cannot be written"),
+            Self::Files(files) => files.push(entry).with_context(|| format!("failed to write to {}", files.dir_name())),
+            Self::Stream(Stream(blocks)) => blocks.push(entry).context("failed to write the backup"),
         }
     }
 
-    /// Notes that all keys before this place are saved.
-    pub(super) fn reached(&mut self, place: &Place) -> anyhow::Result<()> {
+    /// Records that all keys before `resume` were pushed, and starts a new data file if the current one is full.
+    pub(super) fn advance(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         match self {
-            Self::Files(files) if files.is_full() => files.pause(place),
+            Self::Files(files) if files.is_full() => files.checkpoint(resume),
             _ => Ok(()),
         }
     }
 
-    /// Keys with records, keys that are gone, and bytes written.
-    pub(super) fn counts(&self) -> (u64, u64, u64) {
-        let of = |end: &End, bytes| (end.keys, end.gone, bytes);
-        match self {
-            Self::Files(files) => {
-                let manifest = &files.manifest;
-                let (keys, gone, bytes) = files.open.as_ref().map_or((0, 0, 0), |open| of(&open.end, open.bytes));
-                (manifest.keys() + keys, manifest.gone() + gone, manifest.bytes() + bytes)
-            }
-            Self::Stream(Stream(sealer)) => of(&sealer.end, sealer.bytes),
-        }
+    /// Returns the size of the backup so far.
+    pub(super) fn size(&self) -> BackupSize {
+    match self {
+    Self::Files(files) => {
+    let open = files.open.as_ref().map(BlockWriter::size).unwrap_or_default();
+    BackupSize {
+    keys: files.manifest.keys() + open.keys,
+    removed: files.manifest.removed() + open.removed,
+    bytes: files.manifest.bytes() + open.bytes,
+    }
+    }
+    Self::Stream(Stream(blocks)) => blocks.size(),
+    }
     }
 
-    /// Ends the backup.
+    /// Completes the backup.
     pub(super) fn finish(&mut self, now_ms: u64) -> anyhow::Result<()> {
         match self {
             Self::Files(files) => {
@@ -136,36 +155,36 @@ impl Target {
                 files.manifest.ended_ms = Some(now_ms);
                 files.save()
             }
-            Self::Stream(Stream(sealer)) => sealer.finish().context("standard output cannot be written"),
+            Self::Stream(Stream(blocks)) => blocks.finish().context("failed to write the backup"),
         }
     }
 }
 
-impl Files {
-    /// Begins a backup, or goes on with one: what it had not finished is written anew.
-    pub(super) fn new(folder: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
-        let files = Self { folder, manifest, open: None };
+impl DirWriter {
+    /// Starts or resumes a backup. A data file that was left unfinished is overwritten.
+    pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
+        let files = Self { dir, manifest, open: None };
         files.save()?;
         Ok(files)
     }
 
-    fn shown(&self) -> String {
-        self.folder.display().to_string()
+    fn dir_name(&self) -> String {
+        self.dir.display().to_string()
     }
 
     fn name(&self) -> String {
         format!("{:06}.dmb", self.manifest.files.len() + 1)
     }
 
-    fn draft(&self) -> PathBuf {
-        self.folder.join("unfinished.part")
+    fn temp_path(&self) -> PathBuf {
+        self.dir.join("unfinished.part")
     }
 
     fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         if self.open.is_none() {
             let mut options = OpenOptions::new();
-            let file = options.write(true).create(true).truncate(true).mode(0o600).open(self.draft())?;
-            self.open = Some(Sealer::begin(BufWriter::new(file), &self.manifest.about)?);
+            let file = options.write(true).create(true).truncate(true).mode(0o600).open(self.temp_path())?;
+            self.open = Some(BlockWriter::begin(BufWriter::new(file), &self.manifest.metadata)?);
         }
         self.open.as_mut().map_or(Ok(()), |open| open.push(entry))
     }
@@ -174,38 +193,38 @@ impl Files {
         self.open.as_ref().is_some_and(|open| open.bytes >= limits::BACKUP_FILE_BYTES)
     }
 
-    /// Finishes the present file and notes where to go on, so that whoever is interrupted goes on from here.
-    pub(super) fn pause(&mut self, place: &Place) -> anyhow::Result<()> {
+    /// Finishes the current data file, and saves `resume` as the point from which to resume.
+    pub(super) fn checkpoint(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         self.close()?;
-        self.manifest.next = Some(place.clone());
+        self.manifest.next = Some(resume.clone());
         self.save()
     }
 
     fn close(&mut self) -> anyhow::Result<()> {
         let Some(mut open) = self.open.take() else { return Ok(()) };
         let name = self.name();
-        let path = self.folder.join(&name);
+        let path = self.dir.join(&name);
         let mut write = || {
             open.finish()?;
-            open.to.get_ref().sync_all()?;
-            fs::rename(self.draft(), &path)?;
+            open.output.get_ref().sync_all()?;
+            fs::rename(self.temp_path(), &path)?;
             Ok::<_, anyhow::Error>(())
         };
-        write().with_context(|| format!("{} cannot be written", path.display()))?;
-        let End { keys, gone } = open.end;
-        self.manifest.files.push(Done { name, bytes: open.bytes, sha256: open.digest.text(), keys, gone });
+        write().with_context(|| format!("failed to write {}", path.display()))?;
+        let EntryCounts { keys, gone } = open.counts;
+        self.manifest.files.push(DataFile { name, bytes: open.bytes, sha256: open.digest.into_hex(), keys, gone });
         Ok(())
     }
 
-    /// Replaces the manifest; this syncs the folder, and the names of the files with it.
+    /// Replaces the manifest. This also syncs the directory, which makes the names of the data files durable.
     fn save(&self) -> anyhow::Result<()> {
-        let path = self.folder.join(FILE);
+        let path = self.dir.join(MANIFEST_FILE);
         storage::replace_file(&path, &self.manifest.encode())
-            .with_context(|| format!("{} cannot be written", path.display()))
+            .with_context(|| format!("failed to write {}", path.display()))
     }
 }
 
-/// Removes what is left of a backup that nobody goes on with.
-pub(super) fn remove(folder: &Path) -> anyhow::Result<()> {
-    fs::remove_dir_all(folder).with_context(|| format!("{} cannot be removed", folder.display()))
+/// Deletes an unfinished backup that will not be resumed.
+pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
+    fs::remove_dir_all(dir).with_context(|| format!("failed to delete {}", dir.display()))
 }

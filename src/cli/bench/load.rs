@@ -11,7 +11,7 @@ use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::draw;
 use crate::cli::bench::tally::{Failures, walk};
 use crate::cli::connect::Connect;
-use crate::cli::patience::Patience;
+use crate::cli::patience::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;
@@ -61,7 +61,7 @@ impl Args {
         let report = self.connect.run(context, async |client, config| {
             let begin = Instant::now();
             let mut report = Report { keys, ..Report::default() };
-            let patience = Patience::default();
+            let patience = ChunkTimeout::default();
             let work = |range| fill(client, config, &data, &patience, range);
             let whole = walk(&data, keys, at_once, "written", work, |batch| report.add(batch)).await;
             report.interrupted = !whole;
@@ -89,12 +89,12 @@ async fn fill(
     client: &Client,
     config: &ClientConfig,
     data: &DataSet,
-    patience: &Patience,
+    patience: &ChunkTimeout,
     range: Range<u64>,
 ) -> Filled {
     let mut filled = Filled::default();
     let began = Instant::now();
-    let timeout = patience.for_next(config.timeout);
+    let timeout = patience.next(config.timeout);
     let keys: Vec<Bytes> = range.clone().map(|number| data.key(number)).collect();
     let found =
         client.multi_get(&keys, GetOptions { r: config.r, timeout: Some(timeout), ..GetOptions::default() }).await;
@@ -111,7 +111,7 @@ async fn fill(
     let sizes: Vec<usize> = puts.iter().map(|put| put.key.len() + put.value.as_ref().map_or(0, Bytes::len)).collect();
     let outcomes =
         client.multi_put(puts, PutOptions { w: config.w, timeout: Some(timeout), ..PutOptions::default() }).await;
-    patience.took(began.elapsed(), timeout);
+    patience.record(began.elapsed(), timeout);
     for (size, outcome) in sizes.into_iter().zip(outcomes) {
         match outcome {
             Ok(_) => {
