@@ -3,6 +3,17 @@
 //! This module does no I/O; it only encodes and decodes bytes. `docs/backup.md` documents the format.
 
 mod block;
+pub(crate) mod incremental;
+pub(crate) mod directory;
+pub(crate) mod reader;
+pub(crate) mod writer;
+pub(crate) mod create;
+pub(crate) mod restore;
+pub(crate) mod verify;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod batch;
+pub(crate) mod chunk_timeout;
 mod manifest;
 mod order;
 pub mod rdb;

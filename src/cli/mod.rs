@@ -4,39 +4,35 @@
 //! anyhow::Result<()>`. To add a subcommand, write such a module and add it to `Command` and to the `match` in
 //! [`Cli::run`]. Subcommands print results through [`Output`] and return errors instead of exiting the process.
 
-mod backup;
-mod batch;
+pub(crate) mod backup;
 mod bench;
 mod certs;
 mod cluster;
 mod completions;
 mod config;
 mod confirm;
-mod connect;
+pub(crate) mod connect;
 mod delete;
 mod dev;
 mod doctor;
 mod explain;
-mod export;
 mod failure;
 mod get;
 mod hints;
-mod import;
 mod key;
 mod log_level;
 mod manual;
 mod members;
 mod node;
-mod out_file;
-mod output;
-mod patience;
+pub(crate) mod out_file;
+pub(crate) mod output;
 mod program;
 mod put;
 mod rates;
 mod redraw;
 mod repair;
 mod ring;
-mod scan;
+pub(crate) mod scan;
 mod set;
 mod status;
 mod suggest;
@@ -45,7 +41,7 @@ mod tasks;
 mod top;
 mod waiting;
 mod watch;
-mod write;
+pub(crate) mod write;
 
 #[cfg(test)]
 mod tests;
@@ -57,6 +53,8 @@ use clap::{Parser, Subcommand};
 pub use failure::{AlreadyReported, Failure, Usage};
 pub use output::Output;
 
+use crate::backup::{export, import};
+pub(crate) use crate::backup::batch;
 use crate::common::env::Env;
 use crate::config::node::LogConfig;
 use crate::daemon::{logging, raise_open_files};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::cli::backup::folder::{Backup, list};
+use crate::backup::directory::{Backup, list};
 use crate::cli::table::row;
 use crate::cli::{Context, table};
 use crate::common::meter::quantity;

@@ -1,22 +1,16 @@
 //! `dynamomini backup`: saves a cluster's records in files, and brings them back, here or elsewhere.
 
-mod changes;
-mod create;
-mod folder;
 mod list;
-mod progress;
-mod read;
-mod restore;
-mod verify;
-mod write;
+pub(crate) mod progress;
 
 use std::collections::BTreeSet;
 
 use anyhow::bail;
 use futures_util::future::join_all;
 use rand::RngExt;
-pub(crate) use read::BackupReader;
+pub(crate) use crate::backup::reader::BackupReader;
 
+use crate::backup::{create, restore, verify};
 use crate::cli::Context;
 use crate::client::Client;
 use crate::wire::backup::{BackupReply, BackupRequest};
@@ -54,7 +48,7 @@ impl Args {
 }
 
 /// The numbers by which a cluster's storages know it, in hexadecimal; those that know none are given one.
-async fn lineages(context: &Context, client: &Client) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn lineages(context: &Context, client: &Client) -> anyhow::Result<Vec<String>> {
     let view = client.view();
     let ask = async |number: Option<u128>| {
         let asked = view.info().members.iter();

@@ -19,7 +19,7 @@ const ELSEWHERE: Duration = Duration::from_secs(5);
 const WIDTH: usize = 30;
 
 /// Shows how far something has come.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     context: Context,
     /// Whether standard output is free for lines.
     lines: bool,
@@ -32,7 +32,7 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Begins. `lines` says whether standard output takes them.
-    pub(super) fn new(context: &Context, lines: bool) -> Self {
+    pub(crate) fn new(context: &Context, lines: bool) -> Self {
         let bar = std::io::stderr().is_terminal();
         let now = Instant::now();
         let lines = lines && context.output.is_json();
@@ -40,7 +40,7 @@ impl Progress {
     }
 
     /// Shows it, if it is time to. `share` is from 0 to 1.
-    pub(super) fn show(&mut self, share: f64, keys: u64, bytes: u64) -> anyhow::Result<()> {
+    pub(crate) fn show(&mut self, share: f64, keys: u64, bytes: u64) -> anyhow::Result<()> {
         let first = *self.first.get_or_insert(share);
         let pause = if self.bar { ON_TERMINAL } else { ELSEWHERE };
         if self.shown.elapsed() < pause {
@@ -58,7 +58,7 @@ impl Progress {
     }
 
     /// Takes the bar away, and says how long it took.
-    pub(super) fn end(&self) -> Duration {
+    pub(crate) fn end(&self) -> Duration {
         if self.bar {
             output::progress("");
         }
@@ -74,14 +74,14 @@ fn text(share: f64, keys: u64, bytes: u64, left: Option<Duration>) -> String {
 }
 
 /// Which share of a cluster's keys lies before a place: hashes spread them evenly.
-pub(super) fn share(namespaces: &[Namespace], partitions: Partitions, namespace: &str, bucket: u32) -> f64 {
+pub(crate) fn share(namespaces: &[Namespace], partitions: Partitions, namespace: &str, bucket: u32) -> f64 {
     let at = namespaces.iter().filter(|one| one.as_str() < namespace).count();
     let within = f64::from(bucket) / f64::from(partitions.count());
     (at as f64 + within) / namespaces.len().max(1) as f64
 }
 
 /// The same of a key.
-pub(super) fn share_of(namespaces: &[Namespace], partitions: Partitions, position: &KeyPosition) -> f64 {
+pub(crate) fn share_of(namespaces: &[Namespace], partitions: Partitions, position: &KeyPosition) -> f64 {
     share(namespaces, partitions, &position.namespace, position.bucket.0)
 }
 

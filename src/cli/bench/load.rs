@@ -11,7 +11,7 @@ use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::draw;
 use crate::cli::bench::tally::{Failures, walk};
 use crate::cli::connect::Connect;
-use crate::cli::patience::ChunkTimeout;
+use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;

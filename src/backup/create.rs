@@ -8,11 +8,12 @@ use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::backup::{BackupMetadata, Entry, Manifest, ResumePoint, Scope};
-use crate::cli::backup::changes::{RecordFetcher, Diff};
-use crate::cli::backup::folder::Backup;
+use crate::backup::incremental::{RecordFetcher, Diff};
+use crate::backup::directory::Backup;
 use crate::cli::backup::progress::{Progress, share};
-use crate::cli::backup::write::{DirWriter, BackupWriter};
-use crate::cli::backup::{BackupReader, folder, lineages, write};
+use crate::backup::writer::{DirWriter, BackupWriter};
+use crate::backup::{directory, writer};
+use crate::cli::backup::{BackupReader, lineages};
 use crate::cli::connect::Connect;
 use crate::cli::{Context, output};
 use crate::client::Client;
@@ -39,7 +40,7 @@ Examples:
   dynamomini backup create /mnt/backups --full
   dynamomini backup create - | ssh elsewhere 'cat > cluster.dmb'"
 )]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// The folder of backups, which is made if it is not there; - writes one file to standard output.
     #[arg(value_name = "DIR")]
     place: PathBuf,
@@ -60,7 +61,7 @@ struct Report {
 
 impl Args {
     /// Saves.
-    pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { place, full, connect } = self;
         let streams = place == Path::new("-");
         if streams && std::io::stdout().is_terminal() {
@@ -147,13 +148,13 @@ struct Begun {
 
 /// Goes on with a backup that was interrupted, or begins one after the last that fits, or a whole one.
 fn begin(place: &Path, about: BackupMetadata, scope: Scope, full: bool) -> anyhow::Result<Begun> {
-    let runs = folder::list(place)?;
+    let runs = directory::list(place)?;
     let last = runs.last().map_or(0, |run| run.number);
     let fits = |run: &&Backup| run.manifest.scope == scope && run.manifest.metadata.shares_lineage(&about.lineages);
     let unfinished = runs.iter().filter(|run| !run.is_complete());
     let (goes_on, left): (Vec<&Backup>, Vec<&Backup>) =
         unfinished.partition(|run| run.number == last && fits(run) && (run.manifest.after.is_none() || !full));
-    left.into_iter().try_for_each(|run| write::remove(&run.path))?;
+    left.into_iter().try_for_each(|run| writer::remove(&run.path))?;
     let (number, manifest) = match goes_on.first() {
         Some(run) => {
             tracing::info!(backup = run.number, "an interrupted backup goes on");
@@ -168,7 +169,7 @@ fn begin(place: &Path, about: BackupMetadata, scope: Scope, full: bool) -> anyho
     let after = manifest.after;
     let mut known = match after {
         Some(after) => {
-            let before = folder::chain(place, Some(after)).context("a whole backup is needed: use --full")?;
+            let before = directory::chain(place, Some(after)).context("a whole backup is needed: use --full")?;
             Some(Diff::new(BackupReader::from_chain(&before, false)))
         }
         None => None,

@@ -12,21 +12,21 @@ use bytes::Bytes;
 use crate::backup::{
     BackupMetadata, FileDigest, Entry, FILE_HEADER_LEN, FormatError, BLOCK_HEADER_LEN, BlockHeader, BlockKind, KeyPosition, check_file_header, decode_entries, merge_step,
 };
-use crate::cli::backup::folder;
-use crate::cli::backup::folder::Backup;
+use crate::backup::directory;
+use crate::backup::directory::Backup;
 use crate::cli::connect::escape;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::version::Siblings;
 
 /// Reads the blocks of one file.
-pub(super) struct BlockReader {
+pub(crate) struct BlockReader {
     input: Box<dyn Read + Send>,
     name: String,
     /// The checksum of the bytes read so far.
     digest: FileDigest,
     /// The number of bytes read so far.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     has_header: bool,
 }
 
@@ -35,7 +35,7 @@ impl BlockReader {
         Self { input: Box::new(BufReader::new(input)), name, digest: FileDigest::default(), bytes: 0, has_header: false }
     }
 
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
         Ok(Self::new(file, path.display().to_string()))
     }
@@ -52,7 +52,7 @@ impl BlockReader {
     }
 
     /// Reads the next block. The outer error is an I/O error, and the inner error is corruption.
-    pub(super) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
+    pub(crate) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
         if !std::mem::replace(&mut self.has_header, true) {
             let header = self.take(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
             if let Err(error) = header.ok_or(FormatError::Truncated).and_then(|header| check_file_header(&header)) {
@@ -79,7 +79,7 @@ impl BlockReader {
     }
 
     /// Reads the rest of the file, and returns its size and SHA-256.
-    pub(super) fn digest(mut self) -> io::Result<(u64, String)> {
+    pub(crate) fn digest(mut self) -> io::Result<(u64, String)> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             match self.input.read(&mut buffer)? {
@@ -137,7 +137,7 @@ impl BackupReader {
     /// `-`.
     pub(crate) fn open(path: &Path, number: Option<u32>, force: bool) -> anyhow::Result<Self> {
         if path.is_dir() {
-            return Ok(Self::from_chain(&folder::chain(path, number)?, force));
+            return Ok(Self::from_chain(&directory::chain(path, number)?, force));
         }
         if number.is_some() {
             bail!("--run requires a backup directory, but {} is not a directory", path.display());
@@ -152,7 +152,7 @@ impl BackupReader {
     }
 
     /// Opens a non-empty chain of backups, given newest first.
-    pub(super) fn from_chain(backups: &[Backup], force: bool) -> Self {
+    pub(crate) fn from_chain(backups: &[Backup], force: bool) -> Self {
         let layer = |backup: &Backup| Layer {
             files: backup.manifest.files.iter().map(|file| backup.path.join(&file.name)).collect(),
             open: None,
@@ -226,7 +226,7 @@ impl BackupReader {
     }
 
     /// Returns the position of the next key without consuming it.
-    pub(super) fn peek(&mut self) -> anyhow::Result<Option<&KeyPosition>> {
+    pub(crate) fn peek(&mut self) -> anyhow::Result<Option<&KeyPosition>> {
         self.fill()?;
         Ok(self.layers.iter().filter_map(|layer| layer.buffered.front()).map(|(position, _)| position).min())
     }
@@ -247,7 +247,7 @@ impl BackupReader {
     }
 
     /// Returns the next key with its newest entry, which may mark the key as removed.
-    pub(super) fn next(&mut self) -> anyhow::Result<Option<(KeyPosition, Entry)>> {
+    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(KeyPosition, Entry)>> {
         self.fill()?;
         let heads: Vec<Option<&KeyPosition>> =
             self.layers.iter().map(|layer| layer.buffered.front().map(|(position, _)| position)).collect();

@@ -10,28 +10,28 @@ use crate::backup::{MANIFEST_FILE, Manifest};
 use crate::common::limits;
 
 /// One backup in a backup directory.
-pub(super) struct Backup {
+pub(crate) struct Backup {
     /// The backup's number. Later backups have higher numbers.
-    pub(super) number: u32,
+    pub(crate) number: u32,
     /// The backup's subdirectory.
-    pub(super) path: PathBuf,
-    pub(super) manifest: Manifest,
+    pub(crate) path: PathBuf,
+    pub(crate) manifest: Manifest,
 }
 
 impl Backup {
     /// Returns the subdirectory for the backup with this number.
-    pub(super) fn path_for(dir: &Path, number: u32) -> PathBuf {
+    pub(crate) fn path_for(dir: &Path, number: u32) -> PathBuf {
         dir.join(format!("{number:04}"))
     }
 
     /// Returns whether the backup was completed.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.manifest.ended_ms.is_some()
     }
 }
 
 /// Lists the backups in a directory, oldest first.
-pub(super) fn list(dir: &Path) -> anyhow::Result<Vec<Backup>> {
+pub(crate) fn list(dir: &Path) -> anyhow::Result<Vec<Backup>> {
     let dir_name = dir.display();
     let mut backups = Vec::new();
     for entry in fs::read_dir(dir).with_context(|| format!("failed to read {dir_name}"))? {
@@ -61,7 +61,7 @@ fn read_manifest(path: &Path) -> anyhow::Result<Option<Manifest>> {
 }
 
 /// Returns a complete backup and the backups that it builds on, newest first. `number` defaults to the latest backup.
-pub(super) fn chain(dir: &Path, number: Option<u32>) -> anyhow::Result<Vec<Backup>> {
+pub(crate) fn chain(dir: &Path, number: Option<u32>) -> anyhow::Result<Vec<Backup>> {
     let dir_name = dir.display();
     let mut backups: Vec<Backup> = list(dir)?.into_iter().filter(Backup::is_complete).collect();
     let Some(mut next) = number.or_else(|| Some(backups.last()?.number)) else {

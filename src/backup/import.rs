@@ -11,9 +11,9 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::backup::rdb::{Crc, Parser, RdbError, DumpValue, Item};
-use crate::cli::batch::{EntrySource, BatchEntry, JsonLines, WriteMode};
+use crate::backup::batch::{EntrySource, BatchEntry, JsonLines, WriteMode};
 use crate::cli::connect::{Connect, escape};
-use crate::cli::patience::ChunkTimeout;
+use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context, batch, output};
 use crate::client::{Client, SetOptions};
 use crate::common::limits;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::backup::{ResumePoint, KeyPosition};
 use crate::cli::Context;
 use crate::cli::backup::progress::{Progress, share_of};
-use crate::cli::backup::read::SavedRecord;
+use crate::backup::reader::SavedRecord;
 use crate::cli::backup::{BackupReader, lineages};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::Client;
@@ -46,7 +46,7 @@ Examples:
   dynamomini backup restore /mnt/backups --prefix cart:
   ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
 )]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// A folder of backups, a file that was made with `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     place: PathBuf,
@@ -107,7 +107,7 @@ struct Tally {
 
 impl Args {
     /// Restores.
-    pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { place, run, prefix, force, encoding, connect } = self;
         let namespace = connect.namespace()?;
         let mut source = BackupReader::open(&place, run, force)?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::backup::{Entry, ResumePoint, KeyPosition};
 use crate::cli::backup::BackupReader;
-use crate::cli::backup::write::BackupWriter;
+use crate::backup::writer::BackupWriter;
 use crate::client::Client;
 use crate::common::limits;
 use crate::model::record;
@@ -17,7 +17,7 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
 /// The comparison of the cluster with the previous backups.
-pub(super) struct Diff {
+pub(crate) struct Diff {
 previous: BackupReader,
 /// Differences that have not been written yet, in key order.
 pending: Vec<Difference>,
@@ -30,12 +30,12 @@ removed: bool,
 }
 
 impl Diff {
-    pub(super) fn new(previous: BackupReader) -> Self {
+    pub(crate) fn new(previous: BackupReader) -> Self {
         Self { previous, pending: Vec::new() }
     }
 
     /// Skips the keys that an interrupted backup has already covered.
-    pub(super) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
+    pub(crate) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         while self.previous.peek()?.is_some_and(|position| resume.includes(position)) {
             self.previous.next()?;
         }
@@ -44,7 +44,7 @@ impl Diff {
 
     /// Compares one page of digests, and writes the differences. The page ends at `end`, or at the end of the namespace
     /// for `None`. Keys of namespaces that no longer exist are not marked as removed.
-    pub(super) async fn compare(
+    pub(crate) async fn compare(
         &mut self,
         fetcher: &RecordFetcher<'_>,
         items: Vec<(Blob, Fetched)>,
@@ -105,12 +105,12 @@ impl Diff {
 }
 
 /// Fetches records from one namespace.
-pub(super) struct RecordFetcher<'a> {
-    pub(super) client: &'a Client,
-    pub(super) namespace: &'a Namespace,
-    pub(super) r: Option<Consistency>,
+pub(crate) struct RecordFetcher<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) namespace: &'a Namespace,
+    pub(crate) r: Option<Consistency>,
     /// Selects the node that is tried first.
-    pub(super) turn: usize,
+    pub(crate) turn: usize,
 }
 
 impl RecordFetcher<'_> {

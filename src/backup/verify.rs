@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::backup::{DataFile, EntryCounts, BlockKind, KeyPosition, decode_entries};
 use crate::cli::backup::BackupReader;
-use crate::cli::backup::folder::{Backup, list};
-use crate::cli::backup::read::{BlockReader, Corruption};
+use crate::backup::directory::{Backup, list};
+use crate::backup::reader::{BlockReader, Corruption};
 use crate::cli::{AlreadyReported, Context};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
@@ -24,7 +24,7 @@ Examples:
   dynamomini backup verify /mnt/backups
   dynamomini backup verify cluster.dmb"
 )]
-pub(super) struct Args {
+pub(crate) struct Args {
     /// A folder of backups, a file that was made with `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     place: PathBuf,
@@ -40,7 +40,7 @@ struct Found {
 
 impl Args {
     /// Checks.
-    pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         context.init_logging()?;
         let found = if self.place.is_dir() { folder(&self.place)? } else { stream(&self.place)? };
         let Found { files, keys, damages } = &found;
