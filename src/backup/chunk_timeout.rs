@@ -21,7 +21,7 @@ impl ChunkTimeout {
     }
 
     /// Records how long a chunk took, and the timeout that it had.
-    pub(crate) fn record(&self, record: Duration, timeout: Duration) {
-        self.timed_out.store(record >= timeout, Ordering::Relaxed);
+    pub(crate) fn record(&self, elapsed: Duration, timeout: Duration) {
+        self.timed_out.store(elapsed >= timeout, Ordering::Relaxed);
     }
 }

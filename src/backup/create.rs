@@ -1,24 +1,25 @@
-//! `dynamomini backup create`: saves what a cluster holds, while it is in use.
+//! Creates a backup of a running cluster.
+//!
+//! 1. [`BackupJob::start`] locks the backup directory, and decides whether to resume an interrupted backup or to start
+//!    an incremental or full one.
+//! 2. [`BackupJob::run`] reads each namespace page by page. A full backup writes every record. An incremental backup
+//!    requests only digests, and leaves it to [`Diff`] to fetch and write the records that changed.
+//! 3. If a page cannot be read or the caller interrupts the job, the current data file is finished and the resume point
+//!    is saved in the manifest.
 
-use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::io::Write;
+use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
-use serde_json::json;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::backup::{BackupMetadata, Entry, Manifest, ResumePoint, Scope};
-use crate::backup::incremental::{RecordFetcher, Diff};
 use crate::backup::directory::Backup;
-use crate::cli::backup::progress::{Progress, share};
-use crate::backup::writer::{DirWriter, BackupWriter};
-use crate::backup::{directory, writer};
-use crate::cli::backup::{BackupReader, lineages};
-use crate::cli::connect::Connect;
-use crate::cli::{Context, output};
+use crate::backup::incremental::{Diff, RecordFetcher};
+use crate::backup::progress::{Progress, fraction_before};
+use crate::backup::reader::BackupReader;
+use crate::backup::writer::{BackupSize, BackupWriter, DirWriter};
+use crate::backup::{BackupMetadata, Entry, Manifest, ResumePoint, Scope, directory, lineage, writer};
 use crate::client::Client;
-use crate::common::env::millis;
-use crate::common::meter::quantity;
+use crate::common::env::Env;
 use crate::daemon::lock::Lock;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
@@ -27,242 +28,242 @@ use crate::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
-/// Arguments of `backup create`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Saves each key once, whatever the number of its copies, with siblings, contexts, tombstones and expiry. The \
-cluster goes on as usual: nodes give this as much time as their other work in the background gets. Each key is saved as it is at \
-some moment of the run. In a folder that holds a backup of the cluster already, only what has changed since is saved. One that was \
-interrupted goes on. Needs an administrator's certificate.
-
-Examples:
-  dynamomini backup create /mnt/backups
-  dynamomini backup create /mnt/backups --full
-  dynamomini backup create - | ssh elsewhere 'cat > cluster.dmb'"
-)]
-pub(crate) struct Args {
-    /// The folder of backups, which is made if it is not there; - writes one file to standard output.
-    #[arg(value_name = "DIR")]
-    place: PathBuf,
-    /// Save everything, not only what has changed since the last backup in the folder.
-    #[arg(long)]
-    full: bool,
-    #[command(flatten)]
-    connect: Connect,
+/// Where a backup is written.
+pub(crate) enum Destination<'a> {
+    /// A backup directory, which is created if necessary. The backup is incremental if possible, unless `full` is set.
+    Directory { path: &'a Path, full: bool },
+    /// A single stream. Such a backup is always full and cannot be resumed.
+    Stream(Box<dyn Write>),
 }
 
-/// What became of a backup.
-struct Report {
-    number: Option<u32>,
-    after: Option<u32>,
-    counts: (u64, u64, u64),
-    took_ms: u64,
+/// The result of a completed backup.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BackupReport {
+    /// The backup's number in its directory, or `None` for a stream.
+    pub(crate) number: Option<u32>,
+    /// The number of the backup that this one builds on, or `None` for a full backup.
+    pub(crate) parent: Option<u32>,
+    pub(crate) size: BackupSize,
 }
 
-impl Args {
-    /// Saves.
-    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { place, full, connect } = self;
-        let streams = place == Path::new("-");
-        if streams && std::io::stdout().is_terminal() {
-            bail!("a backup is no text for a terminal: name a folder, or write it to a file or a pipe");
-        }
-        let scope = connect.namespace()?.map_or(Scope::All, Scope::Namespace);
-        let report = connect.run(context, async |client, config| {
-            let about = about(context, client, &scope).await?;
-            // Held until the backup has ended.
-            let _lock = if streams { None } else { Some(lock(&place)?) };
-            let Begun { number, after, about, known, target } = match streams {
-                true => Begun { number: None, after: None, known: None, target: BackupWriter::stream(&about)?, about },
-                false => begin(&place, about, scope, full)?,
-            };
-            let progress = Progress::new(context, !streams);
-            let interrupt = signal(SignalKind::interrupt())?;
-            let mut saving = Saving { client, r: config.r, about, target, known, progress, interrupt };
-            saving.run().await?;
-            saving.target.finish(context.env.wall_ms())?;
-            let took_ms = millis(saving.progress.end());
-            Ok(Report { number, after, counts: saving.target.counts(), took_ms })
-        })?;
-        let Report { number, after, counts: (keys, gone, bytes), took_ms } = report;
-        let value = json!({
-            "done": true, "run": number, "after": after, "keys": keys, "gone": gone, "bytes": bytes, "took_ms": took_ms,
-        });
-        let text = text(&place, &report);
-        match (streams, context.output.is_json()) {
-            (true, true) => output::note(&value.to_string()),
-            (true, false) => output::note(text.trim_end()),
-            (false, _) => context.output.print(&value, |_| text)?,
-        }
-        Ok(())
-    }
-}
-
-fn text(place: &Path, report: &Report) -> String {
-    let Report { number, after, counts: (keys, gone, bytes), took_ms } = report;
-    let took = format!("{}.{} s", took_ms / 1_000, took_ms % 1_000 / 100);
-    let size = quantity::bytes(*bytes);
-    match (number, after) {
-        (Some(number), Some(after)) => format!(
-            "backup {number} in {}: {keys} keys changed and {gone} gone since backup {after}, {size}, {took}\n",
-            place.display()
-        ),
-        (Some(number), None) => format!("backup {number} in {}: {keys} keys, {size}, {took}\n", place.display()),
-        _ => format!("{keys} keys, {size}, {took}\n"),
-    }
-}
-
-/// What is to be saved.
-async fn about(context: &Context, client: &Client, scope: &Scope) -> anyhow::Result<BackupMetadata> {
-    let lineages = lineages(context, client).await?;
-    let view = client.view();
-    let all = view.namespaces().map(|(name, _)| name.clone());
-    let namespaces: Vec<Namespace> = match scope {
-        Scope::All => all.collect(),
-        Scope::Namespace(only) => all.filter(|name| name == only).collect(),
-    };
-    if namespaces.is_empty()
-        && let Scope::Namespace(only) = scope
-    {
-        bail!("there is no namespace {only}");
-    }
-    let cluster = view.info().cluster.clone();
-    let partitions = view.info().partitions;
-    Ok(BackupMetadata { cluster, lineages, partitions, namespaces, begun_ms: context.env.wall_ms() })
-}
-
-/// Makes the folder, and keeps others from writing to it.
-fn lock(place: &Path) -> anyhow::Result<Lock> {
-    storage::create_directory(place).with_context(|| format!("{} cannot be made", place.display()))?;
-    Lock::take(&place.join("lock")).with_context(|| format!("{} cannot be written to now", place.display()))
-}
-
-/// What a backup begins with.
-struct Begun {
-    number: Option<u32>,
-    after: Option<u32>,
-    about: BackupMetadata,
-    known: Option<Diff>,
-    target: BackupWriter,
-}
-
-/// Goes on with a backup that was interrupted, or begins one after the last that fits, or a whole one.
-fn begin(place: &Path, about: BackupMetadata, scope: Scope, full: bool) -> anyhow::Result<Begun> {
-    let runs = directory::list(place)?;
-    let last = runs.last().map_or(0, |run| run.number);
-    let fits = |run: &&Backup| run.manifest.scope == scope && run.manifest.metadata.shares_lineage(&about.lineages);
-    let unfinished = runs.iter().filter(|run| !run.is_complete());
-    let (goes_on, left): (Vec<&Backup>, Vec<&Backup>) =
-        unfinished.partition(|run| run.number == last && fits(run) && (run.manifest.after.is_none() || !full));
-    left.into_iter().try_for_each(|run| writer::remove(&run.path))?;
-    let (number, manifest) = match goes_on.first() {
-        Some(run) => {
-            tracing::info!(backup = run.number, "an interrupted backup goes on");
-            (run.number, run.manifest.clone())
-        }
-        None => {
-            let before = runs.iter().rev().filter(|run| run.is_complete()).find(fits).filter(|_| !full);
-            let before = before.map(|run| run.number);
-            (last + 1, Manifest::new(about.clone(), scope.clone(), before))
-        }
-    };
-    let after = manifest.after;
-    let mut known = match after {
-        Some(after) => {
-            let before = directory::chain(place, Some(after)).context("a whole backup is needed: use --full")?;
-            Some(Diff::new(BackupReader::from_chain(&before, false)))
-        }
-        None => None,
-    };
-    if let (Some(known), Some(next)) = (&mut known, &manifest.next) {
-        known.skip(next)?;
-    }
-    let about = manifest.metadata.clone();
-    let files = DirWriter::new(Backup::path_for(place, number), manifest)?;
-    Ok(Begun { number: Some(number), after, about, known, target: BackupWriter::Files(Box::new(files)) })
-}
-
-/// A backup that is being made.
-struct Saving<'a> {
+/// A backup in progress.
+pub(crate) struct BackupJob<'a> {
+    env: &'a Env,
     client: &'a Client,
-    r: Option<Consistency>,
-    about: BackupMetadata,
-    target: BackupWriter,
-    /// The backups before, if only changes are saved.
-    known: Option<Diff>,
-    progress: Progress,
-    interrupt: Signal,
+    metadata: BackupMetadata,
+    number: Option<u32>,
+    parent: Option<u32>,
+    /// Where an interrupted backup stopped.
+    resume: Option<ResumePoint>,
+    /// The comparison with the earlier backups, if this backup is incremental.
+    diff: Option<Diff>,
+    writer: BackupWriter,
+    /// Keeps other processes from writing to the backup directory.
+    _lock: Option<Lock>,
 }
 
-impl Saving<'_> {
-    async fn run(&mut self) -> anyhow::Result<()> {
-        let next = match &self.target {
-            BackupWriter::Files(files) => files.manifest.next.clone(),
-            BackupWriter::Stream(_) => None,
+impl<'a> BackupJob<'a> {
+    /// Prepares a backup of `scope`. In a directory, this deletes unfinished backups that cannot be resumed.
+    pub(crate) async fn start(
+        env: &'a Env,
+        client: &'a Client,
+        scope: Scope,
+        destination: Destination<'_>,
+    ) -> anyhow::Result<Self> {
+        let metadata = describe_cluster(env, client, &scope).await?;
+        let (dir, full) = match destination {
+            Destination::Directory { path, full } => (path, full),
+            Destination::Stream(output) => {
+                let writer = BackupWriter::stream(output, &metadata)?;
+                let (number, parent, resume, diff) = (None, None, None, None);
+                return Ok(Self { env, client, metadata, number, parent, resume, diff, writer, _lock: None });
+            }
         };
+
+        storage::create_directory(dir).with_context(|| format!("failed to create {}", dir.display()))?;
+        let lock = Lock::take(&dir.join("lock")).with_context(|| format!("failed to lock {}", dir.display()))?;
+        let (number, manifest) = resume_or_create(dir, metadata, scope, full)?;
+
+        let mut diff = None;
+        if let Some(parent) = manifest.after {
+            let chain = directory::chain(dir, Some(parent)).context("a full backup is needed; use --full")?;
+            let diff = diff.insert(Diff::new(BackupReader::from_chain(&chain, false)));
+            if let Some(resume) = &manifest.next {
+                diff.skip(resume)?;
+            }
+        }
+        Ok(Self {
+            env,
+            client,
+            metadata: manifest.metadata.clone(),
+            number: Some(number),
+            parent: manifest.after,
+            resume: manifest.next.clone(),
+            diff,
+            writer: BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest)?)),
+            _lock: Some(lock),
+        })
+    }
+
+    /// Writes the backup, reading with the quorum `r` and calling `on_progress` between pages.
+    ///
+    /// # Errors
+    /// Fails if the cluster cannot be read, the backup cannot be written, `on_progress` fails, or `interrupt`
+    /// completes. A backup in a directory can then be resumed.
+    pub(crate) async fn run(
+        mut self,
+        r: Option<Consistency>,
+        interrupt: impl Future,
+        mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
+    ) -> anyhow::Result<BackupReport> {
+        let mut interrupt = std::pin::pin!(interrupt);
+        // Rotates the coordinator from page to page.
         let mut turn = 0;
-        for namespace in self.about.namespaces.clone() {
-            let next = next.as_ref().filter(|next| next.namespace >= namespace);
-            let mut place = match next {
-                Some(next) if next.namespace > namespace => continue,
-                Some(next) => next.clone(),
-                None => ResumePoint::new(&namespace, None),
+        for namespace in &self.metadata.namespaces {
+            let mut position = match &self.resume {
+                Some(resume) if resume.namespace > *namespace => continue,
+                Some(resume) if resume.namespace == *namespace => resume.clone(),
+                _ => ResumePoint::new(namespace, None),
             };
             loop {
                 turn += 1;
-                let end = self.page(&namespace, &place, turn).await?;
-                let Some(end) = end else { break };
-                place = end;
-                self.target.advance(&place)?;
-                let share = share(&self.about.namespaces, self.about.partitions, namespace.as_str(), place.bucket);
-                let (keys, _, bytes) = self.target.counts();
-                self.progress.show(share, keys, bytes)?;
+                let request = BackupRequest::Page(RecordsPageRequest {
+                    namespace: namespace.clone(),
+                    cursor: Some(position.cursor()),
+                    r,
+                    digest_only: self.diff.is_some(),
+                });
+                let reply = tokio::select! {
+                    biased;
+                    _ = &mut interrupt => Err(anyhow!("interrupted; a backup to a directory resumes when you repeat the command")),
+                    reply = self.client.backup(turn, &request) => reply.map_err(Into::into),
+                };
+                let (items, next) = match reply {
+                    Ok(BackupReply::Page { items, next }) => (items, next),
+                    Ok(_) => bail!("a node sent an unexpected response type; upgrade the node or this program"),
+                    Err(error) => {
+                        // Everything before `position` is complete, so the next run can start there.
+                        if let BackupWriter::Files(files) = &mut self.writer {
+                            files.checkpoint(&position)?;
+                        }
+                        return Err(error);
+                    }
+                };
+
+                let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
+                if let Some(diff) = &mut self.diff {
+                    let fetcher = RecordFetcher { client: self.client, namespace, r, turn };
+                    diff.compare(&fetcher, items, page_end.as_ref(), &mut self.writer).await?;
+                } else {
+                    for (key, fetched) in items {
+                        let Fetched::Record(record) = fetched else { continue };
+                        let key = Blob(record::namespaced_key(namespace, &key));
+                        self.writer.push(Entry { key, record: Some(record) })?;
+                    }
+                }
+
+                let Some(page_end) = page_end else { break };
+                position = page_end;
+                self.writer.advance(&position)?;
+                let BackupSize { keys, bytes, .. } = self.writer.size();
+                let fraction = fraction_before(&self.metadata, namespace.as_str(), position.bucket);
+                on_progress(Progress { fraction, keys, bytes })?;
             }
         }
-        Ok(())
+        self.writer.finish(self.env.wall_ms())?;
+        Ok(BackupReport { number: self.number, parent: self.parent, size: self.writer.size() })
+    }
+}
+
+/// Returns the metadata for a new backup of `scope`.
+async fn describe_cluster(env: &Env, client: &Client, scope: &Scope) -> anyhow::Result<BackupMetadata> {
+    let lineages = lineage::get_or_assign(env, client).await?;
+    let view = client.view();
+    let all: Vec<Namespace> = view.namespaces().map(|(name, _)| name.clone()).collect();
+    let namespaces = match scope {
+        Scope::All => all,
+        Scope::Namespace(name) if all.contains(name) => vec![name.clone()],
+        Scope::Namespace(name) => bail!("unknown namespace {name}"),
+    };
+    let cluster = view.info().cluster.clone();
+    let partitions = view.info().partitions;
+    Ok(BackupMetadata { cluster, lineages, partitions, namespaces, begun_ms: env.wall_ms() })
+}
+
+/// Returns the number and manifest of the backup to write, and deletes all other unfinished backups.
+///
+/// The newest backup is resumed if it is unfinished and has the same cluster and scope, unless it is incremental and
+/// `full` is set. Otherwise a new backup builds on the newest complete one with the same cluster and scope, if any.
+fn resume_or_create(dir: &Path, metadata: BackupMetadata, scope: Scope, full: bool) -> anyhow::Result<(u32, Manifest)> {
+    let backups = directory::list(dir)?;
+    let newest = backups.last().map_or(0, |backup| backup.number);
+    let matches =
+        |backup: &Backup| backup.manifest.scope == scope && backup.manifest.metadata.shares_lineage(&metadata.lineages);
+
+    let mut resumable = None;
+    for backup in backups.iter().filter(|backup| !backup.is_complete()) {
+        if backup.number == newest && matches(backup) && (backup.manifest.after.is_none() || !full) {
+            resumable = Some(backup);
+        } else {
+            writer::remove(&backup.path)?;
+        }
+    }
+    if let Some(backup) = resumable {
+        tracing::info!(backup = backup.number, "resuming an interrupted backup");
+        return Ok((backup.number, backup.manifest.clone()));
     }
 
-    /// Saves a page, and returns where the next one begins; `None` at the end of the namespace.
-    async fn page(&mut self, namespace: &Namespace, place: &ResumePoint, turn: usize) -> anyhow::Result<Option<ResumePoint>> {
-        let request = BackupRequest::Page(RecordsPageRequest {
-            namespace: namespace.clone(),
-            cursor: Some(place.cursor()),
-            r: self.r,
-            digest_only: self.known.is_some(),
-        });
-        let reply = tokio::select! {
-            biased;
-            _ = self.interrupt.recv() => Err(anyhow!("interrupted; in a folder the same command goes on from here")),
-            reply = self.client.backup(turn, &request) => reply.map_err(Into::into),
-        };
-        let reply = match reply {
-            Ok(reply) => reply,
-            Err(error) => {
-                self.progress.end();
-                // What there is stays, and the next run goes on behind it.
-                if let BackupWriter::Files(files) = &mut self.target {
-                    files.checkpoint(place)?;
-                }
-                return Err(error);
-            }
-        };
-        let BackupReply::Page { items, next } = reply else {
-            bail!("a node sent a reply of the wrong kind: upgrade it or this program");
-        };
-        let end = next.map(|next| ResumePoint::new(namespace, Some(&next)));
-        match &mut self.known {
-            Some(known) => {
-                let asker = RecordFetcher { client: self.client, namespace, r: self.r, turn };
-                known.compare(&asker, items, end.as_ref(), &mut self.target).await?;
-            }
-            None => {
-                for (key, fetched) in items {
-                    let Fetched::Record(record) = fetched else { continue };
-                    let key = Blob(record::namespaced_key(namespace, &key));
-                    self.target.push(Entry { key, record: Some(record) })?;
-                }
-            }
-        }
-        Ok(end)
+    let parent = backups.iter().rev().find(|backup| !full && backup.is_complete() && matches(backup));
+    let parent = parent.map(|backup| backup.number);
+    Ok((newest + 1, Manifest::new(metadata, scope, parent)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::MANIFEST_FILE;
+    use crate::backup::tests::metadata;
+
+    fn add_backup(dir: &Path, number: u32, parent: Option<u32>, ended_ms: Option<u64>) {
+        let mut manifest = Manifest::new(metadata(), Scope::All, parent);
+        manifest.ended_ms = ended_ms;
+        let path = Backup::path_for(dir, number);
+        std::fs::create_dir(&path).unwrap();
+        std::fs::write(path.join(MANIFEST_FILE), manifest.encode()).unwrap();
+    }
+
+    /// Returns the number and the parent of the next backup.
+    fn next_backup(dir: &Path, metadata: BackupMetadata, scope: Scope, full: bool) -> (u32, Option<u32>) {
+        let (number, manifest) = resume_or_create(dir, metadata, scope, full).unwrap();
+        (number, manifest.after)
+    }
+
+    #[test]
+    fn builds_only_on_backups_of_the_same_cluster_and_scope() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        assert_eq!(next_backup(dir, metadata(), Scope::All, false), (1, None));
+
+        add_backup(dir, 1, None, Some(9));
+        assert_eq!(next_backup(dir, metadata(), Scope::All, false), (2, Some(1)));
+        assert_eq!(next_backup(dir, metadata(), Scope::All, true), (2, None));
+        assert_eq!(next_backup(dir, metadata(), Scope::Namespace(Namespace::default()), false), (2, None));
+        let other_cluster = BackupMetadata { lineages: vec!["00".to_owned()], ..metadata() };
+        assert_eq!(next_backup(dir, other_cluster, Scope::All, false), (2, None));
+    }
+
+    #[test]
+    fn resumes_only_the_newest_unfinished_backup() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        add_backup(dir, 1, None, Some(9));
+        add_backup(dir, 2, Some(1), None);
+        add_backup(dir, 3, Some(1), None);
+        assert_eq!(next_backup(dir, metadata(), Scope::All, false), (3, Some(1)));
+        assert!(!Backup::path_for(dir, 2).exists());
+
+        // An incremental backup cannot be resumed as a full one.
+        assert_eq!(next_backup(dir, metadata(), Scope::All, true), (4, None));
+        assert!(!Backup::path_for(dir, 3).exists() && Backup::path_for(dir, 1).exists());
     }
 }

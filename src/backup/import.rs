@@ -1,231 +1,193 @@
-//! `dynamomini import`: writes what a file holds, be it lines of JSON or a dump of Redis.
+//! Imports JSON lines or a Redis dump into a cluster, overwriting each key.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, IsTerminal, Read};
-use std::path::PathBuf;
+use std::io::{BufRead, Read};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::rdb::{Crc, Parser, RdbError, DumpValue, Item};
-use crate::backup::batch::{EntrySource, BatchEntry, JsonLines, WriteMode};
-use crate::cli::connect::{Connect, escape};
+use crate::backup::batch;
+use crate::backup::batch::{BatchEntry, EntrySource, WriteMode};
 use crate::backup::chunk_timeout::ChunkTimeout;
-use crate::cli::{AlreadyReported, Context, batch, output};
+use crate::backup::jsonl::JsonLines;
+use crate::backup::rdb::{Crc, DumpValue, Item, Parser, RdbError};
 use crate::client::{Client, SetOptions};
 use crate::common::limits;
-use crate::config::ClientConfig;
+use crate::model::types::Consistency;
 
-/// Arguments of `import`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "FILE is what `export` or `scan --values --json` wrote, or a dump of Redis or Valkey (dump.rdb): what it begins \
-with tells. Each value takes the place of whatever its key holds. Keys that the cluster has no time for wait up to a minute. What \
-failed is named, and the exit status is 1 then.
-
-Examples:
-  dynamomini import all.jsonl
-  dynamomini import /var/lib/redis/dump.rdb
-  dynamomini import dump.rdb --database 1 --namespace sessions
-  dynamomini export --backup backups --prefix cart: | dynamomini import -"
-)]
-pub(crate) struct Args {
-    /// The file; - for standard input.
-    file: PathBuf,
-    /// Which of the databases in a dump of Redis to take.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-    database: u64,
-    #[command(flatten)]
-    connect: Connect,
-}
-
-/// What became of the keys.
+/// The result of an import, or its progress so far.
 #[derive(Debug, Default)]
-struct Tally {
-    written: u64,
-    expired: u64,
-    failed: u64,
-    /// Keys of other databases of a dump, which were left out.
-    others: BTreeMap<u64, u64>,
+pub(crate) struct ImportReport {
+    pub(crate) written: u64,
+    pub(crate) expired: u64,
+    pub(crate) failed: u64,
+    /// The number of skipped keys in each of a dump's other databases.
+    pub(crate) other_databases: BTreeMap<u64, u64>,
 }
 
-impl Args {
-    /// Writes.
-    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { file, database, connect } = self;
-        let (mut reader, name) = batch::open(&file)?;
-        let now_ms = context.env.wall_ms();
-        // No line of JSON begins like this.
-        let first = reader.fill_buf().with_context(|| format!("{name} cannot be read"))?.first();
-        let is_dump = matches!(first, Some(b'R' | b'V'));
-        let tally = connect.run(context, async |client, config| {
-            if !is_dump {
-                return write(context, client, config, &mut JsonLines::new(reader, name, None, now_ms)).await;
-            }
-            let mut keys = Keys::new(reader, name, database, now_ms);
-            let tally = write(context, client, config, &mut keys).await?;
-            Ok(Tally { others: keys.others, ..tally })
-        })?;
+/// An event that an import reports to its caller.
+pub(crate) enum ImportEvent<'a> {
+    /// A key was not imported. The import continues.
+    KeyFailed { key: &'a str, error: &'a str },
+    /// A chunk of keys was processed.
+    Progress(&'a ImportReport),
+}
 
-        let Tally { written, expired, failed, others } = &tally;
-        let value =
-            json!({"done": true, "keys": written, "expired": expired, "failed": failed, "other_databases": others});
-        context.output.print(&value, |_| tally.text())?;
-        match *failed {
-            0 => Ok(()),
-            _ if context.output.is_json() => Err(AlreadyReported.into()),
-            _ => bail!("{failed} of {} keys failed", written + expired + failed),
-        }
+/// An input file whose format has been detected.
+pub(crate) struct ImportSource(Format);
+
+enum Format {
+    JsonLines(JsonLines),
+    Rdb(DumpEntries),
+}
+
+impl ImportSource {
+    /// Detects the format of `reader`. `name` identifies the input in error messages, `database` selects a database of
+    /// a Redis dump, and `now_ms` converts expiry times to TTLs.
+    pub(crate) fn open(mut reader: Box<dyn BufRead>, name: String, database: u64, now_ms: u64) -> anyhow::Result<Self> {
+        let first = reader.fill_buf().with_context(|| format!("failed to read {name}"))?.first().copied();
+        // A dump starts with REDIS or VALKEY, and no JSON text starts with either letter.
+        Ok(Self(match first {
+            Some(b'R' | b'V') => Format::Rdb(DumpEntries::new(reader, name, database, now_ms)),
+            _ => Format::JsonLines(JsonLines::new(reader, name, None, now_ms)),
+        }))
     }
 }
 
-impl Tally {
-    fn text(&self) -> String {
-        let mut text = format!("{} keys imported\n", self.written);
-        if self.expired > 0 {
-            text.push_str(&format!("{} had expired\n", self.expired));
-        }
-        for (database, keys) in &self.others {
-            text.push_str(&format!(
-                "{keys} keys of database {database} were left out: --database {database} takes them\n"
-            ));
-        }
-        text
-    }
-}
-
-/// Writes all that there is, and names what fails.
-async fn write(
-    context: &Context,
+/// Writes all keys of `source` with the write quorum `w`. `request_timeout` is the normal timeout, which
+/// [`ChunkTimeout`] extends while the cluster is overloaded.
+pub(crate) async fn import(
     client: &Client,
-    config: &ClientConfig,
-    from: &mut dyn EntrySource,
-) -> anyhow::Result<Tally> {
-    let shows_progress = std::io::stderr().is_terminal();
-    let mut tally = Tally::default();
-    let patience = ChunkTimeout::default();
+    w: Option<Consistency>,
+    request_timeout: Duration,
+    mut source: ImportSource,
+    mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
+) -> anyhow::Result<ImportReport> {
+    let entries: &mut dyn EntrySource = match &mut source.0 {
+        Format::JsonLines(lines) => lines,
+        Format::Rdb(dump) => dump,
+    };
+    let mut report = ImportReport::default();
+    let chunk_timeout = ChunkTimeout::default();
     loop {
-        let chunk = batch::next_chunk(from).with_context(|| format!("after {} keys", tally.written))?;
+        let chunk = batch::next_chunk(entries).with_context(|| format!("after {} keys", report.written))?;
         if chunk.is_empty() {
             break;
         }
 
-        let timeout = patience.next(config.timeout);
-        let way = WriteMode::Set(SetOptions::default().w(config.w).timeout(timeout));
-        let began = Instant::now();
-        let outcomes = batch::write_chunk(client, &way, &chunk).await;
-        patience.record(began.elapsed(), timeout);
-        if shows_progress {
-            output::progress("");
-        }
+        let timeout = chunk_timeout.next(request_timeout);
+        let mode = WriteMode::Set(SetOptions::default().w(w).timeout(timeout));
+        let started = Instant::now();
+        let outcomes = batch::write_chunk(client, &mode, &chunk).await;
+        chunk_timeout.record(started.elapsed(), timeout);
+
         for (entry, outcome) in chunk.iter().zip(outcomes) {
             match outcome {
-                Ok(Some(_)) => tally.written += 1,
-                Ok(None) => tally.expired += 1,
-                Err(why) => {
-                    tally.failed += 1;
-                    match context.output.is_json() {
-                        true => context.output.line(&json!({"key": entry.name, "error": why}).to_string())?,
-                        false => output::note(&format!("{}: {why}", escape(entry.name.as_bytes()))),
-                    }
+                Ok(Some(_)) => report.written += 1,
+                Ok(None) => report.expired += 1,
+                Err(error) => {
+                    report.failed += 1;
+                    on_event(ImportEvent::KeyFailed { key: &entry.name, error: &error })?;
                 }
             }
         }
-        if shows_progress {
-            output::progress(&format!("{} imported, {} failed", tally.written, tally.failed));
-        }
+        on_event(ImportEvent::Progress(&report))?;
     }
-    if shows_progress {
-        output::progress("");
+    if let Format::Rdb(dump) = source.0 {
+        report.other_databases = dump.other_databases;
     }
-    Ok(tally)
+    Ok(report)
 }
 
-/// The keys of a dump of Redis.
-struct Keys {
+/// Reads the keys of one database from a Redis dump.
+struct DumpEntries {
     reader: Box<dyn BufRead>,
     name: String,
     database: u64,
     now_ms: u64,
-    dump: Parser,
-    /// What was read of it and is not done with yet.
+    parser: Parser,
+    /// Input that has been read but not parsed yet.
     buffer: Bytes,
-    sum: Crc,
-    number: u64,
-    ended: bool,
-    others: BTreeMap<u64, u64>,
+    crc: Crc,
+    /// The number of keys returned so far.
+    count: u64,
+    finished: bool,
+    other_databases: BTreeMap<u64, u64>,
 }
 
-impl Keys {
+impl DumpEntries {
     fn new(reader: Box<dyn BufRead>, name: String, database: u64, now_ms: u64) -> Self {
-        let dump = Parser::default();
-        let buffer = Bytes::new();
-        let sum = Crc::default();
-        let others = BTreeMap::new();
-        Self { reader, name, database, now_ms, dump, buffer, sum, number: 0, ended: false, others }
+        Self {
+            reader,
+            name,
+            database,
+            now_ms,
+            parser: Parser::default(),
+            buffer: Bytes::new(),
+            crc: Crc::default(),
+            count: 0,
+            finished: false,
+            other_databases: BTreeMap::new(),
+        }
     }
 
-    /// Reads as much again as there is, and some at least.
-    fn read_on(&mut self) -> anyhow::Result<()> {
-        /// Bytes that are read at a time, mostly.
-        const PIECE: usize = 1024 * 1024;
-        let had = self.buffer.len();
-        if had >= limits::RDB_ENTRY_MAX {
-            bail!("{}: a key has more than {} bytes with its value", self.name, limits::RDB_ENTRY_MAX);
+    /// Extends the buffer. It at least doubles, so that a large value is parsed only a logarithmic number of times.
+    fn fill(&mut self) -> anyhow::Result<()> {
+        const READ_MIN: usize = 1024 * 1024;
+        let buffered = self.buffer.len();
+        if buffered >= limits::RDB_ENTRY_MAX {
+            bail!("{}: a key and its value exceed the limit of {} bytes", self.name, limits::RDB_ENTRY_MAX);
         }
         let mut bytes = self.buffer.to_vec();
-        let read = self.reader.by_ref().take(u64::try_from(had.max(PIECE))?).read_to_end(&mut bytes);
-        if read.with_context(|| format!("{} cannot be read", self.name))? == 0 {
+        let read = self.reader.by_ref().take(u64::try_from(buffered.max(READ_MIN))?).read_to_end(&mut bytes);
+        if read.with_context(|| format!("failed to read {}", self.name))? == 0 {
             bail!("{}: {}", self.name, RdbError::Truncated);
         }
         self.buffer = bytes.into();
         Ok(())
     }
 
-    /// The next thing in the dump, with the bytes that it took.
-    fn item(&mut self) -> anyhow::Result<(Item, Bytes)> {
+    /// Returns the next item with its raw bytes.
+    fn next_item(&mut self) -> anyhow::Result<(Item, Bytes)> {
         loop {
-            match self.dump.next(&self.buffer) {
-                Ok((item, took)) => return Ok((item, self.buffer.split_to(took))),
-                Err(RdbError::Truncated) => self.read_on()?,
-                Err(fault) => bail!("{}: {fault}", self.name),
+            match self.parser.next(&self.buffer) {
+                Ok((item, consumed)) => return Ok((item, self.buffer.split_to(consumed))),
+                Err(RdbError::Truncated) => self.fill()?,
+                Err(error) => bail!("{}: {error}", self.name),
             }
         }
     }
-
-    fn entry(&self, key: Bytes, found: DumpValue, expires_at: Option<u64>) -> BatchEntry {
-        let value = match found {
-            DumpValue::Value(value) => value.encode().map_err(|error| format!("cannot be stored: {error}")),
-            DumpValue::Unsupported(what) => Err(format!("is a {what}, which has no place here")),
-        };
-        let life = expires_at.map(|at| Duration::from_millis(at.saturating_sub(self.now_ms)));
-        BatchEntry::key(self.number, key, value, life)
-    }
 }
 
-impl EntrySource for Keys {
+impl EntrySource for DumpEntries {
     fn next(&mut self) -> anyhow::Result<Option<BatchEntry>> {
-        while !self.ended {
-            let (item, bytes) = self.item()?;
-            if let Item::End(sum) = item {
-                self.ended = true;
-                self.sum.add(&bytes[..1]);
-                // Redis can be told to take none.
-                if sum != 0 && sum != self.sum.value() {
-                    bail!("{}: its checksum is not that of its content: some keys may be damaged", self.name);
+        while !self.finished {
+            let (item, bytes) = self.next_item()?;
+            if let Item::End(checksum) = item {
+                self.finished = true;
+                // The checksum covers the end opcode. It is 0 if Redis was configured not to compute one.
+                self.crc.add(&bytes[..1]);
+                if checksum != 0 && checksum != self.crc.value() {
+                    bail!("{}: checksum mismatch; some of the imported keys may be corrupt", self.name);
                 }
                 break;
             }
-            self.sum.add(&bytes);
-            let Item::Key { database, key, value: found, expires_at } = item else { continue };
-            if database == self.database {
-                self.number += 1;
-                return Ok(Some(self.entry(key, found, expires_at)));
+            self.crc.add(&bytes);
+
+            let Item::Key { database, key, value, expires_at } = item else { continue };
+            if database != self.database {
+                *self.other_databases.entry(database).or_default() += 1;
+                continue;
             }
-            *self.others.entry(database).or_default() += 1;
+            self.count += 1;
+            let value = match value {
+                DumpValue::Value(value) => value.encode().map_err(|error| format!("cannot be stored: {error}")),
+                DumpValue::Unsupported(kind) => Err(format!("is a {kind}, which is not supported")),
+            };
+            let ttl = expires_at.map(|at| Duration::from_millis(at.saturating_sub(self.now_ms)));
+            return Ok(Some(BatchEntry::key(self.count, key, value, ttl)));
         }
         Ok(None)
     }
@@ -239,30 +201,31 @@ mod tests {
     use crate::backup::rdb::Writer;
     use crate::model::collection::Value;
 
-    fn keys(dump: Vec<u8>) -> Keys {
-        Keys::new(Box::new(Cursor::new(dump)), "dump.rdb".to_owned(), 0, 1_000)
+    fn entries(dump: Vec<u8>) -> DumpEntries {
+        DumpEntries::new(Box::new(Cursor::new(dump)), "dump.rdb".to_owned(), 0, 1_000)
+    }
+
+    fn first_error(dump: Vec<u8>) -> String {
+        let mut entries = entries(dump);
+        std::iter::from_fn(|| entries.next().transpose()).find_map(Result::err).unwrap().to_string()
     }
 
     #[test]
-    fn keys_come_in_order_and_damage_is_told() {
+    fn reads_keys_in_order_and_reports_corruption() {
         let mut writer = Writer::default();
         for number in 0..3 {
             writer.key(format!("k{number}").as_bytes(), &Value::String("v".into()), Some(999 + number));
         }
         let dump = writer.end();
-        let mut all = keys(dump.clone());
-        let names: Vec<String> = std::iter::from_fn(|| all.next().unwrap()).map(|entry| entry.name).collect();
+        let mut intact = entries(dump.clone());
+        let names: Vec<String> = std::iter::from_fn(|| intact.next().unwrap()).map(|entry| entry.name).collect();
         assert_eq!(names, ["k0", "k1", "k2"]);
-        assert!(all.next().unwrap().is_none());
+        assert!(intact.next().unwrap().is_none());
 
-        let mut bent = dump.clone();
-        let last = bent.len() - 1;
-        bent[last] ^= 1;
-        let mut bent = keys(bent);
-        let fault = std::iter::repeat_with(|| bent.next()).find_map(Result::err).unwrap().to_string();
-        assert!(fault.starts_with("dump.rdb: its checksum"), "{fault}");
-        let mut cut = keys(dump[..dump.len() - 9].to_vec());
-        let fault = std::iter::repeat_with(|| cut.next()).find_map(Result::err).unwrap().to_string();
-        assert_eq!(fault, "dump.rdb: the dump ends early");
+        let mut corrupt = dump.clone();
+        *corrupt.last_mut().unwrap() ^= 1;
+        let error = first_error(corrupt);
+        assert!(error.starts_with("dump.rdb: checksum mismatch"), "{error}");
+        assert_eq!(first_error(dump[..dump.len() - 9].to_vec()), "dump.rdb: the dump is truncated");
     }
 }

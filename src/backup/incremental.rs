@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::backup::{Entry, ResumePoint, KeyPosition};
-use crate::cli::backup::BackupReader;
+use crate::backup::reader::BackupReader;
 use crate::backup::writer::BackupWriter;
 use crate::client::Client;
 use crate::common::limits;
@@ -17,7 +17,7 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
 /// The comparison of the cluster with the previous backups.
-pub(crate) struct Diff {
+pub(super) struct Diff {
 previous: BackupReader,
 /// Differences that have not been written yet, in key order.
 pending: Vec<Difference>,
@@ -30,12 +30,12 @@ removed: bool,
 }
 
 impl Diff {
-    pub(crate) fn new(previous: BackupReader) -> Self {
+    pub(super) fn new(previous: BackupReader) -> Self {
         Self { previous, pending: Vec::new() }
     }
 
     /// Skips the keys that an interrupted backup has already covered.
-    pub(crate) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
+    pub(super) fn skip(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         while self.previous.peek()?.is_some_and(|position| resume.includes(position)) {
             self.previous.next()?;
         }
@@ -44,7 +44,7 @@ impl Diff {
 
     /// Compares one page of digests, and writes the differences. The page ends at `end`, or at the end of the namespace
     /// for `None`. Keys of namespaces that no longer exist are not marked as removed.
-    pub(crate) async fn compare(
+    pub(super) async fn compare(
         &mut self,
         fetcher: &RecordFetcher<'_>,
         items: Vec<(Blob, Fetched)>,
@@ -105,12 +105,12 @@ impl Diff {
 }
 
 /// Fetches records from one namespace.
-pub(crate) struct RecordFetcher<'a> {
-    pub(crate) client: &'a Client,
-    pub(crate) namespace: &'a Namespace,
-    pub(crate) r: Option<Consistency>,
+pub(super) struct RecordFetcher<'a> {
+    pub(super) client: &'a Client,
+    pub(super) namespace: &'a Namespace,
+    pub(super) r: Option<Consistency>,
     /// Selects the node that is tried first.
-    pub(crate) turn: usize,
+    pub(super) turn: usize,
 }
 
 impl RecordFetcher<'_> {

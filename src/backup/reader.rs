@@ -14,19 +14,19 @@ use crate::backup::{
 };
 use crate::backup::directory;
 use crate::backup::directory::Backup;
-use crate::cli::connect::escape;
+use crate::common::escape::escape;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::version::Siblings;
 
 /// Reads the blocks of one file.
-pub(crate) struct BlockReader {
+pub(super) struct BlockReader {
     input: Box<dyn Read + Send>,
     name: String,
     /// The checksum of the bytes read so far.
     digest: FileDigest,
     /// The number of bytes read so far.
-    pub(crate) bytes: u64,
+    pub(super) bytes: u64,
     has_header: bool,
 }
 
@@ -35,7 +35,7 @@ impl BlockReader {
         Self { input: Box::new(BufReader::new(input)), name, digest: FileDigest::default(), bytes: 0, has_header: false }
     }
 
-    pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path).with_context(|| format!("failed to read {}", path.display()))?;
         Ok(Self::new(file, path.display().to_string()))
     }
@@ -52,7 +52,7 @@ impl BlockReader {
     }
 
     /// Reads the next block. The outer error is an I/O error, and the inner error is corruption.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
+    pub(super) fn next(&mut self) -> anyhow::Result<Result<(BlockKind, Bytes), FormatError>> {
         if !std::mem::replace(&mut self.has_header, true) {
             let header = self.take(FILE_HEADER_LEN)?.and_then(|header| header.try_into().ok());
             if let Err(error) = header.ok_or(FormatError::Truncated).and_then(|header| check_file_header(&header)) {
@@ -65,21 +65,21 @@ impl BlockReader {
             Err(error) => return Ok(Err(error)),
         };
         let Some(body) = self.take(header.stored_len)? else { return Ok(Err(FormatError::Truncated)) };
-        Ok(header.decode_body(body.into()).map(|plain| (header.kind, plain)))
+        Ok(header.decode_body(body.into()).map(|body| (header.kind, body)))
     }
 
     /// Reads the metadata in the first block.
     fn read_metadata(&mut self) -> anyhow::Result<BackupMetadata> {
-        let read_metadata = match self.next()? {
+        let metadata = match self.next()? {
             Ok((BlockKind::Metadata, body)) => serde_json::from_slice(&body).map_err(|error| anyhow!(error)),
             Ok(_) => Err(anyhow!("the file has no metadata block")),
             Err(error) => Err(anyhow!(error)),
         };
-        read_metadata.with_context(|| format!("failed to open the backup in {}", self.name))
+        metadata.with_context(|| format!("failed to open the backup in {}", self.name))
     }
 
     /// Reads the rest of the file, and returns its size and SHA-256.
-    pub(crate) fn digest(mut self) -> io::Result<(u64, String)> {
+    pub(super) fn digest(mut self) -> io::Result<(u64, String)> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             match self.input.read(&mut buffer)? {
@@ -152,7 +152,7 @@ impl BackupReader {
     }
 
     /// Opens a non-empty chain of backups, given newest first.
-    pub(crate) fn from_chain(backups: &[Backup], force: bool) -> Self {
+    pub(super) fn from_chain(backups: &[Backup], force: bool) -> Self {
         let layer = |backup: &Backup| Layer {
             files: backup.manifest.files.iter().map(|file| backup.path.join(&file.name)).collect(),
             open: None,
@@ -217,7 +217,7 @@ impl BackupReader {
     }
 
     /// Records corrupt data with `force`, and fails otherwise. Returns true, because more data may follow.
-    pub(crate) fn skip_corrupt(&mut self, file: String, reason: String) -> anyhow::Result<bool> {
+    fn skip_corrupt(&mut self, file: String, reason: String) -> anyhow::Result<bool> {
         if !self.force {
             bail!("{file}: {reason}; use --force to skip unreadable data");
         }
@@ -226,7 +226,7 @@ impl BackupReader {
     }
 
     /// Returns the position of the next key without consuming it.
-    pub(crate) fn peek(&mut self) -> anyhow::Result<Option<&KeyPosition>> {
+    pub(super) fn peek(&mut self) -> anyhow::Result<Option<&KeyPosition>> {
         self.fill()?;
         Ok(self.layers.iter().filter_map(|layer| layer.buffered.front()).map(|(position, _)| position).min())
     }
@@ -247,7 +247,7 @@ impl BackupReader {
     }
 
     /// Returns the next key with its newest entry, which may mark the key as removed.
-    pub(crate) fn next(&mut self) -> anyhow::Result<Option<(KeyPosition, Entry)>> {
+    pub(super) fn next(&mut self) -> anyhow::Result<Option<(KeyPosition, Entry)>> {
         self.fill()?;
         let heads: Vec<Option<&KeyPosition>> =
             self.layers.iter().map(|layer| layer.buffered.front().map(|(position, _)| position)).collect();

@@ -1,24 +1,25 @@
-//! `dynamomini backup restore`: brings records back, by merging them into what the cluster holds.
+//! Restores a backup by merging its records into a cluster, so that newer data is never overwritten.
+//!
+//! Records are sent in batches, several at a time, and their results are handled in order. The last restored key is
+//! saved periodically in a checkpoint file in the backup directory, from which an interrupted restore resumes. Merging
+//! is idempotent, so a lost checkpoint only costs time.
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::time::Instant;
 
-use crate::backup::{ResumePoint, KeyPosition};
-use crate::cli::Context;
-use crate::cli::backup::progress::{Progress, share_of};
-use crate::backup::reader::SavedRecord;
-use crate::cli::backup::{BackupReader, lineages};
-use crate::cli::connect::{Connect, KeyEncoding};
+use crate::backup::progress::{Progress, fraction_before};
+use crate::backup::reader::{BackupReader, SavedRecord};
+use crate::backup::{BackupMetadata, KeyPosition, ResumePoint, lineage};
 use crate::client::Client;
-use crate::common::env::millis;
+use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
@@ -28,287 +29,240 @@ use crate::storage;
 use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest};
 use crate::wire::blob::Blob;
 
-/// Requests under way at the same time.
-const AT_ONCE: usize = 8;
-/// How often it is written down how far a run has come.
-const NOTED: std::time::Duration = std::time::Duration::from_secs(2);
+/// The number of batches in flight.
+const CONCURRENCY: usize = 8;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Arguments of `backup restore`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "The cluster may be in use, and have another name, size or storage. Nothing newer is overwritten: where both sides \
-wrote since, the key has both values. What was deleted since in the cluster that was saved stays deleted; `dynamomini export \
---backup` gives its values. A run that was interrupted goes on. Needs an administrator's certificate.
-
-Examples:
-  dynamomini backup restore /mnt/backups
-  dynamomini backup restore /mnt/backups --run 3 --namespace orders
-  dynamomini backup restore /mnt/backups --prefix cart:
-  ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
-)]
-pub(crate) struct Args {
-    /// A folder of backups, a file that was made with `backup create -`, or - for standard input.
-    #[arg(value_name = "DIR")]
-    place: PathBuf,
-    /// As of the backup with this number; by default the last.
-    #[arg(long, value_name = "NUMBER")]
-    run: Option<u32>,
-    /// Only keys that begin with this.
-    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
-    prefix: String,
-    /// Pass over what is damaged. Where a later backup cannot be read, keys come back as an earlier one has them.
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    encoding: KeyEncoding,
-    #[command(flatten)]
-    connect: Connect,
-}
-
-/// What is wanted of a backup.
+/// The backup and the keys to restore. A checkpoint applies only to a restore with the same selection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Wanted {
-    run: Option<u32>,
-    namespace: Option<Namespace>,
-    prefix: Vec<u8>,
-    /// When the backup was made.
-    begun_ms: u64,
+pub(crate) struct Selection {
+    /// The backup's number, or `None` for the latest.
+    #[serde(rename = "run")]
+    pub(crate) number: Option<u32>,
+    pub(crate) namespace: Option<Namespace>,
+    pub(crate) prefix: Vec<u8>,
+    /// The backup's start time, which identifies it even if `number` is `None`.
+    #[serde(rename = "begun_ms")]
+    pub(crate) started_ms: u64,
 }
 
-impl Wanted {
-    fn has(&self, position: &KeyPosition) -> bool {
-        self.namespace.as_ref().is_none_or(|only| only.as_str() == position.namespace)
-            && position.key.starts_with(&self.prefix)
+impl Selection {
+    fn contains_namespace(&self, namespace: &str) -> bool {
+        self.namespace.as_ref().is_none_or(|selected| selected.as_str() == namespace)
+    }
+
+    fn contains(&self, position: &KeyPosition) -> bool {
+        self.contains_namespace(&position.namespace) && position.key.starts_with(&self.prefix)
     }
 }
 
-/// How far a run has come, kept beside the backups.
-#[derive(Debug, Serialize, Deserialize)]
-struct Note {
-    wanted: Wanted,
-    reached: ResumePoint,
+/// The result of a restore.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RestoreReport {
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    /// The number of keys that were not restored because the cluster has deleted them since the backup.
+    pub(crate) deleted_since: u64,
 }
 
-/// Records that are sent together.
-struct Batch {
-    namespace: Namespace,
-    items: Vec<(Blob, Blob)>,
-    last: KeyPosition,
-    bytes: usize,
-}
+/// Restores the selected keys from `reader` with the write quorum `w`, calling `on_progress` after each batch. The
+/// checkpoint is kept in `checkpoint_dir`; without one, the restore cannot be resumed.
+pub(crate) async fn restore(
+    env: &Env,
+    client: &Client,
+    w: Option<Consistency>,
+    reader: &mut BackupReader,
+    selection: &Selection,
+    checkpoint_dir: Option<&Path>,
+    mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
+) -> anyhow::Result<RestoreReport> {
+    let metadata = reader.metadata.clone();
+    check_namespaces(client, &metadata, selection)?;
+    let lineages = lineage::get_or_assign(env, client).await?;
+    let same_cluster = metadata.shares_lineage(&lineages);
 
-/// What a run did.
-#[derive(Default)]
-struct Tally {
-    keys: u64,
-    bytes: u64,
-    left_out: u64,
-}
-
-impl Args {
-    /// Restores.
-    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { place, run, prefix, force, encoding, connect } = self;
-        let namespace = connect.namespace()?;
-        let mut source = BackupReader::open(&place, run, force)?;
-        let begun_ms = source.metadata.begun_ms;
-        let wanted = Wanted { run, namespace, prefix: encoding.decode(&prefix)?.to_vec(), begun_ms };
-        let (tally, took) = connect.run(context, async |client, config| {
-            check_namespaces(client, &source, &wanted)?;
-            let lineages = lineages(context, client).await?;
-            let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
-            let mut bringing = Bringing {
-                client,
-                w: config.w,
-                returns: source.metadata.shares_lineage(&lineages),
-                to: *client.view().hash(),
-                note: place.is_dir().then(|| place.join(name)),
-                noted: Instant::now(),
-                reached: None,
-                wanted,
-                tally: Tally::default(),
-                progress: Progress::new(context, true),
-            };
-            bringing.run(&mut source).await?;
-            Ok((bringing.tally, bringing.progress.end()))
-        })?;
-        let Tally { keys, bytes, left_out } = tally;
-        let damaged = source.corruptions.iter().map(|damage| json!({"file": damage.file, "why": damage.why}));
-        let value = json!({
-            "done": true, "keys": keys, "bytes": bytes, "left_out": left_out,
-            "damaged": damaged.collect::<Vec<_>>(), "took_ms": millis(took),
-        });
-        context.output.print(&value, |_| {
-            let mut text = format!("{keys} keys restored in {}.{} s\n", took.as_secs(), took.subsec_millis() / 100);
-            if left_out > 0 {
-                text.push_str(&format!("{left_out} keys stay deleted: the cluster has deleted them since\n"));
-            }
-            for damage in &source.corruptions {
-                text.push_str(&format!("passed over: {}: {}\n", damage.file, damage.why));
-            }
-            text
-        })
+    // The name includes the lineage, so that restores into different clusters do not share a checkpoint.
+    let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
+    let mut checkpoint = Checkpoint { path: checkpoint_dir.map(|dir| dir.join(name)), selection, last_restored: None };
+    if let Some(resume) = checkpoint.load()? {
+        tracing::info!("resuming an interrupted restore");
+        while reader.peek()?.is_some_and(|position| resume.includes(position)) {
+            reader.next()?;
+        }
     }
+
+    let mut batcher = Batcher { reader, selection, target_hash: *client.view().hash(), same_cluster, carried: None };
+    let batches = std::iter::from_fn(|| batcher.next().transpose());
+    let requests = stream::iter(batches.enumerate()).map(|(turn, batch)| async move {
+        let Batch { namespace, items, last, bytes } = batch?;
+        let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
+        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, returns: same_cluster });
+        let BackupReply::Merged { left_out } = client.backup(turn, &request).await? else {
+            bail!("a node sent an unexpected response type; upgrade the node or this program");
+        };
+        let deleted_since = u64::from(left_out);
+        anyhow::Ok((last, RestoreReport { keys: sent - deleted_since, bytes, deleted_since }))
+    });
+
+    let mut report = RestoreReport::default();
+    let result = async {
+        // `buffered` yields results in order, so every key up to `last` has been restored.
+        let mut results = std::pin::pin!(requests.buffered(CONCURRENCY));
+        let mut saved_at = Instant::now();
+        while let Some(result) = results.next().await {
+            let (last, batch) = result?;
+            report.keys += batch.keys;
+            report.bytes += batch.bytes;
+            report.deleted_since += batch.deleted_since;
+            let fraction = fraction_before(&metadata, &last.namespace, last.bucket.0);
+            on_progress(Progress { fraction, keys: report.keys, bytes: report.bytes })?;
+
+            checkpoint.last_restored = Some(last);
+            if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
+                checkpoint.save()?;
+                saved_at = Instant::now();
+            }
+        }
+        anyhow::Ok(())
+    }
+    .await;
+
+    match result {
+        Ok(()) => checkpoint.remove()?,
+        Err(_) => checkpoint.save()?,
+    }
+    result.map(|()| report)
 }
 
-/// Refuses what has nowhere to go, before anything is written.
-fn check_namespaces(client: &Client, source: &BackupReader, wanted: &Wanted) -> anyhow::Result<()> {
+/// Checks that the selected namespaces exist in both the backup and the cluster, before anything is written.
+fn check_namespaces(client: &Client, metadata: &BackupMetadata, selection: &Selection) -> anyhow::Result<()> {
+    if let Some(name) = selection.namespace.as_ref().filter(|name| !metadata.namespaces.contains(name)) {
+        bail!("the backup has no namespace {name}");
+    }
     let view = client.view();
-    let saved = &source.metadata.namespaces;
-    if let Some(only) = wanted.namespace.as_ref().filter(|only| !saved.contains(only)) {
-        bail!("the backup has no namespace {only}");
-    }
-    let chosen = saved.iter().filter(|name| wanted.namespace.as_ref().is_none_or(|only| only == *name));
-    let missing: Vec<&str> = chosen.filter(|name| view.policy(name).is_none()).map(Namespace::as_str).collect();
+    let selected = metadata.namespaces.iter().filter(|name| selection.contains_namespace(name.as_str()));
+    let missing: Vec<&str> = selected.filter(|name| view.policy(name).is_none()).map(Namespace::as_str).collect();
     if !missing.is_empty() {
         bail!(
-            "the cluster has no namespace {}: add it to every node's configuration, or choose one with --namespace",
+            "the cluster has no namespace {}; add it to every node's configuration, or select another with --namespace",
             missing.join(", ")
         );
     }
     Ok(())
 }
 
-/// A restore under way.
-struct Bringing<'a> {
-    client: &'a Client,
-    w: Option<Consistency>,
-    /// Whether the records come back to where they were read.
-    returns: bool,
-    /// The hashes of the cluster that they go to.
-    to: ClusterHash,
-    /// Where it is written down how far this has come, and when that was done.
-    note: Option<PathBuf>,
-    noted: Instant,
-    /// The last key up to which all are restored.
-    reached: Option<KeyPosition>,
-    wanted: Wanted,
-    tally: Tally,
-    progress: Progress,
+/// The contents of a checkpoint file.
+#[derive(Debug, Serialize, Deserialize)]
+struct CheckpointFile {
+    #[serde(rename = "wanted")]
+    selection: Selection,
+    #[serde(rename = "reached")]
+    resume: ResumePoint,
 }
 
-impl Bringing<'_> {
-    async fn run(&mut self, source: &mut BackupReader) -> anyhow::Result<()> {
-        self.skip(source)?;
-        if let Err(error) = self.bring(source).await {
-            self.write_down()?;
-            return Err(error);
+/// Tracks the progress of a restore in a checkpoint file.
+struct Checkpoint<'a> {
+    /// `None` if there is no writable directory for the file.
+    path: Option<PathBuf>,
+    selection: &'a Selection,
+    last_restored: Option<KeyPosition>,
+}
+
+impl Checkpoint<'_> {
+    /// Returns where an interrupted restore of the same selection stopped.
+    fn load(&self) -> anyhow::Result<Option<ResumePoint>> {
+        let Some(path) = &self.path else { return Ok(None) };
+        let bytes = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            result => result.with_context(|| format!("failed to read {}", path.display()))?,
+        };
+        // A corrupt checkpoint is ignored, because starting over is always safe.
+        let file = serde_json::from_slice::<CheckpointFile>(&bytes).ok();
+        Ok(file.filter(|file| file.selection == *self.selection).map(|file| file.resume))
+    }
+
+    /// Saves the checkpoint. Backups may be on read-only media, so a write error only disables checkpoints.
+    fn save(&mut self) -> anyhow::Result<()> {
+        let (Some(path), Some(last)) = (&self.path, &self.last_restored) else { return Ok(()) };
+        let namespace = Namespace::new(&last.namespace)?;
+        let resume = ResumePoint { namespace, bucket: last.bucket.0, after: Some(last.key.to_vec()) };
+        let bytes = serde_json::to_vec(&CheckpointFile { selection: self.selection.clone(), resume })?;
+        if let Err(error) = storage::replace_file(path, &bytes) {
+            tracing::info!(%error, "failed to write the checkpoint; an interrupted restore will start over");
+            self.path = None;
         }
-        match &self.note {
-            Some(note) if note.exists() => Ok(storage::remove_file(note)?),
+        Ok(())
+    }
+
+    fn remove(&self) -> anyhow::Result<()> {
+        match &self.path {
+            Some(path) if path.exists() => Ok(storage::remove_file(path)?),
             _ => Ok(()),
         }
     }
-
-    async fn bring(&mut self, source: &mut BackupReader) -> anyhow::Result<()> {
-        let client = self.client;
-        let w = self.w;
-        let returns = self.returns;
-        let about = source.metadata.clone();
-        let to = self.to;
-        let wanted = self.wanted.clone();
-        let mut waiting = None;
-        let batches = std::iter::from_fn(|| next(source, &wanted, &to, returns, &mut waiting).transpose());
-        let sent = stream::iter(batches.enumerate()).map(|(turn, batch)| async move {
-            let Batch { namespace, items, last, bytes } = batch?;
-            let keys = u64::try_from(items.len())?;
-            let request = BackupRequest::Merge(MergeRequest { namespace, items, w, returns });
-            match client.backup(turn, &request).await? {
-                BackupReply::Merged { left_out } => Ok((last, keys, bytes, u64::from(left_out))),
-                _ => bail!("a node sent a reply of the wrong kind: upgrade it or this program"),
-            }
-        });
-        let mut sent = std::pin::pin!(sent.buffered(AT_ONCE));
-        while let Some(done) = sent.next().await {
-            let (last, keys, bytes, left_out) = done?;
-            self.tally.keys += keys - left_out;
-            self.tally.bytes += u64::try_from(bytes)?;
-            self.tally.left_out += left_out;
-            let share = share_of(&about.namespaces, about.partitions, &last);
-            self.progress.show(share, self.tally.keys, self.tally.bytes)?;
-            self.reached = Some(last);
-            if self.noted.elapsed() >= NOTED {
-                self.write_down()?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Passes over what an interrupted run has restored.
-    fn skip(&self, source: &mut BackupReader) -> anyhow::Result<()> {
-        let Some(path) = &self.note else { return Ok(()) };
-        let note = match fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            read => read.with_context(|| format!("{} cannot be read", path.display()))?,
-        };
-        // Whatever it is, to begin anew does no harm.
-        let Some(Note { reached, .. }) =
-            serde_json::from_slice::<Note>(&note).ok().filter(|note| note.wanted == self.wanted)
-        else {
-            return Ok(());
-        };
-        tracing::info!("an interrupted restore goes on");
-        while source.peek()?.is_some_and(|position| reached.includes(position)) {
-            source.next()?;
-        }
-        Ok(())
-    }
-
-    /// Writes down how far this has come. A folder that cannot be written to is no obstacle.
-    fn write_down(&mut self) -> anyhow::Result<()> {
-        let (Some(path), Some(last)) = (&self.note, &self.reached) else { return Ok(()) };
-        let namespace = Namespace::new(&last.namespace)?;
-        let after = Some(last.key.to_vec());
-        let reached = ResumePoint { namespace, bucket: last.bucket.0, after };
-        let note = serde_json::to_vec(&Note { wanted: self.wanted.clone(), reached })?;
-        if let Err(error) = storage::replace_file(path, &note) {
-            tracing::info!(%error, "an interrupted run will begin anew: nothing can be noted beside the backups");
-            self.note = None;
-        }
-        self.noted = Instant::now();
-        Ok(())
-    }
 }
 
-/// The next records to be sent together, encoded for the cluster that they go to. One that did not fit waits for the
-/// next call.
-fn next(
-    source: &mut BackupReader,
-    wanted: &Wanted,
-    to: &ClusterHash,
-    returns: bool,
-    waiting: &mut Option<(KeyPosition, Bytes)>,
-) -> anyhow::Result<Option<Batch>> {
-    let mut batch: Option<Batch> = None;
-    loop {
-        let (position, record) = match waiting.take() {
-            Some(waiting) => waiting,
-            None => {
-                let Some(saved) = source.next_record(|position| wanted.has(position))? else { return Ok(batch) };
-                let SavedRecord { position, stored, record, state } = saved;
-                if !returns && state.ballot() > Ballot::NONE {
-                    let lineage = source.metadata.lineages.first().map_or("", String::as_str);
-                    let origin = source.hash.checksum(lineage.as_bytes(), &[]);
-                    (position, record::encode(to, &stored, &state.imported_from(origin)))
-                } else {
-                    (position, if source.hash == *to { record } else { record::encode(to, &stored, &state) })
-                }
+/// The records of one merge request, which all belong to the same namespace.
+struct Batch {
+    namespace: Namespace,
+    /// Keys with their encoded records.
+    items: Vec<(Blob, Blob)>,
+    last: KeyPosition,
+    bytes: usize,
+}
+
+/// Reads the selected records, encodes them for the target cluster, and groups them into batches.
+struct Batcher<'a> {
+    reader: &'a mut BackupReader,
+    selection: &'a Selection,
+    target_hash: ClusterHash,
+    same_cluster: bool,
+    /// The record that did not fit into the previous batch.
+    carried: Option<(KeyPosition, Bytes)>,
+}
+
+impl Batcher<'_> {
+    fn next(&mut self) -> anyhow::Result<Option<Batch>> {
+        let mut batch: Option<Batch> = None;
+        while let Some((position, record)) = self.next_record()? {
+            let fits = batch.as_ref().is_none_or(|batch| {
+                batch.namespace.as_str() == position.namespace
+                    && batch.items.len() < limits::RESTORED_RECORDS_MAX
+                    && batch.bytes < limits::RESTORED_BYTES
+            });
+            if !fits {
+                self.carried = Some((position, record));
+                break;
             }
-        };
-        let fits = batch.as_ref().is_none_or(|batch| {
-            batch.namespace.as_str() == position.namespace
-                && batch.items.len() < limits::RESTORED_RECORDS_MAX
-                && batch.bytes < limits::RESTORED_BYTES
-        });
-        if !fits {
-            *waiting = Some((position, record));
-            return Ok(batch);
+            let namespace = Namespace::new(&position.namespace)?;
+            let batch =
+                batch.get_or_insert_with(|| Batch { namespace, items: Vec::new(), last: position.clone(), bytes: 0 });
+            batch.bytes += record.len();
+            batch.items.push((Blob(position.key.clone()), Blob(record)));
+            batch.last = position;
         }
-        let namespace = Namespace::new(&position.namespace)?;
-        let batch =
-            batch.get_or_insert_with(|| Batch { namespace, items: Vec::new(), last: position.clone(), bytes: 0 });
-        batch.bytes += record.len();
-        batch.items.push((Blob(position.key.clone()), Blob(record)));
-        batch.last = position;
+        Ok(batch)
+    }
+
+    fn next_record(&mut self) -> anyhow::Result<Option<(KeyPosition, Bytes)>> {
+        if let Some(carried) = self.carried.take() {
+            return Ok(Some(carried));
+        }
+        let Some(saved) = self.reader.next_record(|position| self.selection.contains(position))? else {
+            return Ok(None);
+        };
+        let SavedRecord { position, stored, record, state } = saved;
+        let record = if !self.same_cluster && state.ballot() > Ballot::NONE {
+            // Ballots order overwrites only within the cluster that issued them, so they cannot be carried over.
+            let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
+            let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);
+            record::encode(&self.target_hash, &stored, &state.imported_from(origin))
+        } else if self.reader.hash == self.target_hash {
+            record
+        } else {
+            // Record checksums depend on the cluster's name.
+            record::encode(&self.target_hash, &stored, &state)
+        };
+        Ok(Some((position, record)))
     }
 }

@@ -13,7 +13,7 @@ fn entry(key: &str, record: Option<&[u8]>) -> Entry {
     Entry { key: Blob::copy(key.as_bytes()), record: record.map(Blob::copy) }
 }
 
-fn metadata() -> BackupMetadata {
+pub(super) fn metadata() -> BackupMetadata {
     BackupMetadata {
         cluster: ClusterName::new("demo").unwrap(),
         lineages: vec!["ff".to_owned()],

@@ -1,131 +1,97 @@
-//! `dynamomini backup verify`: reads backups as they will be read, and compares files with what was written down of
-//! them.
+//! Verifies backups without a cluster: block and record checksums, key order, and the manifest's record of each file.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::bail;
-use serde_json::json;
 
-use crate::backup::{DataFile, EntryCounts, BlockKind, KeyPosition, decode_entries};
-use crate::cli::backup::BackupReader;
-use crate::backup::directory::{Backup, list};
-use crate::backup::reader::{BlockReader, Corruption};
-use crate::cli::{AlreadyReported, Context};
+use crate::backup::directory::Backup;
+use crate::backup::reader::{BackupReader, BlockReader, Corruption};
+use crate::backup::{BlockKind, DataFile, EntryCounts, KeyPosition, decode_entries, directory};
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 
-/// Arguments of `backup verify`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Reads every file, compares it with its SHA-256, and checks each record. Names what is damaged; the exit status is \
-1 then. Needs no cluster.
-
-Examples:
-  dynamomini backup verify /mnt/backups
-  dynamomini backup verify cluster.dmb"
-)]
-pub(crate) struct Args {
-    /// A folder of backups, a file that was made with `backup create -`, or - for standard input.
-    #[arg(value_name = "DIR")]
-    place: PathBuf,
-}
-
-/// What was found.
+/// The result of a verification.
 #[derive(Default)]
-struct Found {
-    files: usize,
-    keys: u64,
-    damages: Vec<Corruption>,
+pub(crate) struct VerifyReport {
+    pub(crate) files: usize,
+    pub(crate) keys: u64,
+    pub(crate) corruptions: Vec<Corruption>,
 }
 
-impl Args {
-    /// Checks.
-    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        context.init_logging()?;
-        let found = if self.place.is_dir() { folder(&self.place)? } else { stream(&self.place)? };
-        let Found { files, keys, damages } = &found;
-        let damaged = damages.iter().map(|damage| json!({"file": damage.file, "why": damage.why}));
-        let value = json!({
-            "whole": damages.is_empty(), "files": files, "keys": keys, "damaged": damaged.collect::<Vec<_>>(),
-        });
-        context.output.print(&value, |_| match damages.is_empty() {
-            true => format!("{files} files with {keys} keys are whole\n"),
-            false => damages.iter().map(|damage| format!("{}: {}\n", damage.file, damage.why)).collect(),
-        })?;
-        match damages.len() {
-            0 => Ok(()),
-            _ if context.output.is_json() => Err(AlreadyReported.into()),
-            count => bail!("{count} damaged; `backup restore --force` passes over what cannot be read"),
-        }
-    }
+/// Verifies all backups in a directory, a single backup file, or standard input for `-`.
+pub(crate) fn verify(path: &Path) -> anyhow::Result<VerifyReport> {
+    if path.is_dir() { verify_directory(path) } else { verify_stream(path) }
 }
 
-fn folder(place: &Path) -> anyhow::Result<Found> {
-    let mut found = Found::default();
-    let runs = list(place)?;
-    for run in &runs {
-        let is_there = |before| runs.iter().any(|run| run.number == before && run.is_complete());
-        if let Some(before) = run.manifest.after.filter(|before| !is_there(*before)) {
-            let why = format!("it has only what changed since backup {before}, which is missing");
-            found.damages.push(Corruption { file: run.path.display().to_string(), why });
+fn verify_directory(dir: &Path) -> anyhow::Result<VerifyReport> {
+    let mut report = VerifyReport::default();
+    let backups = directory::list(dir)?;
+    let is_complete = |number| backups.iter().any(|backup| backup.number == number && backup.is_complete());
+    for backup in &backups {
+        if let Some(parent) = backup.manifest.after.filter(|parent| !is_complete(*parent)) {
+            let reason = format!("this incremental backup builds on backup {parent}, which is missing");
+            report.corruptions.push(Corruption { file: backup.path.display().to_string(), reason });
         }
-        for file in &run.manifest.files {
-            found.files += 1;
-            let path = run.path.join(&file.name);
-            match check(run, &path, file) {
-                Ok(keys) => found.keys += keys,
+        for file in &backup.manifest.files {
+            report.files += 1;
+            let path = backup.path.join(&file.name);
+            match verify_file(backup, &path, file) {
+                Ok(keys) => report.keys += keys,
                 Err(error) => {
-                    found.damages.push(Corruption { file: path.display().to_string(), why: format!("{error:#}") });
+                    let reason = format!("{error:#}");
+                    report.corruptions.push(Corruption { file: path.display().to_string(), reason });
                 }
             }
         }
     }
-    Ok(found)
+    Ok(report)
 }
 
-/// Reads one file of a folder. Returns how many keys are in it.
-fn check(run: &Backup, path: &Path, file: &DataFile) -> anyhow::Result<u64> {
-    let about = &run.manifest.metadata;
-    let hash = ClusterHash::new(&about.cluster);
+/// Verifies one data file, and returns its number of keys.
+fn verify_file(backup: &Backup, path: &Path, file: &DataFile) -> anyhow::Result<u64> {
+    let metadata = &backup.manifest.metadata;
+    let hash = ClusterHash::new(&metadata.cluster);
     let mut blocks = BlockReader::open(path)?;
-    let mut last = None;
-    let mut counted = EntryCounts::default();
+    let mut previous = None;
+    let mut counts = EntryCounts::default();
     loop {
         match blocks.next()?? {
             (BlockKind::Metadata, _) => {}
-            (BlockKind::Records, plain) => {
-                for entry in decode_entries(&plain)? {
-                    let place = KeyPosition::new(&hash, about.partitions, &entry.key.0);
-                    if place.is_none() || place <= last {
-                        bail!("its keys are not in order");
+            (BlockKind::Records, body) => {
+                for entry in decode_entries(&body)? {
+                    let position = KeyPosition::new(&hash, metadata.partitions, &entry.key.0);
+                    if position.is_none() || position <= previous {
+                        bail!("the keys are out of order");
                     }
-                    last = place;
-                    entry.record.iter().try_for_each(|record| record::check(&hash, &entry.key, &record.0))?;
-                    match entry.record {
-                        Some(_) => counted.keys += 1,
-                        None => counted.gone += 1,
+                    previous = position;
+                    match &entry.record {
+                        Some(record) => {
+                            record::check(&hash, &entry.key, &record.0)?;
+                            counts.keys += 1;
+                        }
+                        None => counts.gone += 1,
                     }
                 }
             }
-            (BlockKind::End, plain) => {
-                if serde_json::from_slice::<EntryCounts>(&plain)? != counted {
-                    bail!("it holds another number of keys than it says");
+            (BlockKind::End, body) => {
+                if serde_json::from_slice::<EntryCounts>(&body)? != counts {
+                    bail!("the number of keys does not match the file's end marker");
                 }
                 break;
             }
         }
     }
     if blocks.digest()? != (file.bytes, file.sha256.clone()) {
-        bail!("it is another file than was written: its SHA-256 is not that in the manifest");
+        bail!("the file's size or SHA-256 does not match the manifest");
     }
-    Ok(counted.keys)
+    Ok(counts.keys)
 }
 
-fn stream(place: &Path) -> anyhow::Result<Found> {
-    let mut source = BackupReader::open(place, None, true)?;
+fn verify_stream(path: &Path) -> anyhow::Result<VerifyReport> {
+    let mut reader = BackupReader::open(path, None, true)?;
     let mut keys = 0;
-    while source.next_record(|_| true)?.is_some() {
+    while reader.next_record(|_| true)?.is_some() {
         keys += 1;
     }
-    Ok(Found { files: 1, keys, damages: source.corruptions })
+    Ok(VerifyReport { files: 1, keys, corruptions: reader.corruptions })
 }

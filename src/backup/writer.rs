@@ -82,7 +82,7 @@ impl<W: Write> BlockWriter<W> {
 }
 
 /// The destination of a backup.
-pub(crate) enum BackupWriter {
+pub(super) enum BackupWriter {
     /// A numbered subdirectory of a backup directory.
     Files(Box<DirWriter>),
     /// A single stream, such as standard output.
@@ -90,7 +90,7 @@ pub(crate) enum BackupWriter {
 }
 
 /// A backup that is being written to a stream.
-pub(crate) struct Stream(Box<BlockWriter<BufWriter<Box<dyn Write>>>>);
+pub(super) struct Stream(Box<BlockWriter<BufWriter<Box<dyn Write>>>>);
 
 /// The size of a backup so far.
 #[derive(Debug, Clone, Copy, Default)]
@@ -103,20 +103,20 @@ pub(crate) bytes: u64,
 }
 
 /// A backup that is being written to a directory.
-pub(crate) struct DirWriter {
+pub(super) struct DirWriter {
     dir: PathBuf,
-    pub(crate) manifest: Manifest,
+    pub(super) manifest: Manifest,
     open: Option<BlockWriter<BufWriter<File>>>,
 }
 
 impl BackupWriter {
     /// Starts a backup that consists of a single stream.
-    pub(crate) fn stream(output: Box<dyn Write>, metadata: &BackupMetadata) -> anyhow::Result<Self> {
+    pub(super) fn stream(output: Box<dyn Write>, metadata: &BackupMetadata) -> anyhow::Result<Self> {
     Ok(Self::Stream(Stream(Box::new(BlockWriter::begin(BufWriter::new(output), metadata)?))))
     }
 
     /// Appends an entry. Entries must be in key order.
-    pub(crate) fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
+    pub(super) fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         match self {
             Self::Files(files) => files.push(entry).with_context(|| format!("failed to write to {}", files.dir_name())),
             Self::Stream(Stream(blocks)) => blocks.push(entry).context("failed to write the backup"),
@@ -124,7 +124,7 @@ impl BackupWriter {
     }
 
     /// Records that all keys before `resume` were pushed, and starts a new data file if the current one is full.
-    pub(crate) fn advance(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
+    pub(super) fn advance(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         match self {
             Self::Files(files) if files.is_full() => files.checkpoint(resume),
             _ => Ok(()),
@@ -132,7 +132,7 @@ impl BackupWriter {
     }
 
     /// Returns the size of the backup so far.
-    pub(crate) fn size(&self) -> BackupSize {
+    pub(super) fn size(&self) -> BackupSize {
     match self {
     Self::Files(files) => {
     let open = files.open.as_ref().map(BlockWriter::size).unwrap_or_default();
@@ -147,7 +147,7 @@ impl BackupWriter {
     }
 
     /// Completes the backup.
-    pub(crate) fn finish(&mut self, now_ms: u64) -> anyhow::Result<()> {
+    pub(super) fn finish(&mut self, now_ms: u64) -> anyhow::Result<()> {
         match self {
             Self::Files(files) => {
                 files.close()?;
@@ -162,7 +162,7 @@ impl BackupWriter {
 
 impl DirWriter {
     /// Starts or resumes a backup. A data file that was left unfinished is overwritten.
-    pub(crate) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
+    pub(super) fn new(dir: PathBuf, manifest: Manifest) -> anyhow::Result<Self> {
         let files = Self { dir, manifest, open: None };
         files.save()?;
         Ok(files)
@@ -194,7 +194,7 @@ impl DirWriter {
     }
 
     /// Finishes the current data file, and saves `resume` as the point from which to resume.
-    pub(crate) fn checkpoint(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
+    pub(super) fn checkpoint(&mut self, resume: &ResumePoint) -> anyhow::Result<()> {
         self.close()?;
         self.manifest.next = Some(resume.clone());
         self.save()
@@ -225,6 +225,6 @@ impl DirWriter {
 }
 
 /// Deletes an unfinished backup that will not be resumed.
-pub(crate) fn remove(dir: &Path) -> anyhow::Result<()> {
+pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
     fs::remove_dir_all(dir).with_context(|| format!("failed to delete {}", dir.display()))
 }

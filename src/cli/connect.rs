@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::anyhow;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use base64::{Engine, alphabet};
 use bytes::Bytes;
 
+use crate::backup::jsonl::from_base64;
 use crate::cli::{Context, Usage, program};
 use crate::client::{Client, ClientError, Hedging};
 use crate::config::settings::CLIENT;
@@ -119,12 +118,6 @@ pub(crate) struct KeyEncoding {
     key_hex: bool,
 }
 
-/// Base64 with the standard alphabet and optional padding.
-const BASE64_LENIENT: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
-
 impl KeyEncoding {
     /// Formats the flag for a suggested command, preceded by a space.
     pub(crate) fn to_flag(self) -> &'static str {
@@ -147,38 +140,10 @@ impl KeyEncoding {
     }
 }
 
-/// Decodes base64 with optional padding.
-pub(crate) fn from_base64(text: &str) -> Option<Vec<u8>> {
-    BASE64_LENIENT.decode(text).ok()
-}
-
 fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok());
     let pairs = text.as_bytes().chunks(2);
     pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
-}
-
-/// Encodes bytes as padded base64.
-pub(crate) fn to_base64(bytes: &[u8]) -> String {
-    BASE64_LENIENT.encode(bytes)
-}
-
-/// Formats bytes as a single line of text. Backslashes, control characters and invalid UTF-8 are escaped as `\\`, `\t`,
-/// `\n`, `\u{7f}` or `\xff`.
-pub(crate) fn escape(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\'' | '"' => text.push(character),
-                other => text.extend(other.escape_debug()),
-            }
-        }
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    text
 }
 
 #[cfg(test)]
@@ -205,12 +170,5 @@ mod tests {
         let flags = vec![("namespace".to_owned(), "orders".to_owned()), ("r".to_owned(), "one".to_owned())];
         let connect = Connect { node: None, flags: ClientFlags { config: Some("my data/c.toml".into()), flags } };
         assert_eq!(connect.to_flags(), " --config 'my data/c.toml' --namespace orders -r one");
-    }
-
-    #[test]
-    fn escaping_is_single_line_and_unambiguous() {
-        assert_eq!(escape("größe \"a\"/'b'".as_bytes()), "größe \"a\"/'b'");
-        assert_eq!(escape(b"a\tb\nc\\\xff\x00"), "a\\tb\\nc\\\\\\xff\\0");
-        assert_eq!(escape(b"\x1b[31m"), "\\u{1b}[31m");
     }
 }

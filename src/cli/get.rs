@@ -7,8 +7,10 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::connect::{Connect, KeyEncoding, escape, to_base64};
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::common::escape::{escape};
 use crate::cli::{AlreadyReported, Context, explain, out_file, program};
+use crate::backup::jsonl;
 use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
 use crate::common::meter::quantity;
 use crate::model::collection::Value;
@@ -99,7 +101,7 @@ struct SingleKeyOptions {
 fn print_single(context: &Context, key: &str, found: &Found, options: &SingleKeyOptions) -> anyhow::Result<()> {
     let output = context.output;
     if output.is_json() {
-        output.print(&object(key, found), |_| String::new())?;
+        output.print(&jsonl::get_object(key, found), |_| String::new())?;
     } else if options.only_context {
         output.line(&found.context.to_string())?;
     }
@@ -167,25 +169,6 @@ fn sibling_list(key: &str, found: &Found, flags: &str, verbose: bool) -> String 
     text
 }
 
-/// Returns a key and its siblings as JSON.
-pub(crate) fn object(key: &str, found: &Found) -> serde_json::Value {
-    let siblings: Vec<serde_json::Value> = found.siblings.iter().map(sibling_object).collect();
-    json!({"key": key, "found": found.exists(), "context": found.context.to_string(), "siblings": siblings})
-}
-
-fn sibling_object(sibling: &Sibling) -> serde_json::Value {
-    let mut object = json!({
-        "value_base64": to_base64(&sibling.value),
-        "expires_at": sibling.expires_at,
-        "dot": sibling.dot.to_string(),
-        "hlc": sibling.stamp.to_string(),
-    });
-    if let Ok(text) = std::str::from_utf8(&sibling.value) {
-        object["value"] = text.into();
-    }
-    object
-}
-
 async fn get_many(
     context: &Context,
     client: &Client,
@@ -218,7 +201,7 @@ async fn get_many(
 /// Formats the result for one of several keys.
 fn lines(is_json: bool, name: &str, outcome: &Result<Found, ClientError>) -> String {
     match outcome {
-        Ok(found) if is_json => format!("{}\n", object(name, found)),
+        Ok(found) if is_json => format!("{}\n", jsonl::get_object(name, found)),
         Err(error) if is_json => format!("{}\n", json!({"key": name, "error": error.to_string()})),
         Ok(found) => {
             let line =

@@ -8,7 +8,8 @@ use clap::Subcommand;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::cli::connect::{Connect, KeyEncoding, escape};
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::common::escape::{escape};
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context};
 use crate::client::Client;

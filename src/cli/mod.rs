@@ -4,35 +4,38 @@
 //! anyhow::Result<()>`. To add a subcommand, write such a module and add it to `Command` and to the `match` in
 //! [`Cli::run`]. Subcommands print results through [`Output`] and return errors instead of exiting the process.
 
-pub(crate) mod backup;
+mod backup;
+mod batch;
 mod bench;
 mod certs;
 mod cluster;
 mod completions;
 mod config;
 mod confirm;
-pub(crate) mod connect;
+mod connect;
 mod delete;
 mod dev;
 mod doctor;
 mod explain;
+mod export;
 mod failure;
 mod get;
 mod hints;
+mod import;
 mod key;
 mod log_level;
 mod manual;
 mod members;
 mod node;
-pub(crate) mod out_file;
-pub(crate) mod output;
+mod out_file;
+mod output;
 mod program;
 mod put;
 mod rates;
 mod redraw;
 mod repair;
 mod ring;
-pub(crate) mod scan;
+mod scan;
 mod set;
 mod status;
 mod suggest;
@@ -41,7 +44,7 @@ mod tasks;
 mod top;
 mod waiting;
 mod watch;
-pub(crate) mod write;
+mod write;
 
 #[cfg(test)]
 mod tests;
@@ -53,8 +56,6 @@ use clap::{Parser, Subcommand};
 pub use failure::{AlreadyReported, Failure, Usage};
 pub use output::Output;
 
-use crate::backup::{export, import};
-pub(crate) use crate::backup::batch;
 use crate::common::env::Env;
 use crate::config::node::LogConfig;
 use crate::daemon::{logging, raise_open_files};

@@ -86,3 +86,8 @@ pub(crate) fn note(text: &str) {
 pub(crate) fn progress(text: &str) {
     let _ = write!(std::io::stderr(), "\r\u{1b}[K{text}");
 }
+
+/// Formats a number with a noun whose plural ends in "s", as in "1 key" and "2 keys".
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

@@ -1,5 +1,6 @@
 //! `dynamomini put`: writes with a causal context or a condition, and otherwise adds a sibling.
 
+use crate::backup::batch::WriteMode;
 use crate::cli::connect::Connect;
 use crate::cli::write::{Detail, WriteArgs};
 use crate::cli::{Context, batch, write};
@@ -70,9 +71,9 @@ impl Args {
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {
-            let lines = batch::JsonLines::open(file, ttl, context.env.wall_ms())?;
+            let lines = batch::open_lines(context, file, ttl)?;
             return connect.run(context, async |client, config| {
-                let mode = batch::WriteMode::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
+                let mode = WriteMode::Put(PutOptions { w: config.w, sloppy, ..PutOptions::default() });
                 batch::run(context, client, lines, &mode, detail).await
             });
         }

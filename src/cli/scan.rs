@@ -1,9 +1,10 @@
 //! `dynamomini scan`: lists keys.
 
-use serde_json::{Value, json};
 
-use crate::cli::connect::{Connect, KeyEncoding, escape, to_base64};
-use crate::cli::{Context, get};
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::common::escape::{escape};
+use crate::backup::jsonl;
+use crate::cli::Context;
 use crate::client::{Found, ScanOptions};
 
 /// The number of buffered output bytes that triggers a flush.
@@ -81,26 +82,13 @@ pub(crate) fn lines(is_json: bool, values: bool, key: &[u8], found: &Found) -> S
             false => format!("{key}\n"),
         };
     }
-    format!("{}\n", object(values, key, found))
-}
-
-/// Returns one key as JSON.
-pub(crate) fn object(values: bool, key: &[u8], found: &Found) -> Value {
-    let mut object = if values { get::object("", found) } else { json!({}) };
-    match std::str::from_utf8(key) {
-        Ok(key) => object["key"] = key.into(),
-        Err(_) => {
-            if let Some(fields) = object.as_object_mut() {
-                fields.remove("key");
-                fields.insert("key_base64".to_owned(), to_base64(key).into());
-            }
-        }
-    }
-    object
+    format!("{}\n", jsonl::scan_object(values, key, found))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -1,5 +1,6 @@
 //! `dynamomini set`: overwrites one key, or many from a file.
 
+use crate::backup::batch::WriteMode;
 use crate::cli::connect::Connect;
 use crate::cli::write::{Detail, WriteArgs};
 use crate::cli::{Context, batch, explain, write};
@@ -45,9 +46,9 @@ impl Args {
         let ttl = input.ttl;
         let sloppy = input.quorum.sloppy();
         if let Some(file) = &input.batch {
-            let lines = batch::JsonLines::open(file, ttl, context.env.wall_ms())?;
+            let lines = batch::open_lines(context, file, ttl)?;
             return connect.run(context, async |client, config| {
-                let mode = batch::WriteMode::Set(SetOptions::default().w(config.w).sloppy(sloppy));
+                let mode = WriteMode::Set(SetOptions::default().w(config.w).sloppy(sloppy));
                 batch::run(context, client, lines, &mode, detail).await
             });
         }

@@ -9,8 +9,10 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::connect::{Connect, KeyEncoding, escape};
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::common::escape::{escape};
 use crate::cli::{Context, Usage, out_file, output, scan};
+use crate::backup::jsonl;
 use crate::client::{Change, Client, Resume, Watch, WatchOptions};
 
 /// How long after a change the resume token is saved again. By then every node has reported the change, so a resumed
@@ -168,7 +170,7 @@ impl Printer<'_> {
 fn lines(is_json: bool, values: bool, change: &Change) -> String {
     let Change { key, found, resume } = change;
     if is_json {
-        let mut object = scan::object(values, key, found);
+        let mut object = jsonl::scan_object(values, key, found);
         object["found"] = found.exists().into();
         object["resume"] = resume.to_string().into();
         return format!("{object}\n");

@@ -16,7 +16,7 @@ use crate::cli::{Context, Usage};
 use crate::client::{Client, Written};
 use crate::common::limits;
 use crate::config::ClientConfig;
-use crate::model::types::{Invalid, parse_duration};
+use crate::backup::batch::parse_ttl;
 
 /// The key and value to write, or a batch file.
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["key", "value", "file", "if_absent", "key_base64", "key_hex"])]
     pub(crate) batch: Option<PathBuf>,
     /// Expire the value after this time, such as 30s or 7d. Defaults to the namespace's TTL.
-    #[arg(long, value_name = "SPAN", value_parser = ttl)]
+    #[arg(long, value_name = "SPAN", value_parser = parse_ttl)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) quorum: QuorumFlags,
@@ -78,14 +78,6 @@ impl QuorumFlags {
             Self { strict: true, .. } => Some(false),
             Self { .. } => None,
         }
-    }
-}
-
-/// Parses a non-zero TTL.
-pub(crate) fn ttl(text: &str) -> Result<Duration, Invalid> {
-    match parse_duration(text)? {
-        Duration::ZERO => Err(Invalid::new("time to live", text, "more than 0; omit it for no expiry")),
-        span => Ok(span),
     }
 }
 
@@ -187,8 +179,8 @@ mod tests {
 
     #[test]
     fn ttl_must_be_positive_and_have_a_unit() {
-        assert_eq!(ttl("30s").unwrap(), Duration::from_secs(30));
-        assert!(ttl("0s").is_err() && ttl("30").is_err());
+        assert_eq!(parse_ttl("30s").unwrap(), Duration::from_secs(30));
+        assert!(parse_ttl("0s").is_err() && parse_ttl("30").is_err());
     }
 
     #[test]

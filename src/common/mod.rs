@@ -5,5 +5,6 @@
 //! deterministic.
 
 pub mod env;
+pub mod escape;
 pub mod limits;
 pub mod meter;

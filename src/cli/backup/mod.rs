@@ -1,75 +1,47 @@
-//! `dynamomini backup`: saves a cluster's records in files, and brings them back, here or elsewhere.
+//! `dynamomini backup`: the arguments and output of the jobs in [`crate::backup`].
 
+mod create;
 mod list;
-pub(crate) mod progress;
+mod progress;
+mod restore;
+mod verify;
 
-use std::collections::BTreeSet;
+use serde_json::{Value, json};
 
-use anyhow::bail;
-use futures_util::future::join_all;
-use rand::RngExt;
-pub(crate) use crate::backup::reader::BackupReader;
-
-use crate::backup::{create, restore, verify};
+use crate::backup::reader::Corruption;
 use crate::cli::Context;
-use crate::client::Client;
-use crate::wire::backup::{BackupReply, BackupRequest};
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
-    /// Save what a cluster holds, or what has changed since the backup before.
+enum Command {
+    /// Create a full or incremental backup of a running cluster.
     Create(create::Args),
-    /// List the backups in a folder.
+    /// List the backups in a directory.
     List(list::Args),
-    /// Check that backups are whole.
+    /// Check backups for corruption.
     Verify(verify::Args),
-    /// Bring a backup back, into the same cluster or another one.
+    /// Restore a backup into the same or another cluster.
     Restore(restore::Args),
 }
 
 impl Args {
-    /// Does what was asked for.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        match self.what {
-            What::Create(args) => args.run(context),
-            What::List(args) => args.run(context),
-            What::Verify(args) => args.run(context),
-            What::Restore(args) => args.run(context),
+        match self.command {
+            Command::Create(args) => args.run(context),
+            Command::List(args) => args.run(context),
+            Command::Verify(args) => args.run(context),
+            Command::Restore(args) => args.run(context),
         }
     }
 }
 
-/// The numbers by which a cluster's storages know it, in hexadecimal; those that know none are given one.
-pub(crate) async fn lineages(context: &Context, client: &Client) -> anyhow::Result<Vec<String>> {
-    let view = client.view();
-    let ask = async |number: Option<u128>| {
-        let asked = view.info().members.iter();
-        let asked = asked.map(|member| client.backup_at(&member.name, BackupRequest::Lineage(number)));
-        join_all(asked).await
-    };
-    let known = |answers: &[Result<BackupReply, _>]| -> BTreeSet<u128> {
-        let number = |answer: &Result<BackupReply, _>| match answer {
-            Ok(BackupReply::Lineage(number)) => *number,
-            _ => None,
-        };
-        answers.iter().filter_map(number).collect()
-    };
-    let first = ask(None).await;
-    let number = known(&first).first().copied().unwrap_or_else(|| context.env.rng("backup").random());
-    let answers = ask(Some(number)).await;
-    let all = known(&answers);
-    if all.is_empty()
-        && let Some(Err(error)) = answers.into_iter().find(Result::is_err)
-    {
-        bail!(error);
-    }
-    Ok(all.into_iter().map(|number| format!("{number:032x}")).collect())
+fn corruptions_json(corruptions: &[Corruption]) -> Value {
+    corruptions.iter().map(|corruption| json!({"file": corruption.file, "why": corruption.reason})).collect()
 }

@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use crate::cli::bench::data::{DataArgs, DataSet, Fault};
 use crate::cli::bench::tally::{Failures, walk};
-use crate::cli::connect::{Connect, Connector, escape};
+use crate::cli::connect::{Connect, Connector};
+use crate::common::escape::escape;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError, Found, GetOptions};
 use crate::model::types::NodeName;

@@ -1,0 +1,84 @@
+//! `dynamomini backup restore`: merges a backup into a cluster.
+
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use crate::backup::reader::BackupReader;
+use crate::backup::restore::{RestoreReport, Selection, restore};
+use crate::cli::backup::corruptions_json;
+use crate::cli::backup::progress::ProgressDisplay;
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::cli::{Context, output};
+use crate::common::env::millis;
+
+/// Arguments of `backup restore`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Merges the backup into the cluster, which may be in use and may have a different name, size or storage engine. \
+Newer data is never overwritten: if the backup and the cluster hold concurrent values, they become siblings. Keys that were \
+deleted from the original cluster after the backup stay deleted there; use `dynamomini export --backup` to recover them.
+
+An interrupted restore from a directory resumes when you repeat the command. Requires an administrator certificate.
+
+Examples:
+  dynamomini backup restore /mnt/backups
+  dynamomini backup restore /mnt/backups --run 3 --namespace orders
+  dynamomini backup restore /mnt/backups --prefix cart:
+  ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
+)]
+pub(super) struct Args {
+    /// A backup directory, a file written by `backup create -`, or - for standard input.
+    #[arg(value_name = "DIR")]
+    path: PathBuf,
+    /// The number of the backup to restore. Defaults to the latest.
+    #[arg(long, value_name = "NUMBER")]
+    run: Option<u32>,
+    /// Restore only the keys with this prefix.
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Skip corrupt data. Keys in an unreadable part of an incremental backup are restored from earlier backups.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    encoding: KeyEncoding,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl Args {
+    pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { path, run: number, prefix, force, encoding, connect } = self;
+        let namespace = connect.namespace()?;
+        let mut reader = BackupReader::open(&path, number, force)?;
+        let prefix = encoding.decode(&prefix)?.to_vec();
+        let selection = Selection { number, namespace, prefix, started_ms: reader.metadata.begun_ms };
+        let checkpoint_dir = path.is_dir().then_some(path.as_path());
+
+        let (report, elapsed) = connect.run(context, async |client, config| {
+            let mut display = ProgressDisplay::new(context, true);
+            let on_progress = |progress| display.update(progress);
+            let result =
+                restore(&context.env, client, config.w, &mut reader, &selection, checkpoint_dir, on_progress).await;
+            let elapsed = display.finish();
+            Ok((result?, elapsed))
+        })?;
+
+        let RestoreReport { keys, bytes, deleted_since } = report;
+        let value = json!({
+            "done": true, "keys": keys, "bytes": bytes, "left_out": deleted_since,
+            "damaged": corruptions_json(&reader.corruptions), "took_ms": millis(elapsed),
+        });
+        context.output.print(&value, |_| {
+            let mut text = format!("{} restored in {:.1} s\n", output::count(keys, "key"), elapsed.as_secs_f64());
+            if deleted_since > 0 {
+                let keys = output::count(deleted_since, "key");
+                text.push_str(&format!("skipped {keys} that the cluster has deleted since the backup\n"));
+            }
+            for corruption in &reader.corruptions {
+                text.push_str(&format!("skipped {}: {}\n", corruption.file, corruption.reason));
+            }
+            text
+        })
+    }
+}

@@ -1,0 +1,93 @@
+//! The input and output of `set --batch` and `put --batch`.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, IsTerminal};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use serde_json::json;
+
+use crate::backup::batch::{BatchEntry, WriteMode, next_chunk, write_chunk};
+use crate::backup::jsonl::JsonLines;
+use crate::cli::write::Detail;
+use crate::cli::{Context, output};
+use crate::client::{Client, Written};
+use crate::common::escape::escape;
+
+/// Opens a file, or standard input for `-`. Returns the reader and a name for error messages.
+pub(crate) fn open(file: &Path) -> anyhow::Result<(Box<dyn BufRead>, String)> {
+    if file == Path::new("-") {
+        return Ok((Box::new(BufReader::new(std::io::stdin())), "standard input".to_owned()));
+    }
+    let open = File::open(file).with_context(|| format!("failed to read {}", file.display()))?;
+    Ok((Box::new(BufReader::new(open)), file.display().to_string()))
+}
+
+/// Opens a batch file. `ttl` is the default for values that have none.
+pub(crate) fn open_lines(context: &Context, file: &Path, ttl: Option<Duration>) -> anyhow::Result<JsonLines> {
+    let (reader, name) = open(file)?;
+    Ok(JsonLines::new(reader, name, ttl, context.env.wall_ms()))
+}
+
+/// Writes all lines, and prints a result for each.
+pub(crate) async fn run(
+    context: &Context,
+    client: &Client,
+    mut lines: JsonLines,
+    mode: &WriteMode,
+    detail: Detail,
+) -> anyhow::Result<()> {
+    let shows_progress = std::io::stderr().is_terminal() && !std::io::stdout().is_terminal();
+    let mut succeeded = 0_u64;
+    let mut failed = 0_u64;
+    loop {
+        let chunk = next_chunk(&mut lines)?;
+        if chunk.is_empty() {
+            break;
+        }
+
+        let outcomes = write_chunk(client, mode, &chunk).await;
+        let mut text = String::new();
+        for (BatchEntry { number, name, .. }, outcome) in chunk.iter().zip(outcomes) {
+            (succeeded, failed) = if outcome.is_ok() { (succeeded + 1, failed) } else { (succeeded, failed + 1) };
+            text.push_str(&format_result(context.output.is_json(), detail, *number, name, &outcome));
+        }
+        // Keep writing even if the reader of the results has closed the pipe.
+        context.output.stream(&text)?;
+        if shows_progress {
+            output::progress(&format!("{succeeded} written, {failed} failed"));
+        }
+    }
+    if shows_progress {
+        output::progress("");
+    }
+    if failed > 0 {
+        bail!("{failed} of {} lines failed", succeeded + failed);
+    }
+    Ok(())
+}
+
+/// Formats the result for one key of a batch.
+pub(crate) fn format_result(
+    is_json: bool,
+    detail: Detail,
+    number: u64,
+    name: &str,
+    outcome: &Result<Option<Written>, String>,
+) -> String {
+    let escaped = escape(name.as_bytes());
+    match outcome {
+        Ok(Some(Written { context, dot, acks })) if is_json => {
+            let value = json!({"key": name, "dot": dot.to_string(), "acks": acks, "context": context.to_string()});
+            format!("{value}\n")
+        }
+        Ok(None) if is_json => format!("{}\n", json!({"key": name, "expired": true})),
+        Err(error) if is_json => format!("{}\n", json!({"key": name, "line": number, "error": error})),
+        Ok(Some(written)) if detail == Detail::Full => format!("ok\t{escaped}\t{}\n", written.dot),
+        Ok(Some(_)) => format!("ok\t{escaped}\n"),
+        Ok(None) => format!("expired\t{escaped}\n"),
+        Err(error) => format!("failed\t{escaped}\t{error}\n"),
+    }
+}
+

@@ -1,0 +1,90 @@
+//! `dynamomini export`: writes keys and values as JSON lines or as a Redis dump.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use crate::backup::export::{ExportFormat, ExportReport, Exporter};
+use crate::backup::reader::BackupReader;
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::cli::out_file::OutFile;
+use crate::cli::{Context, output};
+
+/// Arguments of `export`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Writes JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it writes a dump that Redis can \
+load instead. `import` reads both formats. A Redis dump holds only the latest sibling of each key.
+
+With --backup, the keys are read from a backup without contacting a cluster, including keys that have since been deleted.
+
+Examples:
+  dynamomini export all.jsonl
+  dynamomini export dump.rdb --namespace sessions
+  dynamomini export --prefix cart: | jq -r .key
+  dynamomini export --backup backups --prefix cart: | dynamomini import -"
+)]
+pub(crate) struct Args {
+    /// The output file. Defaults to standard output.
+    #[arg(default_value = "-", hide_default_value = true)]
+    file: PathBuf,
+    /// Export only the keys with this prefix.
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Write a Redis dump, regardless of the file name.
+    #[arg(long)]
+    rdb: bool,
+    /// Read the keys from this backup directory or backup file.
+    #[arg(long, value_name = "DIR")]
+    backup: Option<PathBuf>,
+    /// The number of the backup to read. Defaults to the latest.
+    #[arg(long, value_name = "NUMBER", requires = "backup")]
+    run: Option<u32>,
+    /// Skip corrupt parts of the backup.
+    #[arg(long, requires = "backup")]
+    force: bool,
+    #[command(flatten)]
+    encoding: KeyEncoding,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl Args {
+    pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
+        let Self { file, prefix, rdb, backup, run, force, encoding, connect } = self;
+        let prefix = encoding.decode(&prefix)?;
+        let is_rdb = rdb || file.extension().is_some_and(|extension| extension == "rdb");
+        let format = if is_rdb { ExportFormat::Rdb } else { ExportFormat::JsonLines };
+
+        let mut out_file = (file != Path::new("-")).then(|| OutFile::create(&file)).transpose()?;
+        let mut stdout = std::io::stdout();
+        let writer: &mut dyn Write = match &mut out_file {
+            Some(out_file) => out_file.file(),
+            None => &mut stdout,
+        };
+        let mut exporter = Exporter::new(writer, format);
+        if let Some(path) = backup {
+            context.init_logging()?;
+            let namespace = connect.namespace()?.unwrap_or_default();
+            let mut reader = BackupReader::open(&path, run, force)?;
+            exporter.add_backup(&mut reader, &namespace, &prefix, context.env.wall_ms())?;
+            for corruption in &reader.corruptions {
+                output::note(&format!("skipped {}: {}", corruption.file, corruption.reason));
+            }
+        } else {
+            connect.run(context, async |client, config| exporter.add_cluster(client, prefix, config.r).await)?;
+        }
+
+        let ExportReport { keys, keys_with_dropped_siblings } = exporter.finish()?;
+        if keys_with_dropped_siblings > 0 {
+            let affected = output::count(keys_with_dropped_siblings, "key");
+            output::note(&format!("exported only the latest sibling of {affected}"));
+        }
+        // On standard output, a summary would become part of the export.
+        let Some(out_file) = out_file else { return Ok(()) };
+        out_file.finish()?;
+        let value = json!({"done": true, "keys": keys, "several": keys_with_dropped_siblings});
+        context.output.print(&value, |_| format!("{} exported to {}\n", output::count(keys, "key"), file.display()))
+    }
+}
