@@ -1,27 +1,27 @@
-//! The requests that the clients of a run sent beyond its operations, and why.
+//! Counts the requests that a run's clients sent, including hedges and retries.
 
 use serde::Serialize;
 
 use crate::client::Client;
 
-/// Requests sent to nodes.
+/// Request counters. The field names are released JSON keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Attempts {
-    /// All of them.
+pub(super) struct RequestCounts {
+    /// All requests.
     pub(super) sent: u64,
-    /// To a second node, since the first was slow.
+    /// Requests sent to a second node because the first was slow.
     pub(super) hedges: u64,
-    /// To another node, since the first had fallen silent.
+    /// Requests sent to another node because the first stopped responding.
     pub(super) failovers: u64,
-    /// Again, because of what was answered.
+    /// Requests repeated after an error response.
     pub(super) retries: u64,
-    /// That nodes with too much to do turned away.
+    /// Requests that an overloaded node rejected.
     pub(super) turned_away: u64,
 }
 
-impl Attempts {
-    /// What these clients have sent so far.
-    pub(super) fn of(clients: &[Client]) -> Self {
+impl RequestCounts {
+    /// Sums the counters of `clients`.
+    pub(super) fn total(clients: &[Client]) -> Self {
         clients.iter().map(Client::metrics).fold(Self::default(), |sum, metrics| Self {
             sent: sum.sent + metrics.attempts,
             hedges: sum.hedges + metrics.hedges,
@@ -31,7 +31,7 @@ impl Attempts {
         })
     }
 
-    /// What was sent since then.
+    /// Returns the increase since `earlier`.
     pub(super) fn since(self, earlier: Self) -> Self {
         Self {
             sent: self.sent - earlier.sent,
@@ -42,17 +42,17 @@ impl Attempts {
         }
     }
 
-    /// A line for people, if there is anything to tell.
+    /// Formats the non-zero counters, if there are any.
     pub(super) fn text(self) -> Option<String> {
-        let told = [
-            (self.hedges, "hedged since a node was slow"),
-            (self.failovers, "sent elsewhere since one was silent"),
-            (self.retries, "repeated"),
-            (self.turned_away, "turned away by nodes with too much to do"),
+        let parts = [
+            (self.hedges, "hedged"),
+            (self.failovers, "failed over"),
+            (self.retries, "retried"),
+            (self.turned_away, "rejected by overloaded nodes"),
         ];
-        let told: Vec<String> =
-            told.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-        (!told.is_empty()).then(|| format!("of {} requests {}\n", self.sent, told.join(", ")))
+        let parts: Vec<String> =
+            parts.into_iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")).collect();
+        (!parts.is_empty()).then(|| format!("{} requests: {}\n", self.sent, parts.join(", ")))
     }
 }
 
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_happened_is_told() {
-        assert_eq!(Attempts { sent: 7, ..Attempts::default() }.text(), None);
-        let some = Attempts { sent: 9, hedges: 2, retries: 1, ..Attempts::default() };
-        assert_eq!(some.text().unwrap(), "of 9 requests 2 hedged since a node was slow, 1 repeated\n");
-        assert_eq!(some.since(some), Attempts::default());
+    fn omits_zero_counters() {
+        assert_eq!(RequestCounts { sent: 7, ..RequestCounts::default() }.text(), None);
+        let some = RequestCounts { sent: 9, hedges: 2, retries: 1, ..RequestCounts::default() };
+        assert_eq!(some.text().unwrap(), "9 requests: 2 hedged, 1 retried\n");
+        assert_eq!(some.since(some), RequestCounts::default());
     }
 }

@@ -1,4 +1,4 @@
-//! `dynamomini bench check`: reads a data set, and checks every byte.
+//! `dynamomini bench check`: reads a data set and verifies every byte.
 
 use std::ops::Range;
 
@@ -6,8 +6,8 @@ use anyhow::bail;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::cli::bench::data::{DataArgs, DataSet, Fault};
-use crate::cli::bench::tally::{Failures, walk};
+use crate::cli::bench::data::{DataArgs, DataSet, ValueError};
+use crate::cli::bench::tally::{Failures, for_each_batch};
 use crate::cli::connect::{Connect, Connector};
 use crate::common::escape::escape;
 use crate::cli::{AlreadyReported, Context};
@@ -17,11 +17,12 @@ use crate::model::types::NodeName;
 /// Arguments of `bench check`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A key is right when it has one value, which bench wrote under it with this seed and these sizes, by \
-load or in a run. Otherwise it is missing, wrong (damaged, of another key, or of another data set), has siblings, or could \
-not be read. With --every-node all keys are read through each node in turn. With --json: {\"keys\", \"passes\": [{\"node\", \
-\"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"example\"}], \
-\"interrupted\"}, where node is null for whichever node the client asks. The exit status is 1 unless all keys are right.
+    after_help = "A key is correct if it has exactly one value, written by `bench` or `bench load` with the same seed and sizes. \
+Otherwise it is missing, wrong (corrupt, or from another key or data set), has siblings, or is unreadable. The exit status is 1 \
+unless all keys are correct.
+
+With --json: {\"keys\", \"passes\": [{\"node\", \"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \"error_kinds\": \
+{KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"node\" is null if the client chose the coordinators.
 
 Example:
   dynamomini bench check --keys 1000000 --value-size uniform:100..2000 --seed 7 --every-node -r one"
@@ -29,17 +30,17 @@ Example:
 pub(crate) struct Args {
     #[command(flatten)]
     data: DataArgs,
-    /// Read through each node in turn.
+    /// Repeat the check with each node as the coordinator.
     #[arg(long, conflicts_with = "node")]
     every_node: bool,
-    /// Batches of keys under way at once.
+    /// The number of concurrent batches.
     #[arg(long, value_name = "NUMBER", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     in_flight: u16,
     #[command(flatten)]
     connect: Connect,
 }
 
-/// What was found, through one node or through whichever the client asks.
+/// The result of one pass over the data set. The field names are released JSON keys.
 #[derive(Debug, Default, Serialize)]
 struct Pass {
     node: Option<NodeName>,
@@ -49,49 +50,48 @@ struct Pass {
     siblings: u64,
     unread: u64,
     error_kinds: Failures,
-    /// The first key that is not right, and why.
+    /// The first incorrect key, and its problem.
     example: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Report {
+struct CheckReport {
     keys: u64,
     passes: Vec<Pass>,
     interrupted: bool,
 }
 
 impl Args {
-    /// Reads, checks and reports.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let data = self.data.data()?;
         let Self { data: DataArgs { keys, .. }, every_node, in_flight, connect } = self;
         let mut connector = connect.prepare(context)?;
         let report = context.block_on(None, async {
-            let mut report = Report { keys, passes: Vec::new(), interrupted: false };
+            let mut report = CheckReport { keys, passes: Vec::new(), interrupted: false };
             for node in nodes(&connector, every_node).await? {
                 connector.node = node;
-                let (pass, whole) = check(&connector, &data, keys, usize::from(in_flight)).await?;
+                let (pass, completed) = check(&connector, &data, keys, usize::from(in_flight)).await?;
                 report.passes.push(pass);
-                if !whole {
+                if !completed {
                     report.interrupted = true;
                     break;
                 }
             }
             Ok(report)
         })?;
-        context.output.print(&report, Report::text)?;
+        context.output.print(&report, CheckReport::text)?;
         if report.passes.iter().all(|pass| pass.right == keys) {
             return Ok(());
         }
         if context.output.is_json() {
             Err(AlreadyReported.into())
         } else {
-            bail!("the data set is not what it should be")
+            bail!("the data set failed verification")
         }
     }
 }
 
-/// Through whom to read, one pass for each.
+/// Returns the coordinator for each pass. `None` lets the client choose.
 async fn nodes(connector: &Connector, every_node: bool) -> anyhow::Result<Vec<Option<NodeName>>> {
     if !every_node {
         return Ok(vec![connector.node.clone()]);
@@ -102,18 +102,18 @@ async fn nodes(connector: &Connector, every_node: bool) -> anyhow::Result<Vec<Op
     Ok(nodes)
 }
 
-/// One pass, and whether it went to its end.
-async fn check(connector: &Connector, data: &DataSet, keys: u64, at_once: usize) -> anyhow::Result<(Pass, bool)> {
+/// Runs one pass. The flag is false if the pass was interrupted.
+async fn check(connector: &Connector, data: &DataSet, keys: u64, concurrency: usize) -> anyhow::Result<(Pass, bool)> {
     let client = connector.connect().await?;
     let options = GetOptions { r: connector.config.r, ..GetOptions::default() };
     let mut pass = Pass { node: connector.node.clone(), ..Pass::default() };
     let work = |range| read(&client, data, options.clone(), range);
-    let take = |batch: Vec<(u64, Result<Found, ClientError>)>| {
-        batch.into_iter().for_each(|(number, found)| pass.judge(data, number, found));
+    let on_result = |batch: Vec<(u64, Result<Found, ClientError>)>| {
+        batch.into_iter().for_each(|(number, found)| pass.record(data, number, found));
     };
-    let whole = walk(data, keys, at_once, "checked", work, take).await;
+    let completed = for_each_batch(data, keys, concurrency, "checked", work, on_result).await;
     client.close().await;
-    Ok((pass, whole))
+    Ok((pass, completed))
 }
 
 async fn read(
@@ -127,8 +127,8 @@ async fn read(
 }
 
 impl Pass {
-    fn judge(&mut self, data: &DataSet, number: u64, found: Result<Found, ClientError>) {
-        let fault = match found {
+    fn record(&mut self, data: &DataSet, number: u64, found: Result<Found, ClientError>) {
+        let problem = match found {
             Err(error) => {
                 let text = format!("cannot be read: {error}");
                 self.error_kinds.add(error);
@@ -137,11 +137,11 @@ impl Pass {
             }
             Ok(found) => {
                 let values = found.siblings.iter().map(|sibling| &sibling.value[..]);
-                let faults = values.filter_map(|value| data.judge(number, value).err()).next();
-                match (faults, found.siblings.len()) {
-                    (Some(fault), _) => {
+                let first_problem = values.filter_map(|value| data.verify(number, value).err()).next();
+                match (first_problem, found.siblings.len()) {
+                    (Some(problem), _) => {
                         self.wrong += 1;
-                        name(fault).to_owned()
+                        describe(problem).to_owned()
                     }
                     (None, 0) => {
                         self.missing += 1;
@@ -158,36 +158,35 @@ impl Pass {
                 }
             }
         };
-        self.example.get_or_insert_with(|| format!("{} {fault}", escape(&data.key(number))));
+        self.example.get_or_insert_with(|| format!("{} {problem}", escape(&data.key(number))));
     }
 }
 
-fn name(fault: Fault) -> &'static str {
-    match fault {
-        Fault::Damaged => "has a value that is damaged, or not of bench",
-        Fault::OtherKey => "has the value of another key",
-        Fault::OtherSet => "has a value of another data set: of another seed, or of other sizes",
+fn describe(problem: ValueError) -> &'static str {
+    match problem {
+        ValueError::Corrupt => "has a value that is corrupt or was not written by bench",
+        ValueError::OtherKey => "has the value of another key",
+        ValueError::OtherSet => "has a value from a data set with a different seed or sizes",
     }
 }
 
-impl Report {
+impl CheckReport {
     fn text(&self) -> String {
         let mut text = String::new();
         for pass in &self.passes {
             let Pass { node, right, missing, wrong, siblings, unread, error_kinds, example } = pass;
             let through = node.as_ref().map_or("any node".to_owned(), ToString::to_string);
             text.push_str(&format!(
-                "through {through}: {right} of {} keys right, {missing} missing, {wrong} wrong, {siblings} with siblings, \
-                 {unread} not read\n",
+                "through {through}: {right} of {} keys correct, {missing} missing, {wrong} wrong, {siblings} with siblings, {unread} unreadable\n",
                 self.keys
             ));
             if let Some(example) = example {
-                text.push_str(&format!("  such as {example}\n"));
+                text.push_str(&format!("  for example, {example}\n"));
             }
             text.push_str(&error_kinds.text());
         }
         if self.interrupted {
-            text.push_str("ended early: not all keys were read\n");
+            text.push_str("interrupted: not all keys were read\n");
         }
         text
     }
@@ -213,15 +212,15 @@ mod tests {
     }
 
     #[test]
-    fn each_key_counts_once_by_the_worst_that_is_wrong_with_it() {
+    fn counts_each_key_once_by_its_worst_problem() {
         let data = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(64)).unwrap();
         let mut pass = Pass::default();
-        pass.judge(&data, 5, found(&[data.value(5, 0)]));
-        pass.judge(&data, 5, found(&[data.value(5, 77)]));
-        pass.judge(&data, 6, found(&[]));
-        pass.judge(&data, 7, found(&[data.value(7, 1), data.value(7, 2)]));
-        pass.judge(&data, 8, found(&[data.value(8, 1), data.value(9, 2)]));
-        pass.judge(&data, 9, Err(ClientError::Protocol("broken".to_owned())));
+        pass.record(&data, 5, found(&[data.value(5, 0)]));
+        pass.record(&data, 5, found(&[data.value(5, 77)]));
+        pass.record(&data, 6, found(&[]));
+        pass.record(&data, 7, found(&[data.value(7, 1), data.value(7, 2)]));
+        pass.record(&data, 8, found(&[data.value(8, 1), data.value(9, 2)]));
+        pass.record(&data, 9, Err(ClientError::Protocol("broken".to_owned())));
         let Pass { right, missing, wrong, siblings, unread, example, .. } = pass;
         assert_eq!((right, missing, wrong, siblings, unread), (2, 1, 1, 1, 1));
         assert_eq!(example.as_deref(), Some("key:000000000006 is missing"));

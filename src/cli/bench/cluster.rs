@@ -1,11 +1,11 @@
-//! A cluster as a target, through the client library.
+//! Runs benchmark operations against a cluster through the client library.
 
 use std::sync::Arc;
 
-use crate::cli::bench::contexts::{Contexts, Start};
+use crate::cli::bench::contexts::{ContextCache, WritePlan};
 use crate::cli::bench::data;
-use crate::cli::bench::mix::Kind;
-use crate::cli::bench::target::{Answer, Problem, Target};
+use crate::cli::bench::mix::OperationKind;
+use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
 use crate::cli::bench::workload::Operation;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, ScanOptions};
 use crate::model::types::Consistency;
@@ -17,80 +17,80 @@ pub(super) struct ClusterTarget {
     pub(super) client: Client,
     pub(super) r: Option<Consistency>,
     pub(super) w: Option<Consistency>,
-    /// `None` when writes carry no contexts.
-    pub(super) contexts: Option<Arc<Contexts>>,
+    /// `None` if writes carry no causal context.
+    pub(super) contexts: Option<Arc<ContextCache>>,
 }
 
 impl Target for ClusterTarget {
-    async fn perform(&self, operation: Operation) -> Result<Answer, Problem> {
+    async fn perform(&self, operation: Operation) -> Result<OperationOutcome, OperationError> {
         match operation.kind {
-            Kind::Get => self.get(&operation).await.map(|(_, answer)| answer),
-            Kind::Put | Kind::Insert => self.put(operation).await,
-            Kind::Scan => self.scan(operation).await,
-            Kind::ReadModifyWrite => {
-                let (found, answer) = self.get(&operation).await?;
+            OperationKind::Get => self.get(&operation).await.map(|(_, outcome)| outcome),
+            OperationKind::Put | OperationKind::Insert => self.put(operation).await,
+            OperationKind::Scan => self.scan(operation).await,
+            OperationKind::ReadModifyWrite => {
+                let (found, outcome) = self.get(&operation).await?;
                 self.write(operation, found.context).await?;
-                Ok(answer)
+                Ok(outcome)
             }
         }
     }
 }
 
 impl ClusterTarget {
-    async fn get(&self, operation: &Operation) -> Result<(Found, Answer), Problem> {
+    async fn get(&self, operation: &Operation) -> Result<(Found, OperationOutcome), OperationError> {
         let options = GetOptions { r: self.r, ..GetOptions::default() };
-        let found = self.client.get_with(operation.key.clone(), options).await.map_err(problem)?;
+        let found = self.client.get_with(operation.key.clone(), options).await.map_err(classify_error)?;
         if let Some(contexts) = &self.contexts {
-            contexts.read(operation.number, &found.context);
+            contexts.record_read(operation.number, &found.context);
         }
-        if found.siblings.iter().any(|sibling| !data::is_of(operation.number, &sibling.value)) {
+        if found.siblings.iter().any(|sibling| !data::belongs_to(operation.number, &sibling.value)) {
             let text = format!("key {} returned a value that bench never wrote under it", operation.number);
-            return Err(Problem { kind: "wrong-value", text });
+            return Err(OperationError { kind: "wrong-value", text });
         }
-        let answer = Answer { missing: !found.exists(), siblings: found.siblings.len() > 1, ..Answer::default() };
-        Ok((found, answer))
+        let outcome = OperationOutcome { missing: !found.exists(), siblings: found.siblings.len() > 1, ..OperationOutcome::default() };
+        Ok((found, outcome))
     }
 
-    async fn put(&self, operation: Operation) -> Result<Answer, Problem> {
+    async fn put(&self, operation: Operation) -> Result<OperationOutcome, OperationError> {
         let Some(contexts) = &self.contexts else {
-            return self.write(operation, CausalContext::default()).await.map(|_| Answer::default());
+            return self.write(operation, CausalContext::default()).await.map(|_| OperationOutcome::default());
         };
         let number = operation.number;
-        let Start { context, settle } = contexts.begin(number);
+        let WritePlan { context, read_first: settle } = contexts.begin_write(number);
         let written = async {
             let context = if settle { self.get(&operation).await?.0.context } else { context };
             self.write(operation, context).await
         }
         .await;
-        contexts.wrote(number, written.as_ref().ok());
-        written.map(|_| Answer { settled: settle, ..Answer::default() })
+        contexts.end_write(number, written.as_ref().ok());
+        written.map(|_| OperationOutcome { read_first: settle, ..OperationOutcome::default() })
     }
 
-    async fn write(&self, operation: Operation, context: CausalContext) -> Result<CausalContext, Problem> {
+    async fn write(&self, operation: Operation, context: CausalContext) -> Result<CausalContext, OperationError> {
         let options = PutOptions { context, w: self.w, ..PutOptions::default() };
-        let written = self.client.put(operation.key, operation.value, options).await.map_err(problem)?;
+        let written = self.client.put(operation.key, operation.value, options).await.map_err(classify_error)?;
         Ok(written.context)
     }
 
-    async fn scan(&self, operation: Operation) -> Result<Answer, Problem> {
+    async fn scan(&self, operation: Operation) -> Result<OperationOutcome, OperationError> {
         let page = u32::try_from(operation.limit).unwrap_or(u32::MAX);
         let options = ScanOptions { r: self.r, page, ..ScanOptions::default() };
         let mut scan = self.client.scan(operation.key, options);
-        let mut met = 0;
-        let mut answer = Answer::default();
-        while met < operation.limit
-            && let Some((_, found)) = scan.next().await.map_err(problem)?
+        let mut count = 0;
+        let mut outcome = OperationOutcome::default();
+        while count < operation.limit
+            && let Some((_, found)) = scan.next().await.map_err(classify_error)?
         {
-            met += 1;
-            answer.siblings |= found.siblings.len() > 1;
+            count += 1;
+            outcome.siblings |= found.siblings.len() > 1;
         }
-        answer.missing = met == 0;
-        Ok(answer)
+        outcome.missing = count == 0;
+        Ok(outcome)
     }
 }
 
-/// Names the kind of an error by what can be done about it.
-pub(super) fn problem(error: ClientError) -> Problem {
+/// Classifies a client error for the report.
+pub(super) fn classify_error(error: ClientError) -> OperationError {
     let kind = match &error {
         ClientError::Quorum(_) => "quorum",
         ClientError::Unreachable(unreachable) if unreachable.timed_out => "timeout",
@@ -103,5 +103,5 @@ pub(super) fn problem(error: ClientError) -> Problem {
         other if other.is_retryable() => "unavailable",
         _ => "rejected",
     };
-    Problem { kind, text: error.to_string() }
+    OperationError { kind, text: error.to_string() }
 }

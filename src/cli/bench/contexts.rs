@@ -1,7 +1,7 @@
-//! The causal contexts that a run has seen, so that its writes replace what they should instead of becoming siblings.
+//! Remembers the causal context of each key, so that a run's writes replace earlier values instead of adding siblings.
 //!
-//! Writes of one key that are under way together do become siblings. A key that has gathered some is read before it is
-//! written again, so that hot keys do not fill up with them.
+//! Concurrent writes to one key still become siblings. After several of those, the key is read before its next write,
+//! so that hot keys do not reach the sibling limit.
 
 use std::collections::BTreeMap;
 
@@ -10,85 +10,85 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::client::CausalContext;
 use crate::common::limits;
 
-/// Writes of one key that may have met others before it is read again; a key holds far more siblings than these.
-const CONTESTED_MOST: u32 = 8;
+/// The number of possibly concurrent writes after which a key is read again. It is well below the sibling limit.
+const CONTESTED_MAX: u32 = 8;
 
-/// Contexts by the numbers of their keys, at most [`limits::BENCH_CONTEXTS_MAX`].
+/// Contexts by key number, for at most [`limits::BENCH_CONTEXTS_MAX`] keys.
 #[derive(Debug, Default)]
-pub(super) struct Contexts {
+pub(super) struct ContextCache {
     table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    keys: BTreeMap<u64, Entry>,
-    /// Keys whose contexts found no room.
-    refused: u64,
+    keys: BTreeMap<u64, KeyEntry>,
+    /// The number of lookups that found the table full.
+    overflows: u64,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct KeyEntry {
     context: CausalContext,
+    /// The number of writes in flight.
     writing: u32,
+    /// The number of writes since the last read that may have created a sibling.
     contested: u32,
 }
 
-/// How a write should be made.
+/// The instructions for one write.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Start {
-    /// The context it should carry.
+pub(super) struct WritePlan {
     pub(super) context: CausalContext,
-    /// Whether the key should be read first.
-    pub(super) settle: bool,
+    /// Whether to read the key first, and use that context instead.
+    pub(super) read_first: bool,
 }
 
-impl Contexts {
+impl ContextCache {
     fn table(&self) -> MutexGuard<'_, Table> {
-        // A panic elsewhere leaves the contexts as good as they were.
         self.table.lock()
     }
 
-    /// A write of this key begins; [`Contexts::wrote`] tells how it ended.
-    pub(super) fn begin(&self, key: u64) -> Start {
+    /// Registers the start of a write. The caller must call [`ContextCache::end_write`] afterwards.
+    pub(super) fn begin_write(&self, key: u64) -> WritePlan {
         let mut table = self.table();
-        let Some(entry) = table.entry(key) else { return Start::default() };
+        let Some(entry) = table.entry(key) else { return WritePlan::default() };
         if entry.writing > 0 {
             entry.contested += 1;
         }
         entry.writing += 1;
-        Start { context: entry.context.clone(), settle: entry.contested >= CONTESTED_MOST }
+        WritePlan { context: entry.context.clone(), read_first: entry.contested >= CONTESTED_MAX }
     }
 
-    /// A write has ended, with this context unless it failed.
-    pub(super) fn wrote(&self, key: u64, context: Option<&CausalContext>) {
+    /// Registers the end of a write. `context` is `None` if the write failed.
+    pub(super) fn end_write(&self, key: u64, context: Option<&CausalContext>) {
         let mut table = self.table();
         let Some(entry) = table.keys.get_mut(&key) else { return };
         entry.writing = entry.writing.saturating_sub(1);
         match context {
             Some(context) => entry.context = context.clone(),
-            // It may have been applied all the same.
+            // A failed write may still have been applied.
             None => entry.contested += 1,
         }
     }
 
-    /// A key was read: a write with this context replaces all that was there.
-    pub(super) fn read(&self, key: u64, context: &CausalContext) {
+    /// Records the context of a read, which covers all siblings.
+    pub(super) fn record_read(&self, key: u64, context: &CausalContext) {
         if let Some(entry) = self.table().entry(key) {
             entry.context = context.clone();
             entry.contested = 0;
         }
     }
 
-    /// How often there was no room for a key.
-    pub(super) fn refused(&self) -> u64 {
-        self.table().refused
+    /// Returns how often a context could not be cached because the table was full.
+    pub(super) fn overflows(&self) -> u64 {
+        self.table().overflows
     }
 }
 
 impl Table {
-    fn entry(&mut self, key: u64) -> Option<&mut Entry> {
+    fn entry(&mut self, key: u64) -> Option<&mut KeyEntry> {
         if self.keys.len() >= limits::BENCH_CONTEXTS_MAX && !self.keys.contains_key(&key) {
-            self.refused += 1;
+            self.overflows += 1;
             return None;
         }
         Some(self.keys.entry(key).or_default())
@@ -105,24 +105,24 @@ mod tests {
     }
 
     #[test]
-    fn a_write_carries_what_was_read_or_written_last() {
-        let contexts = Contexts::default();
-        assert_eq!(contexts.begin(1), Start::default());
-        contexts.wrote(1, Some(&context(5)));
-        assert_eq!(contexts.begin(1), Start { context: context(5), settle: false });
-        contexts.wrote(1, None);
-        contexts.read(1, &context(6));
-        assert_eq!(contexts.begin(1).context, context(6));
-        assert_eq!(contexts.begin(2).context, CausalContext::default());
+    fn writes_carry_the_latest_context() {
+        let contexts = ContextCache::default();
+        assert_eq!(contexts.begin_write(1), WritePlan::default());
+        contexts.end_write(1, Some(&context(5)));
+        assert_eq!(contexts.begin_write(1), WritePlan { context: context(5), read_first: false });
+        contexts.end_write(1, None);
+        contexts.record_read(1, &context(6));
+        assert_eq!(contexts.begin_write(1).context, context(6));
+        assert_eq!(contexts.begin_write(2).context, CausalContext::default());
     }
 
     #[test]
-    fn a_key_whose_writes_met_is_read_before_it_is_full() {
-        let contexts = Contexts::default();
-        let settled = (0..CONTESTED_MOST + 1).map(|_| contexts.begin(1).settle).collect::<Vec<_>>();
-        assert_eq!(settled.iter().position(|settle| *settle), Some(settled.len() - 1));
-        contexts.read(1, &context(7));
-        assert!(!contexts.begin(1).settle);
-        assert!(usize::try_from(2 * CONTESTED_MOST).unwrap() < limits::SIBLINGS_MAX);
+    fn contested_keys_are_read_before_the_sibling_limit() {
+        let contexts = ContextCache::default();
+        let reads_first = (0..CONTESTED_MAX + 1).map(|_| contexts.begin_write(1).read_first).collect::<Vec<_>>();
+        assert_eq!(reads_first.iter().position(|read_first| *read_first), Some(reads_first.len() - 1));
+        contexts.record_read(1, &context(7));
+        assert!(!contexts.begin_write(1).read_first);
+        assert!(usize::try_from(2 * CONTESTED_MAX).unwrap() < limits::SIBLINGS_MAX);
     }
 }

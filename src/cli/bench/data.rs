@@ -1,7 +1,7 @@
-//! The data set: keys by number, and values that say what they are, so that each can be checked byte for byte.
+//! The benchmark data set: numbered keys, and self-describing values that can be verified byte for byte.
 //!
-//! A value is its key's number, the number of its write, bytes that follow from these and the seed, and a checksum over
-//! all before it. Nothing of a data set is kept: all of it follows from the seed, the sizes and the numbers.
+//! A value consists of its key's number, its write's number, pseudo-random filler and a checksum. Keys and values are
+//! derived from the seed, the sizes and those numbers, so nothing needs to be stored.
 
 use bytes::Bytes;
 use rand::Rng;
@@ -12,40 +12,38 @@ use crate::cli::bench::draw;
 use crate::cli::bench::sizes::Sizes;
 use crate::common::limits;
 
-/// What every key begins with.
-const KEY_HEAD: &str = "key:";
-/// Digits of a key's number.
+const KEY_PREFIX: &str = "key:";
+/// The number of digits in a key's number.
 const KEY_DIGITS: usize = 12;
-/// Shortest key.
-const KEY_LEAST: usize = KEY_HEAD.len() + KEY_DIGITS;
-/// Digits of a key's number that its neighbours do not share: a scan meets up to a hundred of them.
+const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
+/// The number of trailing digits in which neighbouring keys differ.
 const NEIGHBOUR_DIGITS: usize = 2;
-/// Most keys a scan meets.
+/// The maximum number of keys that a scan reads.
 pub(super) const NEIGHBOURS: u64 = 10_u64.pow(2);
-/// Bytes of each number in a value, and of its checksum.
+/// The size of each number in a value, and of the checksum.
 const WORD: usize = 8;
-/// Smallest value: two numbers and a checksum.
-const VALUE_LEAST: usize = 3 * WORD;
+/// The size of two numbers and a checksum.
+const VALUE_SIZE_MIN: usize = 3 * WORD;
 
-/// Streams of random numbers drawn for keys and for values, told apart.
+/// Tags that separate the random streams for key sizes, value sizes and value contents.
 const FOR_KEY: u64 = 1;
 const FOR_VALUE_SIZE: u64 = 2;
 const FOR_VALUE: u64 = 3;
 
-/// Which data set, as arguments.
+/// The flags that define a data set.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct DataArgs {
-    /// How many keys.
+    /// The number of keys.
     #[arg(long, value_name = "NUMBER", default_value_t = 100_000,
         value_parser = clap::value_parser!(u64).range(1..=limits::BENCH_KEYS_MAX))]
     pub(super) keys: u64,
-    /// Length of keys in bytes, 16 or more: a size, or uniform:16..100, or zipf:16..100.
+    /// The key size in bytes, at least 16: a fixed size, uniform:16..100 or zipf:16..100.
     #[arg(long, value_name = "SIZE", default_value = "16")]
     key_size: Sizes,
-    /// Length of values in bytes, 24 or more: a size such as 100 or 4KiB, or uniform:100..2000, or zipf:100..2000.
+    /// The value size in bytes, at least 24: a fixed size such as 100 or 4KiB, uniform:100..2000 or zipf:100..2000.
     #[arg(long, value_name = "SIZE", default_value = "1KiB")]
     value_size: Sizes,
-    /// What keys, values and their order follow from; the same gives the same.
+    /// The seed for keys, values and the order of operations. The same seed reproduces them.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
 }
@@ -56,67 +54,65 @@ impl DataArgs {
     }
 }
 
-/// What a data set follows from.
+/// The parameters from which a data set is generated.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct DataSet {
-    /// Other seeds give other values under the same keys.
+    /// Different seeds produce different values for the same key numbers.
     pub(super) seed: u64,
-    /// Lengths of keys.
     pub(super) key_sizes: Sizes,
-    /// Lengths of values.
     pub(super) value_sizes: Sizes,
 }
 
-/// What is wrong with a value.
+/// The reason why a value failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
-    /// Too short to be one, or its checksum does not fit: damaged, or not written by `bench`.
-    Damaged,
-    /// Whole, but of another key.
+pub(super) enum ValueError {
+    /// The value is too short or has a bad checksum: it is corrupt, or was not written by `bench`.
+    Corrupt,
+    /// The value is intact but belongs to another key.
     OtherKey,
-    /// Whole and of this key, but of another seed or other sizes.
+    /// The value is intact and belongs to this key, but was generated with another seed or other sizes.
     OtherSet,
 }
 
 impl DataSet {
-    /// Checks the sizes.
+    /// Creates a data set, after checking that the sizes are within the limits.
     pub(super) fn new(seed: u64, key_sizes: Sizes, value_sizes: Sizes) -> Result<Self, Usage> {
-        let within = |what: &str, sizes: Sizes, least: usize, most: usize| {
+        let check_range = |flag: &str, sizes: Sizes, min: usize, max: usize| {
             let (low, high) = sizes.bounds();
-            if low < least || high > most {
-                let text = format!("--{what} {sizes} is out of bounds: from {least} to {most} bytes");
+            if low < min || high > max {
+                let text = format!("--{flag} {sizes} is out of range: use {min} to {max} bytes");
                 return Err(Usage(text));
             }
             Ok(())
         };
-        within("key-size", key_sizes, KEY_LEAST, limits::KEY_MAX)?;
-        within("value-size", value_sizes, VALUE_LEAST, limits::VALUE_MAX)?;
+        check_range("key-size", key_sizes, KEY_SIZE_MIN, limits::KEY_MAX)?;
+        check_range("value-size", value_sizes, VALUE_SIZE_MIN, limits::VALUE_MAX)?;
         Ok(Self { seed, key_sizes, value_sizes })
     }
 
-    /// The key with this number.
+    /// Returns the key with this number.
     pub(super) fn key(&self, number: u64) -> Bytes {
         let size = match self.key_sizes {
             Sizes::Fixed(size) => size,
             sizes => sizes.draw(&mut draw::stream(&[self.seed, FOR_KEY, number])),
         };
-        let mut key = format!("{KEY_HEAD}{number:0KEY_DIGITS$}").into_bytes();
-        key.resize(size.max(KEY_LEAST), b'x');
+        let mut key = format!("{KEY_PREFIX}{number:0KEY_DIGITS$}").into_bytes();
+        key.resize(size.max(KEY_SIZE_MIN), b'x');
         key.into()
     }
 
-    /// What a key and its neighbours begin with.
-    pub(super) fn neighbours(&self, number: u64) -> Bytes {
-        self.key(number).slice(..KEY_LEAST - NEIGHBOUR_DIGITS)
+    /// Returns the prefix that a key shares with its neighbours.
+    pub(super) fn scan_prefix(&self, number: u64) -> Bytes {
+        self.key(number).slice(..KEY_SIZE_MIN - NEIGHBOUR_DIGITS)
     }
 
-    /// The value that this write gives this key.
+    /// Returns the value for a key number and a write number.
     pub(super) fn value(&self, key: u64, write: u64) -> Bytes {
         let size = match self.value_sizes {
             Sizes::Fixed(size) => size,
             sizes => sizes.draw(&mut draw::stream(&[self.seed, FOR_VALUE_SIZE, key, write])),
         };
-        let size = size.max(VALUE_LEAST);
+        let size = size.max(VALUE_SIZE_MIN);
         let mut value = vec![0; size];
         value[..WORD].copy_from_slice(&key.to_le_bytes());
         value[WORD..2 * WORD].copy_from_slice(&write.to_le_bytes());
@@ -126,32 +122,32 @@ impl DataSet {
         value.into()
     }
 
-    /// Checks every byte of a value that was read under this key; any write of it will do.
-    pub(super) fn judge(&self, key: u64, value: &[u8]) -> Result<(), Fault> {
-        let body = value.len().checked_sub(WORD).filter(|body| *body >= 2 * WORD).ok_or(Fault::Damaged)?;
+    /// Verifies every byte of a value that was read from `key`. Any write number is accepted.
+    pub(super) fn verify(&self, key: u64, value: &[u8]) -> Result<(), ValueError> {
+        let body = value.len().checked_sub(WORD).filter(|body| *body >= 2 * WORD).ok_or(ValueError::Corrupt)?;
         if word(value, body) != Some(xxh3_64(&value[..body])) {
-            return Err(Fault::Damaged);
+            return Err(ValueError::Corrupt);
         }
         match (word(value, 0), word(value, WORD)) {
             (Some(number), Some(write)) if number == key => {
                 if self.value(key, write) == value {
                     Ok(())
                 } else {
-                    Err(Fault::OtherSet)
+                    Err(ValueError::OtherSet)
                 }
             }
-            _ => Err(Fault::OtherKey),
+            _ => Err(ValueError::OtherKey),
         }
     }
 }
 
-/// Whether a value says that it is of this key: costs nothing beside the read, and tells keys that were mixed up.
-pub(super) fn is_of(key: u64, value: &[u8]) -> bool {
+/// Returns whether a value carries this key number. The check is cheap enough to run on every read.
+pub(super) fn belongs_to(key: u64, value: &[u8]) -> bool {
     word(value, 0) == Some(key)
 }
 
-fn word(value: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(value.get(at..at + WORD)?.try_into().ok()?))
+fn word(value: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(value.get(offset..offset + WORD)?.try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -163,54 +159,54 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_recognised_and_every_changed_byte_is_noticed() {
+    fn detects_every_changed_byte() {
         let set = set(7);
         for key in 0..50 {
             let value = set.value(key, key + 3);
-            assert_eq!(set.judge(key, &value), Ok(()));
-            assert!(is_of(key, &value) && !is_of(key + 1, &value));
-            for at in 0..value.len() {
-                let mut damaged = value.to_vec();
-                damaged[at] ^= 1;
-                assert_eq!(set.judge(key, &damaged), Err(Fault::Damaged), "byte {at}");
+            assert_eq!(set.verify(key, &value), Ok(()));
+            assert!(belongs_to(key, &value) && !belongs_to(key + 1, &value));
+            for offset in 0..value.len() {
+                let mut corrupt = value.to_vec();
+                corrupt[offset] ^= 1;
+                assert_eq!(set.verify(key, &corrupt), Err(ValueError::Corrupt), "byte {offset}");
             }
-            assert_eq!(set.judge(key, &value[..value.len() - 1]), Err(Fault::Damaged));
+            assert_eq!(set.verify(key, &value[..value.len() - 1]), Err(ValueError::Corrupt));
         }
-        assert_eq!(set.judge(0, b""), Err(Fault::Damaged));
+        assert_eq!(set.verify(0, b""), Err(ValueError::Corrupt));
     }
 
     #[test]
-    fn values_of_other_keys_and_sets_are_told_apart() {
+    fn detects_values_of_other_keys_and_data_sets() {
         let value = set(7).value(1, 2);
-        assert_eq!(set(7).judge(2, &value), Err(Fault::OtherKey));
-        assert_eq!(set(8).judge(1, &value), Err(Fault::OtherSet));
+        assert_eq!(set(7).verify(2, &value), Err(ValueError::OtherKey));
+        assert_eq!(set(8).verify(1, &value), Err(ValueError::OtherSet));
         let other = DataSet { value_sizes: Sizes::Fixed(500), ..set(7) };
-        assert_eq!(other.judge(1, &value), Err(Fault::OtherSet));
+        assert_eq!(other.verify(1, &value), Err(ValueError::OtherSet));
         assert_ne!(set(7).value(1, 2), set(7).value(1, 3));
     }
 
     #[test]
-    fn keys_are_distinct_stable_and_share_what_neighbours_are_found_by() {
+    fn keys_are_stable_and_share_scan_prefixes() {
         let set = set(7);
         assert!(set.key(1234).starts_with(b"key:000000001234"));
         assert_eq!(set.key(1234), set.key(1234));
-        assert!(set.key(1299).starts_with(&set.neighbours(1200)));
-        assert!(!set.key(1300).starts_with(&set.neighbours(1200)));
+        assert!(set.key(1299).starts_with(&set.scan_prefix(1200)));
+        assert!(!set.key(1300).starts_with(&set.scan_prefix(1200)));
         let lengths: Vec<usize> = (0..50).map(|key| set.key(key).len()).collect();
         assert!(lengths.iter().all(|length| (16..=40).contains(length)) && lengths.iter().any(|length| *length > 30));
     }
 
     #[test]
-    fn data_sets_stay_the_same_from_version_to_version() {
+    fn generated_values_are_pinned() {
         let set = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(40)).unwrap();
-        let shown: String = set.value(5, 0).iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(shown, PINNED);
+        let hex: String = set.value(5, 0).iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, PINNED);
     }
 
     const PINNED: &str = "050000000000000000000000000000003961c8c04380ad5a0463a4ec6429acc71446d4f57c1a4a4b";
 
     #[test]
-    fn sizes_that_cannot_be_are_refused() {
+    fn rejects_sizes_out_of_range() {
         assert!(DataSet::new(1, Sizes::Fixed(15), Sizes::Fixed(100)).is_err());
         assert!(DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(23)).is_err());
         assert!(DataSet::new(1, Sizes::Fixed(16), Sizes::Uniform(24, limits::VALUE_MAX + 1)).is_err());

@@ -1,22 +1,22 @@
-//! Streams of random numbers that follow from a seed, and the passage between whole numbers and floats.
+//! Seeded random number streams, and conversions between integers and floats.
 //!
-//! The same seed gives the same data set on every machine and in every version, so the generator is named, not "the
-//! default one".
+//! The generator is named explicitly, because a seed must produce the same data set on every machine and in every
+//! release.
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// The generator of all that `bench` draws: fast, and no secret hangs on it.
+/// The random number generator of `bench`. It is fast and not cryptographic.
 pub(super) type Stream = Xoshiro256PlusPlus;
 
-/// The stream that these numbers name together.
+/// Returns the stream that is identified by `parts`.
 pub(super) fn stream(parts: &[u64]) -> Stream {
     Stream::seed_from_u64(parts.iter().fold(0, |seed, part| scatter(seed ^ *part)))
 }
 
-/// A number that looks unrelated to the one it comes from; different ones stay different.
+/// Mixes the bits of a number. The mapping is a bijection.
 pub(super) fn scatter(number: u64) -> u64 {
-    // Two rounds of multiply and fold; both steps can be undone, so no two numbers meet.
+    // Both the xor-shift and the multiplication are invertible, so there are no collisions.
     let mut mixed = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     for factor in [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb] {
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(factor);
@@ -24,14 +24,14 @@ pub(super) fn scatter(number: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// A count as a float; beyond 2^53 it is rounded.
-#[expect(clippy::cast_precision_loss, reason = "figures of a report, not identities")]
+/// Converts a count to a float, rounding above 2^53.
+#[expect(clippy::cast_precision_loss, reason = "the results are statistics, not identifiers")]
 pub(super) fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// A float as the whole number below it, 0 for what is negative or no number.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates, as is wanted")]
-pub(super) fn whole(number: f64) -> u64 {
+/// Rounds a float down to an integer. Negative numbers and NaN become 0.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturation is intended")]
+pub(super) fn floor(number: f64) -> u64 {
     number as u64
 }

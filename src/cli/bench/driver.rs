@@ -1,7 +1,7 @@
-//! The measuring core: begins operations as the schedule says, and records how each ended.
+//! Starts operations according to a schedule, and records their outcomes.
 //!
-//! One driver for each client, and one task for each driver: operations under way are futures inside it, which costs
-//! less than a task for each. It knows nothing of clusters.
+//! Each client has one driver, which runs as one task. Its operations are futures within that task, which is cheaper
+//! than one task per operation.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,91 +12,90 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::bench::mix::Kind;
+use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::pacer::Pacer;
 use crate::cli::bench::recorder::Recorder;
-use crate::cli::bench::schedule::{Next, Schedule};
-use crate::cli::bench::target::{Answer, Problem, Target};
-use crate::cli::bench::workload::{Operation, Source};
+use crate::cli::bench::schedule::{Step, Schedule};
+use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
+use crate::cli::bench::workload::{Operation, OperationSource};
 
-/// A recorder that a driver fills while others look.
+/// A recorder that its driver writes and the timeline reads.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shared(Arc<Mutex<Recorder>>);
+pub(super) struct SharedRecorder(Arc<Mutex<Recorder>>);
 
-impl Shared {
+impl SharedRecorder {
     pub(super) fn lock(&self) -> MutexGuard<'_, Recorder> {
-        // A panic elsewhere leaves the counts as good as they were.
         self.0.lock()
     }
 }
 
-/// One client at work.
+/// Generates the load of one client.
 #[derive(Debug)]
 pub(super) struct Driver<T> {
     pub(super) target: Arc<T>,
-    pub(super) source: Source,
+    pub(super) source: OperationSource,
     pub(super) schedule: Schedule,
-    /// Most operations of this driver under way at once.
+    /// The maximum number of operations that this driver has in flight.
     pub(super) in_flight: usize,
     pub(super) pacer: Pacer,
-    pub(super) recorder: Shared,
-    /// Ends it at once; what is under way is dropped and not recorded.
+    pub(super) recorder: SharedRecorder,
+    /// Stops the driver immediately. Operations in flight are dropped without being recorded.
     pub(super) stop: CancellationToken,
 }
 
-/// An operation that has ended.
-struct Done {
-    kind: Kind,
-    from: Instant,
+/// A finished operation.
+struct Completion {
+    kind: OperationKind,
+    started: Instant,
     ended: Instant,
     measured: bool,
-    outcome: Result<Answer, Problem>,
+    outcome: Result<OperationOutcome, OperationError>,
 }
 
-async fn perform<T: Target>(target: Arc<T>, operation: Operation, from: Instant, measured: bool) -> Done {
+async fn perform<T: Target>(target: Arc<T>, operation: Operation, started: Instant, measured: bool) -> Completion {
     let kind = operation.kind;
     let outcome = target.perform(operation).await;
-    Done { kind, from, ended: Instant::now(), measured, outcome }
+    Completion { kind, started, ended: Instant::now(), measured, outcome }
 }
 
 impl<T: Target> Driver<T> {
-    /// Works until the schedule is over and all that was begun has ended, or until it is stopped.
+    /// Runs until the schedule is exhausted and all operations have finished, or until the driver is stopped.
     pub(super) async fn run(mut self) {
         let stop = self.stop.clone();
         let mut stopped = pin!(stop.cancelled());
-        let mut under_way = FuturesUnordered::new();
-        let mut over = false;
+        let mut running = FuturesUnordered::new();
+        let mut exhausted = false;
         loop {
             let mut wake = None;
-            while !over && wake.is_none() && under_way.len() < self.in_flight {
+            while !exhausted && wake.is_none() && running.len() < self.in_flight {
                 match self.schedule.next(Instant::now()) {
-                    Next::Begin { from, measured } => {
-                        under_way.push(perform(self.target.clone(), self.source.next(), from, measured));
+                    Step::Begin { from: started, measured } => {
+                        running.push(perform(self.target.clone(), self.source.next(), started, measured));
                     }
-                    Next::Wait(until) => wake = Some(until),
-                    Next::Over => over = true,
+                    Step::Wait(until) => wake = Some(until),
+                    Step::Over => exhausted = true,
                 }
             }
-            if over && under_way.is_empty() {
+            if exhausted && running.is_empty() {
                 break;
             }
             tokio::select! {
                 biased;
                 () = &mut stopped => break,
-                Some(done) = under_way.next(), if !under_way.is_empty() => self.record(done),
+                Some(completion) = running.next(), if !running.is_empty() => self.record(completion),
                 () = wait(&mut self.pacer, wake), if wake.is_some() => {}
             }
         }
-        // What a target that stalled kept from being begun is told, and not passed over in silence. Where there is room
-        // for more, what is due now is late by nothing but the end.
-        let has_room = !over && under_way.len() < self.in_flight;
-        self.recorder.lock().unsent = if has_room { 0 } else { self.schedule.late(Instant::now()) };
+        // Report the operations that a stalled target prevented from starting. If the driver had spare capacity, any
+        // operation that is due now was prevented only by the end of the run.
+        let has_capacity = !exhausted && running.len() < self.in_flight;
+        self.recorder.lock().not_started = if has_capacity { 0 } else { self.schedule.late(Instant::now()) };
     }
 
-    fn record(&self, done: Done) {
-        let Done { kind, from, ended, measured, outcome } = done;
+    fn record(&self, completion: Completion) {
+        let Completion { kind, started, ended, measured, outcome } = completion;
         if measured {
-            self.recorder.lock().record(kind, ended.saturating_duration_since(from), outcome);
+            self.recorder.lock().record(kind, ended.saturating_duration_since(started), outcome);
         }
     }
 }

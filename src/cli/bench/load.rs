@@ -1,4 +1,4 @@
-//! `dynamomini bench load`: fills the keys of a data set.
+//! `dynamomini bench load`: writes every key of a data set.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::draw;
-use crate::cli::bench::tally::{Failures, walk};
+use crate::cli::bench::tally::{Failures, for_each_batch};
 use crate::cli::connect::Connect;
 use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context};
@@ -17,16 +17,18 @@ use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;
 use crate::config::ClientConfig;
 
-/// The number of the write that `load` makes of each key.
+/// The write number that `load` uses for every key.
 const WRITE: u64 = 0;
 
 /// Arguments of `bench load`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Keys are read first, and written with the context that was read: what was under them, siblings \
-too, is replaced. Those that the cluster has no time for wait up to a minute. ^C ends it early. With --json: {\"keys\", \
-\"written\", \"failed\", \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"bytes\", \"seconds\", \"interrupted\"}. The exit \
-status is 1 unless all keys were written.
+    after_help = "Each key is read and then written with the causal context of that read, which replaces its value and any \
+siblings. If the cluster is overloaded, requests are retried for up to a minute. Ctrl-C stops early. The exit status is 1 unless \
+all keys were written.
+
+With --json: {\"keys\", \"written\", \"failed\", \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"bytes\", \"seconds\", \
+\"interrupted\"}.
 
 Example:
   dynamomini bench load --keys 1000000 --value-size uniform:100..2000 --seed 7"
@@ -34,7 +36,7 @@ Example:
 pub(crate) struct Args {
     #[command(flatten)]
     data: DataArgs,
-    /// Batches of keys under way at once.
+    /// The number of concurrent batches.
     #[arg(long, value_name = "NUMBER", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     in_flight: u16,
     #[command(flatten)]
@@ -42,7 +44,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Report {
+struct LoadReport {
     keys: u64,
     written: u64,
     failed: u64,
@@ -53,48 +55,47 @@ struct Report {
 }
 
 impl Args {
-    /// Fills and reports.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let data = self.data.data()?;
         let keys = self.data.keys;
-        let at_once = usize::from(self.in_flight);
+        let concurrency = usize::from(self.in_flight);
         let report = self.connect.run(context, async |client, config| {
-            let begin = Instant::now();
-            let mut report = Report { keys, ..Report::default() };
-            let patience = ChunkTimeout::default();
-            let work = |range| fill(client, config, &data, &patience, range);
-            let whole = walk(&data, keys, at_once, "written", work, |batch| report.add(batch)).await;
-            report.interrupted = !whole;
-            report.seconds = begin.elapsed().as_secs_f64();
+            let started = Instant::now();
+            let mut report = LoadReport { keys, ..LoadReport::default() };
+            let timeouts = ChunkTimeout::default();
+            let work = |range| load_batch(client, config, &data, &timeouts, range);
+            let completed = for_each_batch(&data, keys, concurrency, "written", work, |batch| report.add(batch)).await;
+            report.interrupted = !completed;
+            report.seconds = started.elapsed().as_secs_f64();
             Ok(report)
         })?;
-        context.output.print(&report, Report::text)?;
+        context.output.print(&report, LoadReport::text)?;
         match report.keys - report.written {
             0 => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
-            left => bail!("{left} of {} keys were not written", report.keys),
+            missing => bail!("{missing} of {} keys were not written", report.keys),
         }
     }
 }
 
-/// What became of one batch.
+/// The result of loading one batch.
 #[derive(Debug, Default)]
-struct Filled {
+struct BatchResult {
     written: u64,
     bytes: u64,
     failures: Failures,
 }
 
-async fn fill(
+async fn load_batch(
     client: &Client,
     config: &ClientConfig,
     data: &DataSet,
-    patience: &ChunkTimeout,
+    timeouts: &ChunkTimeout,
     range: Range<u64>,
-) -> Filled {
-    let mut filled = Filled::default();
-    let began = Instant::now();
-    let timeout = patience.next(config.timeout);
+) -> BatchResult {
+    let mut result = BatchResult::default();
+    let started = Instant::now();
+    let timeout = timeouts.next(config.timeout);
     let keys: Vec<Bytes> = range.clone().map(|number| data.key(number)).collect();
     let found =
         client.multi_get(&keys, GetOptions { r: config.r, timeout: Some(timeout), ..GetOptions::default() }).await;
@@ -105,27 +106,27 @@ async fn fill(
                 let value = data.value(number, WRITE);
                 puts.push(BatchPut { key, value: Some(value), context: found.context, ttl: None, condition: None });
             }
-            Err(error) => filled.failures.add(error),
+            Err(error) => result.failures.add(error),
         }
     }
     let sizes: Vec<usize> = puts.iter().map(|put| put.key.len() + put.value.as_ref().map_or(0, Bytes::len)).collect();
     let outcomes =
         client.multi_put(puts, PutOptions { w: config.w, timeout: Some(timeout), ..PutOptions::default() }).await;
-    patience.record(began.elapsed(), timeout);
+    timeouts.record(started.elapsed(), timeout);
     for (size, outcome) in sizes.into_iter().zip(outcomes) {
         match outcome {
             Ok(_) => {
-                filled.written += 1;
-                filled.bytes += u64::try_from(size).unwrap_or(u64::MAX);
+                result.written += 1;
+                result.bytes += u64::try_from(size).unwrap_or(u64::MAX);
             }
-            Err(error) => filled.failures.add(error),
+            Err(error) => result.failures.add(error),
         }
     }
-    filled
+    result
 }
 
-impl Report {
-    fn add(&mut self, batch: Filled) {
+impl LoadReport {
+    fn add(&mut self, batch: BatchResult) {
         self.written += batch.written;
         self.bytes += batch.bytes;
         self.failed += batch.failures.count();
@@ -136,9 +137,9 @@ impl Report {
         let Self { keys, written, seconds, bytes, .. } = self;
         let size = quantity::bytes(*bytes);
         let rate = draw::float(*written) / seconds.max(1e-9);
-        let early = if self.interrupted { ", ended early" } else { "" };
+        let suffix = if self.interrupted { ", interrupted" } else { "" };
         format!(
-            "{written} of {keys} keys written, {size}, in {seconds:.1} s ({rate:.0} a second){early}\n{}",
+            "{written} of {keys} keys written, {size}, in {seconds:.1} s ({rate:.0}/s){suffix}\n{}",
             self.error_kinds.text()
         )
     }

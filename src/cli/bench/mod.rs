@@ -1,59 +1,35 @@
-//! `dynamomini bench`: load on a cluster through the client library, and what came of it.
+//! `dynamomini bench`: a load generator that uses the client library.
 //!
-//! Pure parts (`mix`, `popularity`, `sizes`, `data`, `workload`, `schedule`) say what is asked for and when; `driver`
-//! and `measure` do it to any [`target::Target`]; `cluster` is the one of them that is real. It decides nothing about
-//! data: whether a cluster keeps what it promises under faults is for the tests to show.
+//! `mix`, `popularity`, `sizes`, `data`, `workload` and `schedule` decide which operations run and when, without any
+//! I/O. `driver` and `measure` run them against a [`target::Target`], which `cluster` implements for a real cluster.
+//! Start reading at `run`. The benchmark measures performance; it does not check consistency under faults.
 
 mod args;
-
 mod attempts;
-
-mod draw;
-
-mod sizes;
-
-mod mix;
-
-mod popularity;
-
-mod data;
-
-mod workload;
-
-mod schedule;
-
-mod pacer;
-
-mod target;
-
-mod contexts;
-
+mod check;
 mod cluster;
-
-mod recorder;
-
+mod contexts;
+mod data;
+mod draw;
 mod driver;
-
+mod load;
 mod measure;
-
 #[cfg(test)]
 mod measure_tests;
-
+mod mix;
+mod pacer;
+mod plot;
+mod popularity;
+mod processes;
+mod recorder;
 #[cfg(test)]
 mod redis_benchmark_tests;
-
-mod processes;
-
 mod report;
-
-mod plot;
-
 mod run;
-
+mod schedule;
+mod sizes;
 mod tally;
-
-mod load;
-
-mod check;
+mod target;
+mod workload;
 
 pub(crate) use args::Args;

@@ -1,7 +1,7 @@
-//! Waking at the moments of an open loop, to within a tenth of a millisecond.
+//! A timer for open loops that is accurate to about 0.1 ms.
 //!
-//! tokio's own timers wake at the next whole millisecond or later, which an open loop would count as the target's
-//! delay. So a thread beats the time; it costs one wait of the system's for each beat.
+//! tokio's timers round up to the next millisecond, and an open loop would count that delay as the target's latency.
+//! Instead, a dedicated thread sleeps until each scheduled time and wakes the driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,49 +12,49 @@ use tokio::time::Instant;
 
 use crate::common::env::Env;
 
-/// Shortest time between two beats: moments that lie closer are met together.
-const BEAT_LEAST: Duration = Duration::from_micros(200);
+/// The minimum time between ticks. Operations that are scheduled closer together share a tick.
+const TICK_MIN: Duration = Duration::from_micros(200);
 
-/// Waits for moments.
+/// Waits until scheduled times.
 #[derive(Debug)]
 pub(super) enum Pacer {
-    /// By a thread that beats at these moments.
-    Beats(Beats),
-    /// By tokio's clock: within some milliseconds, and tests can pause it.
+    /// Uses a dedicated thread.
+    Thread(TickerHandle),
+    /// Uses tokio's timers, which are less accurate but which tests can pause.
     Tokio,
 }
 
-/// The end of a thread's beats; it ends with this.
+/// A handle to the ticking thread, which stops when the handle is dropped.
 #[derive(Debug)]
-pub(super) struct Beats(Arc<Metronome>);
+pub(super) struct TickerHandle(Arc<Ticker>);
 
 #[derive(Debug, Default)]
-struct Metronome {
-    over: Mutex<bool>,
+struct Ticker {
+    stopped: Mutex<bool>,
     changed: Condvar,
-    beat: Notify,
+    tick: Notify,
 }
 
 impl Pacer {
-    /// A pacer for moments that lie one `period` apart, from `first` on.
-    pub(super) fn beats(env: &Env, first: Instant, period: Duration) -> Self {
-        let metronome = Arc::<Metronome>::default();
-        let own = metronome.clone();
+    /// Creates a pacer that ticks every `period`, starting at `first`.
+    pub(super) fn threaded(env: &Env, first: Instant, period: Duration) -> Self {
+        let ticker = Arc::<Ticker>::default();
+        let shared = ticker.clone();
         let scope = env.clone();
-        env.spawn("bench metronome", async move {
-            if scope.blocking(move || own.run(first, period)).await.is_none() {
-                tracing::debug!("the metronome of the load broke off");
+        env.spawn("bench pacer", async move {
+            if scope.blocking(move || shared.run(first, period)).await.is_none() {
+                tracing::debug!("the pacing thread exited abnormally");
             }
         });
-        Self::Beats(Beats(metronome))
+        Self::Thread(TickerHandle(ticker))
     }
 
-    /// Waits until then. Cancel-safe.
+    /// Waits until `at`. This method is cancel safe.
     pub(super) async fn until(&mut self, at: Instant) {
         match self {
-            Self::Beats(Beats(metronome)) => {
+            Self::Thread(TickerHandle(ticker)) => {
                 while Instant::now() < at {
-                    metronome.beat.notified().await;
+                    ticker.tick.notified().await;
                 }
             }
             Self::Tokio => tokio::time::sleep_until(at).await,
@@ -62,30 +62,30 @@ impl Pacer {
     }
 }
 
-impl Metronome {
+impl Ticker {
     fn run(&self, first: Instant, period: Duration) {
         let period = period.max(Duration::from_nanos(1));
-        // A whole number of periods, so that beats and moments coincide.
-        let together = BEAT_LEAST.as_nanos().div_ceil(period.as_nanos()).clamp(1, u128::from(u32::MAX));
-        let beat = period * u32::try_from(together).unwrap_or(u32::MAX);
+        // Use a whole multiple of the period, so that ticks coincide with scheduled times.
+        let periods_per_tick = TICK_MIN.as_nanos().div_ceil(period.as_nanos()).clamp(1, u128::from(u32::MAX));
+        let tick = period * u32::try_from(periods_per_tick).unwrap_or(u32::MAX);
         let mut next = first;
         loop {
-            let left = next.saturating_duration_since(Instant::now());
-            let mut over = self.over.lock();
-            self.changed.wait_while_for(&mut over, |over| !*over, left);
-            if *over {
+            let remaining = next.saturating_duration_since(Instant::now());
+            let mut stopped = self.stopped.lock();
+            self.changed.wait_while_for(&mut stopped, |stopped| !*stopped, remaining);
+            if *stopped {
                 return;
             }
-            drop(over);
-            self.beat.notify_one();
-            next += beat;
+            drop(stopped);
+            self.tick.notify_one();
+            next += tick;
         }
     }
 }
 
-impl Drop for Beats {
+impl Drop for TickerHandle {
     fn drop(&mut self) {
-        *self.0.over.lock() = true;
+        *self.0.stopped.lock() = true;
         self.0.changed.notify_all();
     }
 }
@@ -97,25 +97,25 @@ mod tests {
     const PERIOD: Duration = Duration::from_millis(2);
 
     #[tokio::test]
-    async fn each_moment_is_met_after_it_has_come_and_the_thread_ends_with_the_pacer() {
+    async fn never_wakes_early_and_stops_on_drop() {
         let env = Env::real();
-        let begin = Instant::now();
-        let mut pacer = Pacer::beats(&env, begin, PERIOD);
-        for moment in [1, 2, 5, 6, 3] {
-            pacer.until(begin + PERIOD * moment).await;
-            assert!(begin.elapsed() >= PERIOD * moment);
+        let start = Instant::now();
+        let mut pacer = Pacer::threaded(&env, start, PERIOD);
+        for slot in [1, 2, 5, 6, 3] {
+            pacer.until(start + PERIOD * slot).await;
+            assert!(start.elapsed() >= PERIOD * slot);
         }
         drop(pacer);
-        assert_eq!(env.shutdown(Duration::from_secs(60)).await, 0, "the thread goes on");
+        assert_eq!(env.shutdown(Duration::from_secs(60)).await, 0, "the pacing thread is still running");
     }
 
     #[tokio::test]
-    async fn moments_that_lie_close_are_met_together() {
-        let begin = Instant::now();
-        let mut pacer = Pacer::beats(&Env::real(), begin, Duration::from_nanos(100));
-        for moment in 0..1_000 {
-            pacer.until(begin + Duration::from_nanos(100) * moment).await;
+    async fn close_deadlines_share_a_tick() {
+        let start = Instant::now();
+        let mut pacer = Pacer::threaded(&Env::real(), start, Duration::from_nanos(100));
+        for slot in 0..1_000 {
+            pacer.until(start + Duration::from_nanos(100) * slot).await;
         }
-        assert!(begin.elapsed() >= Duration::from_nanos(99_900));
+        assert!(start.elapsed() >= Duration::from_nanos(99_900));
     }
 }

@@ -1,22 +1,20 @@
-//! The line of time of a run as a picture: latencies on a logarithmic scale, operations a second below, failures in
+//! Plots a run's timeline as a self-contained SVG: latencies on a logarithmic scale, throughput below, and failures in
 //! red.
-//!
-//! Plain SVG, made by hand: it needs no scripts and no fonts but the reader's own.
 
 use crate::cli::bench::draw;
 use crate::cli::bench::measure::Point;
 
 const WIDTH: f64 = 960.0;
-/// Left and right edge of the panels.
+/// The left and right edges of the panels.
 const LEFT: f64 = 80.0;
 const RIGHT: f64 = WIDTH - 20.0;
-/// Upper and lower edge of the latencies.
+/// The top and bottom edges of the latency panel.
 const LATENCY: (f64, f64) = (60.0, 360.0);
-/// Upper and lower edge of the operations a second.
+/// The top and bottom edges of the throughput panel.
 const RATE: (f64, f64) = (400.0, 520.0);
 const HEIGHT: f64 = 560.0;
 
-/// What is drawn of latencies: name, colour, and where it is in a point.
+/// A latency curve: its label, its colour, and a function that extracts its value from a point.
 type Curve = (&'static str, &'static str, fn(&Point) -> Option<f64>);
 const CURVES: [Curve; 3] = [
     ("max", "#b0b0b0", |point| point.max_ms),
@@ -44,7 +42,7 @@ pub(super) fn svg(title: &str, points: &[Point]) -> String {
 
 fn time_axis(end_s: f64, x: impl Fn(f64) -> f64) -> Vec<String> {
     let step = round_up(end_s / 8.0);
-    let ticks = (0..=draw::whole(end_s / step)).map(|tick| draw::float(tick) * step);
+    let ticks = (0..=draw::floor(end_s / step)).map(|tick| draw::float(tick) * step);
     let mut parts: Vec<String> = ticks
         .flat_map(|at_s| {
             let x = x(at_s);
@@ -56,33 +54,33 @@ fn time_axis(end_s: f64, x: impl Fn(f64) -> f64) -> Vec<String> {
 }
 
 fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
-    let all: Vec<f64> = points.iter().flat_map(|point| CURVES.iter().filter_map(|(_, _, of)| of(point))).collect();
+    let all: Vec<f64> = points.iter().flat_map(|point| CURVES.iter().filter_map(|(_, _, value_of)| value_of(point))).collect();
     let low = all.iter().copied().fold(f64::INFINITY, f64::min).clamp(1e-3, 1e9).log10().floor();
     let high = all.iter().copied().fold(0.0, f64::max).clamp(1e-2, 1e9).log10().ceil().max(low + 1.0);
     let y = |ms: f64| LATENCY.1 - (LATENCY.1 - LATENCY.0) * (ms.max(1e-3).log10() - low) / (high - low);
-    let decades = (0..=draw::whole(high - low)).map(|decade| 10_f64.powf(low + draw::float(decade)));
+    let decades = (0..=draw::floor(high - low)).map(|decade| 10_f64.powf(low + draw::float(decade)));
     let mut parts: Vec<String> = decades
         .flat_map(|ms| {
             let y = y(ms);
             [line((LEFT, y), (RIGHT, y), "#dddddd"), text(LEFT - 8.0, y + 4.0, "end", &format!("{} ms", number(ms)))]
         })
         .collect();
-    for (place, (name, colour, of)) in CURVES.iter().enumerate() {
-        let at = RIGHT - 60.0 * draw::float(u64::try_from(place).unwrap_or(0)) - 20.0;
+    for (index, (name, colour, value_of)) in CURVES.iter().enumerate() {
+        let at = RIGHT - 60.0 * draw::float(u64::try_from(index).unwrap_or(0)) - 20.0;
         parts.push(format!("<g fill=\"{colour}\">{}</g>", text(at, 44.0, "middle", name)));
         // An interval in which nothing succeeded is a gap.
-        for run in points.split(|point| of(point).is_none()).filter(|run| !run.is_empty()) {
-            let spots = run.iter().filter_map(|point| Some((x(point.at_s), y(of(point)?))));
-            parts.push(curve(spots, colour));
+        for run in points.split(|point| value_of(point).is_none()).filter(|run| !run.is_empty()) {
+            let coordinates = run.iter().filter_map(|point| Some((x(point.at_s), y(value_of(point)?))));
+            parts.push(curve(coordinates, colour));
         }
     }
     parts
 }
 
 fn rates(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
-    let most = round_up(points.iter().map(|point| point.per_second).fold(1.0, f64::max));
-    let y = |per_second: f64| RATE.1 - (RATE.1 - RATE.0) * per_second / most;
-    let mut parts: Vec<String> = [0.0, most / 2.0, most]
+    let max = round_up(points.iter().map(|point| point.per_second).fold(1.0, f64::max));
+    let y = |per_second: f64| RATE.1 - (RATE.1 - RATE.0) * per_second / max;
+    let mut parts: Vec<String> = [0.0, max / 2.0, max]
         .into_iter()
         .flat_map(|rate| {
             let y = y(rate);
@@ -101,11 +99,11 @@ fn rates(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
     parts
 }
 
-fn curve(spots: impl Iterator<Item = (f64, f64)>, colour: &str) -> String {
-    let spots: Vec<String> = spots.map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+fn curve(coordinates: impl Iterator<Item = (f64, f64)>, colour: &str) -> String {
+    let coordinates: Vec<String> = coordinates.map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
     format!(
         "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\" stroke-linecap=\"round\"/>",
-        spots.join(" ")
+        coordinates.join(" ")
     )
 }
 
@@ -121,14 +119,14 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// The next number of one digit, or 2 or 5 of them, that is no smaller.
+/// Rounds up to 1, 2 or 5 times a power of ten.
 fn round_up(number: f64) -> f64 {
     let unit = 10_f64.powf(number.max(1e-9).log10().floor());
     let fits = [1.0, 2.0, 5.0].into_iter().map(|factor| factor * unit).find(|step| *step >= number);
     fits.unwrap_or(10.0 * unit)
 }
 
-/// Without digits that say nothing.
+/// Formats a number without trailing zeros.
 fn number(number: f64) -> String {
     if number >= 1_000.0 {
         return format!("{}", number.round());
@@ -147,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_failures_are_seen_and_everything_is_inside_the_picture() {
+    fn draws_gaps_and_failures_within_bounds() {
         let points = [
             point(1.0, Some(1.0), 0),
             point(2.0, Some(0.9), 0),
@@ -160,16 +158,16 @@ mod tests {
         assert_eq!(svg.matches("<polyline").count(), 7, "three curves in two parts each, and the rate");
         assert!(svg.contains("<title>7 failed</title>"));
         assert_eq!(svg.matches("<g ").count(), svg.matches("</g>").count());
-        let spots = svg.split("points=\"").skip(1).filter_map(|rest| rest.split('"').next());
-        for spot in spots.flat_map(str::split_whitespace) {
-            let (x, y) = spot.split_once(',').unwrap();
+        let coordinates = svg.split("points=\"").skip(1).filter_map(|rest| rest.split('"').next());
+        for coordinate in coordinates.flat_map(str::split_whitespace) {
+            let (x, y) = coordinate.split_once(',').unwrap();
             let (x, y): (f64, f64) = (x.parse().unwrap(), y.parse().unwrap());
-            assert!((LEFT..=RIGHT + 0.1).contains(&x) && (LATENCY.0..=RATE.1 + 0.1).contains(&y), "{spot}");
+            assert!((LEFT..=RIGHT + 0.1).contains(&x) && (LATENCY.0..=RATE.1 + 0.1).contains(&y), "{coordinate}");
         }
     }
 
     #[test]
-    fn nothing_measured_is_a_picture_all_the_same() {
+    fn plots_an_empty_run() {
         for points in [&[][..], &[point(1.0, None, 1)]] {
             let svg = svg("empty", points);
             assert!(svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"), "{svg}");

@@ -1,7 +1,7 @@
-//! What the processes of a cluster on this machine use: processor time and memory, by what the kernel says of them.
+//! Reads the CPU time and memory of a local cluster's processes from `/proc`.
 //!
-//! Their ids come from the `cluster.json` that `dev` keeps beside the client's configuration. Without it nothing is
-//! known and nothing is shown: the nodes may be anywhere.
+//! The process IDs come from the `cluster.json` that `dev` writes next to the client configuration. Without that file,
+//! no processes are reported.
 
 use std::fs;
 use std::path::Path;
@@ -10,18 +10,18 @@ use serde::Deserialize;
 
 use crate::cli::bench::draw;
 
-/// The file that `dev` keeps, while its cluster runs.
+/// The file that `dev` maintains while its cluster is running.
 const CLUSTER_FILE: &str = "cluster.json";
-/// What the programs in it are called. Ids are used again: one that names another program is none of the cluster's.
+/// The expected program names. Process IDs are reused, so a process with another name is not part of the cluster.
 const PROGRAMS: [&str; 2] = ["dynamomini", "redis-server"];
 
 #[derive(Debug, Deserialize)]
-struct ClusterFile {
-    nodes: Vec<NodeEntry>,
+struct DevClusterFile {
+    nodes: Vec<DevNodeEntry>,
 }
 
 #[derive(Debug, Deserialize)]
-struct NodeEntry {
+struct DevNodeEntry {
     id: String,
     pid: Option<u32>,
     redis_pid: Option<u32>,
@@ -29,70 +29,69 @@ struct NodeEntry {
 
 /// A process of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Process {
+pub(super) struct NodeProcess {
     /// The node's name.
     pub(super) node: String,
     pub(super) program: String,
-    /// The kernel's number for it.
     pub(super) pid: u32,
-    /// Told by the kernel in ticks since its own start: ids come again, with another time.
+    /// The start time in clock ticks since boot, which detects a reused process ID.
     started: u64,
 }
 
-/// What a process has used.
+/// The resource usage of a process.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Usage {
-    /// Seconds of processor time since its start, in its own code and in the kernel's.
+pub(super) struct ResourceUsage {
+    /// User and system CPU time since the process started, in seconds.
     pub(super) cpu_s: f64,
-    /// Memory it holds now, in bytes.
+    /// The resident set size in bytes.
     pub(super) rss: u64,
 }
 
-/// The processes of the cluster that this client configuration belongs to, as far as they run here.
-pub(super) fn of_cluster(client_config: &Path) -> Vec<Process> {
+/// Returns the local processes of the dev cluster that a client configuration belongs to.
+pub(super) fn dev_cluster_processes(client_config: &Path) -> Vec<NodeProcess> {
     let file = client_config.with_file_name(CLUSTER_FILE);
     let Ok(text) = fs::read(&file) else { return Vec::new() };
-    let cluster = match serde_json::from_slice::<ClusterFile>(&text) {
+    let cluster = match serde_json::from_slice::<DevClusterFile>(&text) {
         Ok(cluster) => cluster,
         Err(error) => {
-            tracing::warn!(file = %file.display(), %error, "not a dev cluster's file: no processes are watched");
+            tracing::warn!(file = %file.display(), %error, "failed to parse the dev cluster file; node resource usage will not be reported");
             return Vec::new();
         }
     };
-    let pids = |node: NodeEntry| {
+    let pids = |node: DevNodeEntry| {
         let process = |pid: u32| find(&node.id, pid);
         [node.pid, node.redis_pid].into_iter().flatten().filter_map(process).collect::<Vec<_>>()
     };
     cluster.nodes.into_iter().flat_map(pids).collect()
 }
 
-fn find(node: &str, pid: u32) -> Option<Process> {
+fn find(node: &str, pid: u32) -> Option<NodeProcess> {
     let Stat { program, started, .. } = stat(pid)?;
-    // A copy of this program may have any name.
-    let known = PROGRAMS.contains(&program.as_str()) || own().is_some_and(|own| own.program == program);
-    known.then(|| Process { node: node.to_owned(), program, pid, started })
+    // This executable may have been renamed, so accept its current name too.
+    let known = PROGRAMS.contains(&program.as_str()) || current().is_some_and(|own| own.program == program);
+    known.then(|| NodeProcess { node: node.to_owned(), program, pid, started })
 }
 
-pub(super) fn own() -> Option<Process> {
+pub(super) fn current() -> Option<NodeProcess> {
     let pid = std::process::id();
     let Stat { program, started, .. } = stat(pid)?;
-    Some(Process { node: String::new(), program, pid, started })
+    Some(NodeProcess { node: String::new(), program, pid, started })
 }
 
-impl Process {
-    /// What it has used until now; `None` when it is gone.
-    pub(super) fn usage(&self) -> Option<Usage> {
+impl NodeProcess {
+    /// Returns the usage so far, or `None` if the process has exited.
+    pub(super) fn usage(&self) -> Option<ResourceUsage> {
         let Stat { started, ticks, .. } = stat(self.pid)?;
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let cpu_s = draw::float(ticks) / draw::float(rustix::param::clock_ticks_per_second());
-        (started == self.started).then(|| Usage { cpu_s, rss: rss(&status) })
+        (started == self.started).then(|| ResourceUsage { cpu_s, rss: rss(&status) })
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     program: String,
-    /// Processor time, in ticks of the clock.
+    /// CPU time in clock ticks.
     ticks: u64,
     started: u64,
 }
@@ -101,18 +100,17 @@ fn stat(pid: u32) -> Option<Stat> {
     read_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// Reads proc(5)'s line of a process. Its name stands in parentheses and may itself hold any character.
+/// Parses `/proc/PID/stat`. The program name is in parentheses and may contain any character.
 fn read_stat(line: &str) -> Option<Stat> {
     let (head, rest) = line.rsplit_once(") ")?;
     let (_, program) = head.split_once(" (")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    // Counted from the state, which proc(5) calls the third field: utime is the 14th, stime the 15th, starttime the
-    // 22nd.
+    // `rest` starts at field 3 in the numbering of proc(5). utime is field 14, stime 15 and starttime 22.
     let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
     Some(Stat { program: program.to_owned(), ticks: number(14)? + number(15)?, started: number(22)? })
 }
 
-/// Resident memory in bytes, from the lines of a process's status; 0 where the kernel tells none.
+/// Returns the resident set size in bytes from `/proc/PID/status`, or 0 if it is missing.
 fn rss(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok());
@@ -124,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_line_is_read_whatever_the_program_is_called() {
+    fn parses_stat_with_any_program_name() {
         let line = "42 (a) b (c) S 1 42 42 0 -1 4194560 1 2 3 4 150 25 7 8 20 0 9 0 777 1000 200 18446744073709551615";
         let stat = Stat { program: "a) b (c".to_owned(), ticks: 175, started: 777 };
         assert_eq!(read_stat(line), Some(stat));
@@ -133,8 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn this_process_uses_something_and_one_that_is_gone_nothing() {
-        let own = own().unwrap();
+    fn reports_usage_only_for_the_same_process() {
+        let own = current().unwrap();
         let before = own.usage().unwrap();
         assert!(before.rss > 1 << 20, "{before:?}");
         let mut sum = 0_u64;
@@ -142,24 +140,24 @@ mod tests {
             sum = (0..1_000_000).fold(sum, |sum, number| sum.wrapping_mul(31) ^ number);
         }
         std::hint::black_box(sum);
-        assert_eq!(Process { started: 1, ..own }.usage(), None, "another process with this id was taken for it");
+        assert_eq!(NodeProcess { started: 1, ..own }.usage(), None, "a reused process ID was not detected");
     }
 
     #[test]
-    fn only_processes_of_the_cluster_are_watched() {
-        let folder = tempfile::tempdir().unwrap();
-        let config = folder.path().join("client.toml");
-        assert_eq!(of_cluster(&config), []);
+    fn ignores_unrelated_processes() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = dir.path().join("client.toml");
+        assert_eq!(dev_cluster_processes(&config), []);
 
         let watched = |pid: u32| {
             let text = format!("{{\"nodes\":[{{\"id\":\"n1\",\"pid\":{pid}}}]}}");
-            fs::write(folder.path().join(CLUSTER_FILE), text).unwrap();
-            of_cluster(&config).len()
+            fs::write(dir.path().join(CLUSTER_FILE), text).unwrap();
+            dev_cluster_processes(&config).len()
         };
-        assert_eq!(watched(std::os::unix::process::parent_id()), 0, "another program was taken for a node");
-        assert_eq!(watched(std::process::id()), 1, "this program is known whatever it is called");
+        assert_eq!(watched(std::os::unix::process::parent_id()), 0, "another program was mistaken for a node");
+        assert_eq!(watched(std::process::id()), 1, "this executable is recognized under any name");
 
-        fs::write(folder.path().join(CLUSTER_FILE), "nonsense").unwrap();
-        assert_eq!(of_cluster(&config), []);
+        fs::write(dir.path().join(CLUSTER_FILE), "nonsense").unwrap();
+        assert_eq!(dev_cluster_processes(&config), []);
     }
 }

@@ -1,4 +1,4 @@
-//! The accounting beside another tool's: this one and `redis-benchmark` on a server whose delays are known.
+//! Compares this benchmark's percentiles with those of `redis-benchmark`, against a server with known delays.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tokio::time::sleep;
 use crate::cli::bench::measure::measure;
 use crate::cli::bench::measure_tests::{closed, workload};
 use crate::cli::bench::schedule::Length;
-use crate::cli::bench::target::{Answer, Problem, Target};
+use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
 use crate::cli::bench::workload::Operation;
 use crate::common::env::Env;
 
 const REQUESTS: u64 = 500;
 const CLIENTS: usize = 10;
-/// Of ten requests, in turn, eight take 20 ms, one 60 ms, one 120 ms.
+/// The expected quantiles: in every ten requests, eight take 20 ms, one 60 ms and one 120 ms.
 const PERCENTILES: [(f64, f64); 3] = [(0.5, 20.0), (0.85, 60.0), (0.95, 120.0)];
 
 fn delay(number: u64) -> Duration {
@@ -31,31 +31,31 @@ fn delay(number: u64) -> Duration {
     })
 }
 
-/// Reads one request of the Redis protocol; its first word, or nothing at the end.
+/// Reads one RESP request and returns its command name, or `None` at the end of the stream.
 async fn request(stream: &mut BufReader<TcpStream>) -> Option<String> {
     let mut line = String::new();
     stream.read_line(&mut line).await.ok().filter(|read| *read > 0)?;
     let parts: usize = line.trim().strip_prefix('*')?.parse().ok()?;
-    let mut words = Vec::new();
+    let mut args = Vec::new();
     for _ in 0..2 * parts {
         let mut line = String::new();
         stream.read_line(&mut line).await.ok()?;
-        words.push(line);
+        args.push(line);
     }
-    Some(words.get(1)?.trim().to_ascii_uppercase())
+    Some(args.get(1)?.trim().to_ascii_uppercase())
 }
 
-/// Answers gets after the delay of their turn, and knows nothing else.
-async fn serve(stream: TcpStream, turns: Arc<AtomicU64>) {
+/// Replies to each `GET` after its delay, and rejects all other commands.
+async fn serve(stream: TcpStream, counter: Arc<AtomicU64>) {
     let mut stream = BufReader::new(stream);
-    while let Some(word) = request(&mut stream).await {
-        let answer: &[u8] = if word == "GET" {
-            sleep(delay(turns.fetch_add(1, Ordering::Relaxed))).await;
+    while let Some(command) = request(&mut stream).await {
+        let reply: &[u8] = if command == "GET" {
+            sleep(delay(counter.fetch_add(1, Ordering::Relaxed))).await;
             b"$-1\r\n"
         } else {
             b"-ERR unknown\r\n"
         };
-        if stream.get_mut().write_all(answer).await.is_err() {
+        if stream.get_mut().write_all(reply).await.is_err() {
             return;
         }
     }
@@ -67,52 +67,52 @@ async fn server(env: &Env) -> u16 {
     let env = env.clone();
     let scope = env.clone();
     env.spawn("server", async move {
-        let turns: Arc<AtomicU64> = Arc::default();
+        let counter: Arc<AtomicU64> = Arc::default();
         while let Ok((stream, _)) = listener.accept().await {
             stream.set_nodelay(true).unwrap();
-            scope.spawn("connection", serve(stream, turns.clone()));
+            scope.spawn("connection", serve(stream, counter.clone()));
         }
     });
     port
 }
 
-/// Gets of that server, each on a connection that no other uses meanwhile.
+/// A target that sends `GET` to the test server, using one connection per concurrent operation.
 struct Gets {
     port: u16,
     idle: Mutex<Vec<BufReader<TcpStream>>>,
 }
 
 impl Target for Gets {
-    async fn perform(&self, _: Operation) -> Result<Answer, Problem> {
+    async fn perform(&self, _: Operation) -> Result<OperationOutcome, OperationError> {
         let idle = self.idle.lock().pop();
         let mut stream = match idle {
             Some(stream) => stream,
             None => BufReader::new(TcpStream::connect(("127.0.0.1", self.port)).await.unwrap()),
         };
         stream.get_mut().write_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n").await.unwrap();
-        let mut answer = String::new();
-        stream.read_line(&mut answer).await.unwrap();
-        assert_eq!(answer, "$-1\r\n");
+        let mut reply = String::new();
+        stream.read_line(&mut reply).await.unwrap();
+        assert_eq!(reply, "$-1\r\n");
         self.idle.lock().push(stream);
-        Ok(Answer::default())
+        Ok(OperationOutcome::default())
     }
 }
 
-/// The cumulative distribution that `redis-benchmark` prints: share and milliseconds.
+/// Runs `redis-benchmark`, and returns its cumulative distribution as pairs of quantile and milliseconds.
 async fn redis_benchmark(port: u16) -> Option<Vec<(f64, f64)>> {
     let mut command = Command::new("redis-benchmark");
     command.args(["-p", &port.to_string(), "-t", "get", "--precision", "3"]);
     command.args(["-n", &REQUESTS.to_string(), "-c", &CLIENTS.to_string()]);
-    let Ok(done) = command.stdin(Stdio::null()).output().await else {
+    let Ok(result) = command.stdin(Stdio::null()).output().await else {
         assert!(std::env::var_os("DYNAMOMINI_REQUIRE_REDIS").is_none(), "redis-benchmark is not installed");
         eprintln!("########## redis-benchmark is not installed: nothing was compared ##########");
         return None;
     };
-    let text = String::from_utf8_lossy(&done.stdout).replace('\r', "\n");
+    let text = String::from_utf8_lossy(&result.stdout).replace('\r', "\n");
     let line = |line: &str| {
-        let (share, rest) = line.split_once("% <= ")?;
+        let (quantile, rest) = line.split_once("% <= ")?;
         let (ms, _) = rest.split_once(" milliseconds")?;
-        Some((share.trim().parse::<f64>().ok()? / 100.0, ms.trim().parse::<f64>().ok()?))
+        Some((quantile.trim().parse::<f64>().ok()? / 100.0, ms.trim().parse::<f64>().ok()?))
     };
     let found: Vec<(f64, f64)> = text.lines().filter_map(line).collect();
     assert!(!found.is_empty(), "{text}");
@@ -120,7 +120,7 @@ async fn redis_benchmark(port: u16) -> Option<Vec<(f64, f64)>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn percentiles_agree_with_those_of_redis_benchmark_on_a_server_whose_delays_are_known() {
+async fn percentiles_agree_with_redis_benchmark() {
     let env = Env::real();
     let Some(theirs) = redis_benchmark(server(&env).await).await else { return };
     let target = Gets { port: server(&env).await, idle: Mutex::default() };
@@ -129,14 +129,14 @@ async fn percentiles_agree_with_those_of_redis_benchmark_on_a_server_whose_delay
     env.stop();
     let ours = ours.total.all();
     assert_eq!(ours.count(), REQUESTS);
-    for (share, known) in PERCENTILES {
-        let ours = ours.quantile_ms(share).unwrap();
-        let theirs = theirs.iter().filter(|(of, _)| *of >= share).map(|(_, ms)| *ms).fold(f64::INFINITY, f64::min);
-        eprintln!("{share}: {ours:.1} ms, redis-benchmark {theirs:.1} ms, known {known} ms");
-        // What a busy machine adds, it adds to both; less than the next step of the delays.
-        for (who, ms) in [("this", ours), ("redis-benchmark", theirs)] {
-            assert!((known..known * 1.5 + 15.0).contains(&(ms + 1.0)), "{share}: {who} says {ms}, not {known}");
+    for (quantile, expected) in PERCENTILES {
+        let ours = ours.quantile_ms(quantile).unwrap();
+        let theirs = theirs.iter().filter(|(level, _)| *level >= quantile).map(|(_, ms)| *ms).fold(f64::INFINITY, f64::min);
+        eprintln!("{quantile}: {ours:.1} ms, redis-benchmark {theirs:.1} ms, known {expected} ms");
+        // A busy machine slows down both tools, but by less than the gap to the next delay.
+        for (tool, ms) in [("this", ours), ("redis-benchmark", theirs)] {
+            assert!((expected..expected * 1.5 + 15.0).contains(&(ms + 1.0)), "{quantile}: {tool} says {ms}, not {expected}");
         }
-        assert!((ours - theirs).abs() <= known * 0.15 + 5.0, "{share}: {ours} here, {theirs} there");
+        assert!((ours - theirs).abs() <= expected * 0.15 + 5.0, "{quantile}: {ours} here, {theirs} there");
     }
 }

@@ -1,21 +1,21 @@
-//! The report of a run: one value, as JSON for programs and as text for people.
+//! The report of a run, as JSON or text. The serialized field names are released JSON keys.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cli::bench::attempts::Attempts;
+use crate::cli::bench::attempts::RequestCounts;
 use crate::cli::bench::draw;
-use crate::cli::bench::measure::{Measured, Point};
-use crate::cli::bench::mix::Kind;
-use crate::cli::bench::processes::{Process, Usage};
+use crate::cli::bench::measure::{Measurement, Point};
+use crate::cli::bench::mix::OperationKind;
+use crate::cli::bench::processes::{NodeProcess, ResourceUsage};
 use crate::cli::bench::recorder::Latencies;
 use crate::cli::table;
 use crate::common::meter::quantity;
 
-/// What was asked for.
+/// The parameters of a run.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Asked {
+pub(super) struct RunParameters {
     pub(super) mix: String,
     pub(super) distribution: String,
     pub(super) keys: u64,
@@ -23,20 +23,20 @@ pub(super) struct Asked {
     pub(super) value_size: String,
     pub(super) clients: usize,
     pub(super) in_flight: usize,
-    /// Operations a second; `None` for a closed loop.
+    /// Operations per second, or `None` for a closed loop.
     pub(super) rate: Option<u64>,
     pub(super) seed: u64,
     pub(super) namespace: String,
-    /// `None` as the namespace says.
+    /// `None` for the namespace's default.
     pub(super) r: Option<String>,
     pub(super) w: Option<String>,
-    /// Whether writes carried the contexts that the run had seen.
+    /// Whether writes carried causal contexts.
     pub(super) contexts: bool,
-    /// Whether the clients asked a second node when one was slow.
+    /// Whether the clients sent hedged requests.
     pub(super) hedging: bool,
 }
 
-/// The latencies of some operations, in milliseconds.
+/// The throughput and latency of a group of operations. Latencies are in milliseconds.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Summary {
     operations: u64,
@@ -51,14 +51,14 @@ struct Summary {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct ErrorKind {
+struct ErrorSummary {
     count: u64,
     example: String,
 }
 
-/// What a process used during the measurement; `None` where it was gone at the end, or started meanwhile.
+/// A process's resource usage during the measurement. A value is `None` if the process was not running throughout.
 #[derive(Debug, Clone, Serialize)]
-struct ProcessUse {
+struct ProcessReport {
     node: String,
     program: String,
     pid: u32,
@@ -66,35 +66,35 @@ struct ProcessUse {
     rss_bytes: Option<u64>,
 }
 
-/// What was asked for and what came of it.
+/// The parameters and results of a run.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Report {
+pub(super) struct RunReport {
     #[serde(flatten)]
-    asked: Asked,
+    parameters: RunParameters,
     interrupted: bool,
     seconds: f64,
-    /// Of operations that succeeded; `None` when none did.
+    /// The successful operations, or `None` if there were none.
     all: Option<Summary>,
     kinds: BTreeMap<&'static str, Summary>,
     failed: Option<Summary>,
     errors: u64,
-    error_kinds: BTreeMap<&'static str, ErrorKind>,
+    error_kinds: BTreeMap<&'static str, ErrorSummary>,
     not_begun: u64,
     missing: u64,
     siblings: u64,
     settled: u64,
     contexts_refused: u64,
-    requests: Attempts,
-    processes: Vec<ProcessUse>,
+    requests: RequestCounts,
+    processes: Vec<ProcessReport>,
     node_cpu_s_per_1000: Option<f64>,
     own_cpu_s_per_1000: Option<f64>,
     own_rss_bytes: Option<u64>,
-    timeline: Vec<Moment>,
+    timeline: Vec<TimelineEntry>,
 }
 
-/// A point of the line of time.
+/// The JSON form of a timeline point.
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Moment {
+struct TimelineEntry {
     at_s: f64,
     per_second: f64,
     errors: u64,
@@ -103,59 +103,60 @@ struct Moment {
     max: Option<f64>,
 }
 
-impl From<&Point> for Moment {
+impl From<&Point> for TimelineEntry {
     fn from(point: &Point) -> Self {
         let Point { at_s, per_second, errors, p50_ms, p99_ms, max_ms } = *point;
         Self { at_s, per_second, errors, p50: p50_ms, p99: p99_ms, max: max_ms }
     }
 }
 
-/// The use that processes made of the machine, by what they had used at two moments.
+/// The resource usage of the monitored processes at the start of the measurement.
 #[derive(Debug, Default)]
-pub(super) struct Watched {
-    /// The cluster's, with what each had used at the beginning.
-    pub(super) nodes: Vec<(Process, Option<Usage>)>,
-    /// This program.
-    pub(super) own: Option<(Process, Option<Usage>)>,
+pub(super) struct UsageBaseline {
+    /// The cluster's processes.
+    pub(super) nodes: Vec<(NodeProcess, Option<ResourceUsage>)>,
+    /// The benchmark process itself.
+    pub(super) own: Option<(NodeProcess, Option<ResourceUsage>)>,
 }
 
-impl Watched {
-    /// Looks at these processes, and at this one, for the first time.
-    pub(super) fn begin(nodes: &[Process], own: Option<&Process>) -> Self {
-        let look = |process: &Process| (process.clone(), process.usage());
-        Self { nodes: nodes.iter().map(look).collect(), own: own.map(look) }
+impl UsageBaseline {
+    /// Samples the initial usage of the processes.
+    pub(super) fn sample(nodes: &[NodeProcess], own: Option<&NodeProcess>) -> Self {
+        let sample = |process: &NodeProcess| (process.clone(), process.usage());
+        Self { nodes: nodes.iter().map(sample).collect(), own: own.map(sample) }
     }
 }
 
-fn used(watched: &(Process, Option<Usage>)) -> ProcessUse {
-    let (process, before) = watched;
+fn usage_since(baseline: &(NodeProcess, Option<ResourceUsage>)) -> ProcessReport {
+    let (process, before) = baseline;
     let after = process.usage();
     let cpu_s = after.zip(*before).map(|(after, before)| after.cpu_s - before.cpu_s);
-    let Process { node, program, pid, .. } = process.clone();
-    ProcessUse { node, program, pid, cpu_s, rss_bytes: after.map(|after| after.rss) }
+    let NodeProcess { node, program, pid, .. } = process.clone();
+    ProcessReport { node, program, pid, cpu_s, rss_bytes: after.map(|after| after.rss) }
 }
 
-impl Report {
-    /// Puts together what is known. The processes are looked at once more.
+impl RunReport {
+    /// Builds the report, sampling the processes' usage a second time.
     pub(super) fn new(
-        asked: Asked,
-        measured: &Measured,
-        watched: &Watched,
-        (contexts_refused, requests): (u64, Attempts),
+    parameters: RunParameters,
+    measurement: &Measurement,
+    baseline: &UsageBaseline,
+    contexts_refused: u64,
+    requests: RequestCounts,
     ) -> Self {
-        let Measured { total, elapsed, points, interrupted } = measured;
+        let Measurement { total, elapsed, points, interrupted } = measurement;
         let seconds = elapsed.as_secs_f64();
         let summary = |latencies: &Latencies| summary(latencies, seconds);
         let all = total.all();
         let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / draw::float(all.count()));
-        let processes: Vec<ProcessUse> = watched.nodes.iter().map(used).collect();
-        // A sum without those that are gone would look like a saving.
+        let processes: Vec<ProcessReport> = baseline.nodes.iter().map(usage_since).collect();
+        // Report no sum if a process has exited, because a partial sum would understate the cost.
         let node_cpu_s = processes.iter().map(|process| process.cpu_s).sum::<Option<f64>>();
-        let own = watched.own.as_ref().map(used);
+        let own = baseline.own.as_ref().map(usage_since);
         let kinds = total.kinds.iter().filter_map(|(kind, latencies)| Some((kind.name(), summary(latencies)?)));
         let errors = total.errors.iter();
         Self {
-            asked,
+            parameters,
             interrupted: *interrupted,
             seconds,
             all: summary(&all),
@@ -163,47 +164,47 @@ impl Report {
             failed: summary(&total.failed),
             errors: total.failed.count(),
             error_kinds: errors
-                .map(|(kind, errors)| (*kind, ErrorKind { count: errors.count, example: errors.example.clone() }))
+                .map(|(kind, errors)| (*kind, ErrorSummary { count: errors.count, example: errors.example.clone() }))
                 .collect(),
-            not_begun: total.unsent,
+            not_begun: total.not_started,
             missing: total.missing,
             siblings: total.siblings,
-            settled: total.settled,
+            settled: total.read_first,
             contexts_refused,
             requests,
             node_cpu_s_per_1000: node_cpu_s.filter(|_| !processes.is_empty()).and_then(per_1000),
             own_cpu_s_per_1000: own.as_ref().and_then(|own| own.cpu_s).and_then(per_1000),
             own_rss_bytes: own.and_then(|own| own.rss_bytes),
             processes,
-            timeline: points.iter().map(Moment::from).collect(),
+            timeline: points.iter().map(TimelineEntry::from).collect(),
         }
     }
 
-    /// How many operations failed, and how many were not begun.
+    /// Returns the number of failed operations and the number of operations that never started.
     pub(super) fn shortfall(&self) -> (u64, u64) {
         (self.errors, self.not_begun)
     }
 
-    /// For people.
+    /// Formats the report as text.
     pub(super) fn text(&self) -> String {
         let mut text = self.head();
         text.push_str(&self.table());
         text.push_str(&self.remarks());
-        text.push_str(&self.machine());
+        text.push_str(&self.resource_usage());
         text
     }
 
     fn head(&self) -> String {
-        let Asked { mix, distribution, keys, key_size, value_size, clients, in_flight, rate, .. } = &self.asked;
-        let loop_ = match rate {
-            Some(rate) => format!("open loop at {rate}/s, latencies from when each should have begun"),
+        let RunParameters { mix, distribution, keys, key_size, value_size, clients, in_flight, rate, .. } = &self.parameters;
+        let mode = match rate {
+            Some(rate) => format!("open loop at {rate}/s, latency measured from the scheduled start"),
             None => "closed loop".to_owned(),
         };
         let plural = if *clients == 1 { "" } else { "s" };
-        let early = if self.interrupted { ", ended early" } else { "" };
+        let suffix = if self.interrupted { ", interrupted" } else { "" };
         format!(
             "{mix}: {keys} keys {distribution}, keys of {key_size} B, values of {value_size} B\n\
-             {loop_}; {in_flight} in flight over {clients} client{plural}; {:.1} s{early}\n\n",
+             {mode}; {in_flight} in flight over {clients} client{plural}; {:.1} s{suffix}\n\n",
             self.seconds
         )
     }
@@ -212,20 +213,20 @@ impl Report {
         let head = ["", "COUNT", "PER SECOND", "MEAN ms", "P50", "P90", "P99", "P99.9", "MAX"];
         let mut rows = vec![table::row(head)];
         let several = self.kinds.len() > 1;
-        let kinds = Kind::ALL.iter().filter_map(|kind| Some((kind.name(), *self.kinds.get(kind.name())?)));
+        let kinds = OperationKind::ALL.iter().filter_map(|kind| Some((kind.name(), *self.kinds.get(kind.name())?)));
         let all = self.all.filter(|_| several || self.kinds.is_empty()).map(|all| ("all", all));
-        for (name, one) in kinds.chain(all).chain(self.failed.map(|failed| ("failed", failed))) {
+        for (name, summary) in kinds.chain(all).chain(self.failed.map(|failed| ("failed", failed))) {
             let ms = |ms: f64| format!("{ms:.3}");
             rows.push(table::row([
                 name,
-                &one.operations.to_string(),
-                &format!("{:.0}", one.per_second),
-                &ms(one.mean),
-                &ms(one.p50),
-                &ms(one.p90),
-                &ms(one.p99),
-                &ms(one.p99_9),
-                &ms(one.max),
+                &summary.operations.to_string(),
+                &format!("{:.0}", summary.per_second),
+                &ms(summary.mean),
+                &ms(summary.p50),
+                &ms(summary.p90),
+                &ms(summary.p99),
+                &ms(summary.p99_9),
+                &ms(summary.max),
             ]));
         }
         if rows.len() == 1 { "nothing was measured\n".to_owned() } else { table::table(&rows) }
@@ -233,46 +234,46 @@ impl Report {
 
     fn remarks(&self) -> String {
         let mut text = String::new();
-        for (kind, ErrorKind { count, example }) in &self.error_kinds {
+        for (kind, ErrorSummary { count, example }) in &self.error_kinds {
             text.push_str(&format!("{count} errors, {kind}: {example}\n"));
         }
         let remarks = [
-            (self.not_begun, "operations were never begun: the cluster was behind until the end"),
-            (self.missing, "reads found nothing: fill the keys with bench load"),
-            (self.siblings, "reads found siblings, values written concurrently"),
-            (self.settled, "writes read first, to replace the siblings of a hot key"),
-            (self.contexts_refused, "writes or reads of keys whose contexts found no room"),
+            (self.not_begun, "operations never started because the cluster could not keep up"),
+            (self.missing, "reads found no value; create the keys with `bench load`"),
+            (self.siblings, "reads found siblings from concurrent writes"),
+            (self.settled, "writes were preceded by a read to merge the siblings of a hot key"),
+            (self.contexts_refused, "operations could not cache their causal context because the cache was full"),
         ];
-        for (count, what) in remarks.into_iter().filter(|(count, _)| *count > 0) {
-            text.push_str(&format!("{count} {what}\n"));
+        for (count, description) in remarks.into_iter().filter(|(count, _)| *count > 0) {
+            text.push_str(&format!("{count} {description}\n"));
         }
         text.extend(self.requests.text());
         if text.is_empty() { text } else { format!("\n{text}") }
     }
 
-    fn machine(&self) -> String {
+    fn resource_usage(&self) -> String {
         let mut text = String::new();
-        let per_1000 = [("nodes", self.node_cpu_s_per_1000), ("this program", self.own_cpu_s_per_1000)];
+        let per_1000 = [("nodes", self.node_cpu_s_per_1000), ("benchmark", self.own_cpu_s_per_1000)];
         let known: Vec<String> =
-            per_1000.iter().filter_map(|(who, cpu_s)| Some(format!("{who} {:.4} s", (*cpu_s)?))).collect();
+            per_1000.iter().filter_map(|(name, cpu_s)| Some(format!("{name} {:.4} s", (*cpu_s)?))).collect();
         if !known.is_empty() {
-            text.push_str(&format!("\nprocessor time per 1000 operations: {}\n", known.join(", ")));
+            text.push_str(&format!("\nCPU time per 1000 operations: {}\n", known.join(", ")));
         }
-        for ProcessUse { node, program, pid, cpu_s, rss_bytes } in &self.processes {
-            let used = match (cpu_s, rss_bytes) {
+        for ProcessReport { node, program, pid, cpu_s, rss_bytes } in &self.processes {
+            let usage = match (cpu_s, rss_bytes) {
                 (Some(cpu_s), Some(rss)) => {
-                    format!("{cpu_s:.2} s of processor time, {} of memory", quantity::bytes(*rss))
+                    format!("{cpu_s:.2} s of CPU time, {} of memory", quantity::bytes(*rss))
                 }
-                _ => "gone before the end".to_owned(),
+                _ => "exited before the end".to_owned(),
             };
-            text.push_str(&format!("{node} ({program} {pid}): {used}\n"));
+            text.push_str(&format!("{node} ({program} {pid}): {usage}\n"));
         }
         text
     }
 }
 
 fn summary(latencies: &Latencies, seconds: f64) -> Option<Summary> {
-    let at = |share| latencies.quantile_ms(share);
+    let at = |quantile| latencies.quantile_ms(quantile);
     Some(Summary {
         operations: latencies.count(),
         per_second: draw::float(latencies.count()) / seconds.max(1e-9),
@@ -292,10 +293,10 @@ mod tests {
 
     use super::*;
     use crate::cli::bench::recorder::Recorder;
-    use crate::cli::bench::target::{Answer, Problem};
+    use crate::cli::bench::target::{OperationOutcome, OperationError};
 
-    fn asked() -> Asked {
-        Asked {
+    fn parameters() -> RunParameters {
+        RunParameters {
             mix: "get".into(),
             distribution: "uniform".into(),
             keys: 10,
@@ -313,23 +314,23 @@ mod tests {
         }
     }
 
-    fn measured() -> Measured {
+    fn measurement() -> Measurement {
         let mut total = Recorder::default();
         for ms in 1..=1_000 {
-            total.record(Kind::Get, Duration::from_millis(ms), Ok(Answer::default()));
+            total.record(OperationKind::Get, Duration::from_millis(ms), Ok(OperationOutcome::default()));
         }
-        let problem = Problem { kind: "quorum", text: "needed 2, got 1".into() };
-        total.record(Kind::Get, Duration::from_secs(5), Err(problem));
-        Measured { total, elapsed: Duration::from_secs(10), points: Vec::new(), interrupted: false }
+        let problem = OperationError { kind: "quorum", text: "needed 2, got 1".into() };
+        total.record(OperationKind::Get, Duration::from_secs(5), Err(problem));
+        Measurement { total, elapsed: Duration::from_secs(10), points: Vec::new(), interrupted: false }
     }
 
     #[test]
-    fn text_and_json_tell_the_same() {
-        let report = Report::new(asked(), &measured(), &Watched::default(), (0, Attempts::default()));
+    fn text_and_json_agree() {
+        let report = RunReport::new(parameters(), &measurement(), &UsageBaseline::default(), 0, RequestCounts::default());
         let text = report.text();
         assert!(text.contains("closed loop; 64 in flight over 1 client; 10.0 s\n"), "{text}");
         assert!(text.contains("1 errors, quorum: needed 2, got 1"), "{text}");
-        assert!(!text.contains("processor time"), "nothing is known of processes: {text}");
+        assert!(!text.contains("CPU time"), "no processes were monitored: {text}");
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["all"]["operations"], 1_000);
         assert_eq!(json["all"]["per_second"], 100.0);
@@ -339,23 +340,23 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_per_thousand_operations_and_not_told_of_what_is_gone() {
-        let mut own = crate::cli::bench::processes::own().unwrap();
+    fn reports_cpu_time_only_if_all_nodes_survive() {
+        let mut own = crate::cli::bench::processes::current().unwrap();
         own.node = "n1".into();
-        let before = Usage { cpu_s: -5.0, rss: 0 };
-        let watched = Watched { nodes: vec![(own.clone(), Some(before))], own: None };
-        let report = Report::new(asked(), &measured(), &watched, (0, Attempts::default()));
+        let before = ResourceUsage { cpu_s: -5.0, rss: 0 };
+        let baseline = UsageBaseline { nodes: vec![(own.clone(), Some(before))], own: None };
+        let report = RunReport::new(parameters(), &measurement(), &baseline, 0, RequestCounts::default());
         assert!((5.0..100.0).contains(&report.node_cpu_s_per_1000.unwrap()), "{report:?}");
-        let watched = Watched { nodes: vec![(own.clone(), Some(before)), (own, None)], own: None };
-        let report = Report::new(asked(), &measured(), &watched, (0, Attempts::default()));
+        let baseline = UsageBaseline { nodes: vec![(own.clone(), Some(before)), (own, None)], own: None };
+        let report = RunReport::new(parameters(), &measurement(), &baseline, 0, RequestCounts::default());
         assert_eq!(report.node_cpu_s_per_1000, None);
-        assert!(report.text().contains("gone before the end"), "{}", report.text());
+        assert!(report.text().contains("exited before the end"), "{}", report.text());
     }
 
     #[test]
-    fn a_run_without_operations_says_so() {
-        let measured = Measured { total: Recorder::default(), ..measured() };
-        let report = Report::new(asked(), &measured, &Watched::default(), (0, Attempts::default()));
+    fn reports_an_empty_run() {
+        let measurement = Measurement { total: Recorder::default(), ..measurement() };
+        let report = RunReport::new(parameters(), &measurement, &UsageBaseline::default(), 0, RequestCounts::default());
         assert!(report.text().contains("nothing was measured") && report.all.is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! `dynamomini bench` itself: connects, measures, reports.
+//! `dynamomini bench` without a subcommand: connects, runs the measurement and prints the report.
 
 use std::io::IsTerminal;
 use std::ops::Range;
@@ -9,14 +9,14 @@ use anyhow::bail;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::cli::bench::attempts::Attempts;
+use crate::cli::bench::attempts::RequestCounts;
 use crate::cli::bench::cluster::ClusterTarget;
-use crate::cli::bench::contexts::Contexts;
-use crate::cli::bench::measure::{News, Point, measure};
-use crate::cli::bench::mix::Kind;
-use crate::cli::bench::report::{Asked, Report, Watched};
-use crate::cli::bench::schedule::Plan;
-use crate::cli::bench::tally::{interrupted, walk};
+use crate::cli::bench::contexts::ContextCache;
+use crate::cli::bench::measure::{RunEvent, Point, measure};
+use crate::cli::bench::mix::OperationKind;
+use crate::cli::bench::report::{RunParameters, RunReport, UsageBaseline};
+use crate::cli::bench::schedule::RunPlan;
+use crate::cli::bench::tally::{interrupted, for_each_batch};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
 use crate::cli::connect::{Connect, Connector};
@@ -25,39 +25,38 @@ use crate::client::{Client, ClientError, Found, GetOptions, Hedging};
 use crate::common::limits;
 use crate::model::types::ConflictPolicy;
 
-/// Batches of keys that are read at once before a run.
-const READ_AT_ONCE: usize = 8;
+/// The number of concurrent batches when contexts are read before a run.
+const PRELOAD_CONCURRENCY: usize = 8;
 
-/// What to run.
+/// The settings of a run.
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct RunConfig {
     pub(super) workload: Workload,
-    pub(super) plan: Plan,
+    pub(super) plan: RunPlan,
     pub(super) clients: usize,
-    /// Writes carry no contexts.
+    /// Whether writes omit their causal context.
     pub(super) blind: bool,
-    /// Clients ask a second node when one is slow.
+    /// Whether the clients send hedged requests.
     pub(super) hedging: bool,
     pub(super) plot: Option<PathBuf>,
 }
 
-/// Measures and reports.
-pub(super) fn run(context: &Context, connect: Connect, mut job: Job) -> anyhow::Result<()> {
+pub(super) fn run(context: &Context, connect: Connect, mut job: RunConfig) -> anyhow::Result<()> {
     let connector = connect.prepare(context)?;
-    job.plan.patience = connector.config.timeout;
+    job.plan.grace = connector.config.timeout;
     let report = context.block_on(None, load(context, &connector, &job))?;
-    context.output.print(&report, Report::text)?;
+    context.output.print(&report, RunReport::text)?;
     match report.shortfall() {
         (0, 0) => Ok(()),
         _ if context.output.is_json() => Err(AlreadyReported.into()),
-        (0, not_begun) => bail!("{not_begun} operations were not begun"),
+        (0, not_started) => bail!("{not_started} operations never started"),
         (errors, _) => bail!("{errors} operations failed"),
     }
 }
 
-async fn load(context: &Context, connector: &Connector, job: &Job) -> anyhow::Result<Report> {
+async fn load(context: &Context, connector: &Connector, job: &RunConfig) -> anyhow::Result<RunReport> {
     let clients = connect_all(connector, job).await?;
-    let contexts = keeps_siblings(connector, &clients).then(Arc::<Contexts>::default).filter(|_| !job.blind);
+    let contexts = keeps_siblings(connector, &clients).then(Arc::<ContextCache>::default).filter(|_| !job.blind);
     let target = |client: &Client| ClusterTarget {
         client: client.clone(),
         r: connector.config.r,
@@ -65,40 +64,40 @@ async fn load(context: &Context, connector: &Connector, job: &Job) -> anyhow::Re
         contexts: contexts.clone(),
     };
     if let (Some(contexts), Some(client)) = (&contexts, clients.first()) {
-        learn(connector, client, &job.workload, contexts).await;
+        preload_contexts(connector, client, &job.workload, contexts).await;
     }
-    let nodes = connector.file.as_deref().map(processes::of_cluster).unwrap_or_default();
-    let own = processes::own();
-    let mut watched = Watched::default();
-    let mut sent = Attempts::default();
-    let shows_progress = std::io::stderr().is_terminal();
-    let tell = |news: News<'_>| match news {
-        News::Measuring => (watched, sent) = (Watched::begin(&nodes, own.as_ref()), Attempts::of(&clients)),
-        News::Point(point) if shows_progress => output::progress(&progress(point)),
-        News::Point(_) => {}
+    let nodes = connector.file.as_deref().map(processes::dev_cluster_processes).unwrap_or_default();
+    let own = processes::current();
+    let mut baseline = UsageBaseline::default();
+    let mut sent = RequestCounts::default();
+    let show_progress = std::io::stderr().is_terminal();
+    let on_event = |event: RunEvent<'_>| match event {
+        RunEvent::WarmupEnded => (baseline, sent) = (UsageBaseline::sample(&nodes, own.as_ref()), RequestCounts::total(&clients)),
+        RunEvent::Point(point) if show_progress => output::progress(&progress(point)),
+        RunEvent::Point(_) => {}
     };
     let scope = context.env.child();
     let targets = clients.iter().map(target).collect();
-    let measured = measure(&scope, targets, &job.workload, job.plan, true, interrupted(), tell).await;
-    if shows_progress {
+    let measurement = measure(&scope, targets, &job.workload, job.plan, true, interrupted(), on_event).await;
+    if show_progress {
         output::progress("");
     }
-    let measured = measured?;
-    let refused = contexts.as_ref().map_or(0, |contexts| contexts.refused());
-    let asked = asked(connector, job, contexts.is_some());
-    let title = format!("{}, {}, {} in flight", asked.mix, asked.distribution, asked.in_flight);
-    let report = Report::new(asked, &measured, &watched, (refused, Attempts::of(&clients).since(sent)));
+    let measurement = measurement?;
+    let overflows = contexts.as_ref().map_or(0, |contexts| contexts.overflows());
+    let parameters = parameters(connector, job, contexts.is_some());
+    let title = format!("{}, {}, {} in flight", parameters.mix, parameters.distribution, parameters.in_flight);
+    let report = RunReport::new(parameters, &measurement, &baseline, overflows, RequestCounts::total(&clients).since(sent));
     join_all(clients.into_iter().map(Client::close)).await;
     if let Some(file) = &job.plot {
-        out_file::replace(file, plot::svg(&title, &measured.points).as_bytes())?;
+        out_file::replace(file, plot::svg(&title, &measurement.points).as_bytes())?;
     }
     Ok(report)
 }
 
-/// Reads the keys that will be written, so that the first write of each replaces what is there. A key that cannot be
-/// read is left to the run.
-async fn learn(connector: &Connector, client: &Client, workload: &Workload, contexts: &Contexts) {
-    if !workload.mix.has(Kind::Put) {
+/// Reads the contexts of the keys that will be written, so that the first write to each replaces its value. Read errors
+/// are ignored here, because the run itself reports them.
+async fn preload_contexts(connector: &Connector, client: &Client, workload: &Workload, contexts: &ContextCache) {
+    if !workload.mix.has(OperationKind::Put) {
         return;
     }
     let keys = workload.keys.min(u64::try_from(limits::BENCH_CONTEXTS_MAX).unwrap_or(u64::MAX));
@@ -107,15 +106,15 @@ async fn learn(connector: &Connector, client: &Client, workload: &Workload, cont
         let options = GetOptions { r: connector.config.r, ..GetOptions::default() };
         range.zip(client.multi_get(&keys, options).await).collect::<Vec<_>>()
     };
-    let take = |batch: Vec<(u64, Result<Found, ClientError>)>| {
+    let on_result = |batch: Vec<(u64, Result<Found, ClientError>)>| {
         for (number, found) in batch.into_iter().filter_map(|(number, found)| Some((number, found.ok()?))) {
-            contexts.read(number, &found.context);
+            contexts.record_read(number, &found.context);
         }
     };
-    walk(&workload.data, keys, READ_AT_ONCE, "read", read, take).await;
+    for_each_batch(&workload.data, keys, PRELOAD_CONCURRENCY, "read", read, on_result).await;
 }
 
-async fn connect_all(connector: &Connector, job: &Job) -> anyhow::Result<Vec<Client>> {
+async fn connect_all(connector: &Connector, job: &RunConfig) -> anyhow::Result<Vec<Client>> {
     let mut clients = Vec::with_capacity(job.clients);
     for _ in 0..job.clients {
         clients.push(connector.connect_with(job.hedging.then(Hedging::default)).await?);
@@ -123,7 +122,7 @@ async fn connect_all(connector: &Connector, job: &Job) -> anyhow::Result<Vec<Cli
     Ok(clients)
 }
 
-/// Whether the clients' namespace keeps concurrent writes, so that a write has to say what it replaces.
+/// Returns whether the namespace keeps siblings, in which case writes need a causal context.
 fn keeps_siblings(connector: &Connector, clients: &[Client]) -> bool {
     clients.first().is_some_and(|client| {
         let view = client.view();
@@ -133,11 +132,11 @@ fn keeps_siblings(connector: &Connector, clients: &[Client]) -> bool {
     })
 }
 
-fn asked(connector: &Connector, job: &Job, contexts: bool) -> Asked {
-    let Workload { data, mix, popularity, keys, .. } = &job.workload;
-    Asked {
+fn parameters(connector: &Connector, job: &RunConfig, contexts: bool) -> RunParameters {
+    let Workload { data, mix, distribution, keys, .. } = &job.workload;
+    RunParameters {
         mix: mix.to_string(),
-        distribution: popularity.to_string(),
+        distribution: distribution.to_string(),
         keys: *keys,
         key_size: data.key_sizes.to_string(),
         value_size: data.value_sizes.to_string(),

@@ -1,7 +1,7 @@
-//! When operations begin. Closed: as soon as there is room. Open: at moments fixed beforehand, whatever the target
-//! does, and an operation that begins late counts from the moment at which it should have begun.
+//! Decides when operations start. The current time is always passed in.
 //!
-//! Pure: what time it is, is an argument.
+//! A closed loop starts an operation whenever there is capacity. An open loop has fixed time slots, and measures a late
+//! operation from its slot, which avoids coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,111 +9,107 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Nanoseconds in a second.
-const SECOND: u128 = 1_000_000_000;
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
-/// When a run ends.
+/// The length of a run, excluding the warm-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Length {
-    /// After this time, warm-up not counted.
     Time(Duration),
-    /// After so many operations, those of the warm-up not counted.
     Count(u64),
 }
 
-/// How a run goes, for all of its drivers together.
+/// The timing of a run, across all drivers.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Plan {
-    /// Most operations under way at once.
+pub(super) struct RunPlan {
+    /// The maximum number of operations in flight.
     pub(super) in_flight: usize,
-    /// Operations a second; `None` for a closed loop.
+    /// Operations per second, or `None` for a closed loop.
     pub(super) rate: Option<u64>,
-    /// Time at the beginning that is not measured.
+    /// The initial period that is not measured.
     pub(super) warmup: Duration,
-    /// When it ends.
     pub(super) length: Length,
-    /// For how long after its end what should have begun before is still begun.
-    pub(super) patience: Duration,
+    /// How long after the end of an open loop late operations may still start.
+    pub(super) grace: Duration,
 }
 
-/// What to do now.
+/// The next step for a driver.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Begin an operation, whose time counts from then.
+pub(super) enum Step {
+    /// Start an operation, and measure its latency from `from`.
     Begin { from: Instant, measured: bool },
-    /// Nothing before then.
+    /// Wait until this time.
     Wait(Instant),
-    /// Nothing more.
+    /// The run is over.
     Over,
 }
 
-/// The schedule of one of several drivers.
+/// The schedule of one driver.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    plan: Plan,
+    plan: RunPlan,
     begin: Instant,
-    /// The place in the row of all moments of an open loop: this driver has each `step`-th.
-    place: u64,
+    /// The index of this driver's next slot in an open loop. The driver takes every `step`-th slot.
+    slot: u64,
     step: u64,
-    /// Measured operations begun by all drivers of a closed loop.
-    begun: Arc<AtomicU64>,
+    /// The number of measured operations that all drivers of a closed loop have started.
+    started: Arc<AtomicU64>,
 }
 
 impl Schedule {
-    /// The schedules of so many drivers of one run, which begins then.
-    pub(super) fn all(plan: Plan, begin: Instant, drivers: u64) -> Vec<Self> {
-        let begun = Arc::new(AtomicU64::new(0));
-        (0..drivers).map(|place| Self { plan, begin, place, step: drivers, begun: begun.clone() }).collect()
+    /// Creates the schedules for `drivers` drivers.
+    pub(super) fn all(plan: RunPlan, begin: Instant, drivers: u64) -> Vec<Self> {
+        let started = Arc::new(AtomicU64::new(0));
+        (0..drivers).map(|slot| Self { plan, begin, slot, step: drivers, started: started.clone() }).collect()
     }
 
-    /// The time between two moments of this driver; `None` for a closed loop.
+    /// Returns the time between this driver's slots, or `None` for a closed loop.
     pub(super) fn period(&self) -> Option<Duration> {
-        self.plan.rate.map(|rate| moment(self.step, rate))
+        self.plan.rate.map(|rate| slot_offset(self.step, rate))
     }
 
-    /// The first moment of this driver.
+    /// Returns the time of this driver's first slot.
     pub(super) fn first(&self) -> Instant {
-        self.begin + self.plan.rate.map_or(Duration::ZERO, |rate| moment(self.place, rate))
+        self.begin + self.plan.rate.map_or(Duration::ZERO, |rate| slot_offset(self.slot, rate))
     }
 
-    /// What to do now, where there is room for one operation more.
-    pub(super) fn next(&mut self, now: Instant) -> Next {
+    /// Returns the next step. Call this only when there is capacity for another operation.
+    pub(super) fn next(&mut self, now: Instant) -> Step {
         match self.plan.rate {
             None => self.closed(now),
             Some(rate) => self.open(rate, now),
         }
     }
 
-    fn warm(&self) -> Instant {
+    fn warmup_end(&self) -> Instant {
         self.begin + self.plan.warmup
     }
 
-    fn closed(&self, now: Instant) -> Next {
-        let measured = now >= self.warm();
+    fn closed(&self, now: Instant) -> Step {
+        let measured = now >= self.warmup_end();
         let over = match self.plan.length {
-            Length::Time(time) => now >= self.warm() + time,
-            Length::Count(count) => measured && self.begun.fetch_add(1, Ordering::Relaxed) >= count,
+            Length::Time(time) => now >= self.warmup_end() + time,
+            Length::Count(count) => measured && self.started.fetch_add(1, Ordering::Relaxed) >= count,
         };
-        if over { Next::Over } else { Next::Begin { from: now, measured } }
+        if over { Step::Over } else { Step::Begin { from: now, measured } }
     }
 
-    fn open(&mut self, rate: u64, now: Instant) -> Next {
-        let from = self.begin + moment(self.place, rate);
-        if self.place >= self.end(rate) || now > self.begin + moment(self.end(rate), rate) + self.plan.patience {
-            return Next::Over;
+    fn open(&mut self, rate: u64, now: Instant) -> Step {
+        let from = self.begin + slot_offset(self.slot, rate);
+        if self.slot >= self.end(rate) || now > self.begin + slot_offset(self.end(rate), rate) + self.plan.grace {
+            return Step::Over;
         }
         if from > now {
-            return Next::Wait(from);
+            return Step::Wait(from);
         }
-        self.place += self.step;
-        Next::Begin { from, measured: from >= self.warm() }
+        self.slot += self.step;
+        Step::Begin { from, measured: from >= self.warmup_end() }
     }
 
-    /// The place of the first moment of an open loop that is no longer part of the run.
+    /// Returns the index of the first slot after the end of an open loop.
     fn end(&self, rate: u64) -> u64 {
         let until = |time: Duration| {
-            let places = (time.as_nanos() * u128::from(rate)).div_ceil(SECOND);
-            u64::try_from(places).unwrap_or(u64::MAX)
+            let slots = (time.as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
+            u64::try_from(slots).unwrap_or(u64::MAX)
         };
         match self.plan.length {
             Length::Time(time) => until(self.plan.warmup + time),
@@ -121,18 +117,18 @@ impl Schedule {
         }
     }
 
-    /// Operations of an open loop that should have begun by now and have not.
+    /// Returns the number of this driver's slots that are due but have not started.
     pub(super) fn late(&self, now: Instant) -> u64 {
         let Some(rate) = self.plan.rate else { return 0 };
-        let places = (now.saturating_duration_since(self.begin).as_nanos() * u128::from(rate)).div_ceil(SECOND);
-        let due = u64::try_from(places).unwrap_or(u64::MAX).min(self.end(rate));
-        due.saturating_sub(self.place).div_ceil(self.step)
+        let slots = (now.saturating_duration_since(self.begin).as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
+        let due = u64::try_from(slots).unwrap_or(u64::MAX).min(self.end(rate));
+        due.saturating_sub(self.slot).div_ceil(self.step)
     }
 }
 
-/// When the operation at this place of an open loop begins, after the loop's beginning.
-fn moment(place: u64, rate: u64) -> Duration {
-    let nanos = u128::from(place) * SECOND / u128::from(rate.max(1));
+/// Returns the offset of a slot from the start of an open loop.
+fn slot_offset(slot: u64, rate: u64) -> Duration {
+    let nanos = u128::from(slot) * NANOS_PER_SECOND / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
@@ -140,9 +136,9 @@ fn moment(place: u64, rate: u64) -> Duration {
 mod tests {
     use super::*;
 
-    fn plan(rate: Option<u64>, length: Length) -> Plan {
+    fn plan(rate: Option<u64>, length: Length) -> RunPlan {
         let warmup = Duration::from_secs(1);
-        Plan { in_flight: 1, rate, warmup, length, patience: Duration::from_secs(2) }
+        RunPlan { in_flight: 1, rate, warmup, length, grace: Duration::from_secs(2) }
     }
 
     fn ms(ms: u64) -> Duration {
@@ -150,40 +146,40 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_begins_at_once_and_ends_by_time_or_by_count() {
+    fn closed_loop_ends_by_time_or_count() {
         let begin = Instant::now();
         let mut timed = Schedule::all(plan(None, Length::Time(ms(3_000))), begin, 1).remove(0);
-        assert_eq!(timed.next(begin), Next::Begin { from: begin, measured: false });
-        assert_eq!(timed.next(begin + ms(1_000)), Next::Begin { from: begin + ms(1_000), measured: true });
-        assert_eq!(timed.next(begin + ms(4_000)), Next::Over);
+        assert_eq!(timed.next(begin), Step::Begin { from: begin, measured: false });
+        assert_eq!(timed.next(begin + ms(1_000)), Step::Begin { from: begin + ms(1_000), measured: true });
+        assert_eq!(timed.next(begin + ms(4_000)), Step::Over);
         let mut counted = Schedule::all(plan(None, Length::Count(3)), begin, 2);
         let mut measured = 0;
-        assert_eq!(counted[0].next(begin), Next::Begin { from: begin, measured: false });
-        for place in [0, 1, 1, 0, 1] {
-            measured += u32::from(counted[place].next(begin + ms(2_000)) != Next::Over);
+        assert_eq!(counted[0].next(begin), Step::Begin { from: begin, measured: false });
+        for slot in [0, 1, 1, 0, 1] {
+            measured += u32::from(counted[slot].next(begin + ms(2_000)) != Step::Over);
         }
         assert_eq!((measured, counted[0].late(begin + ms(9_000))), (3, 0));
     }
 
     #[test]
-    fn an_open_loop_keeps_its_moments_however_late_it_is_asked() {
+    fn open_loop_keeps_its_slots_after_a_stall() {
         let begin = Instant::now();
         let mut drivers = Schedule::all(plan(Some(100), Length::Time(ms(1_000))), begin, 2);
-        assert_eq!(drivers[0].next(begin), Next::Begin { from: begin, measured: false });
-        assert_eq!(drivers[0].next(begin), Next::Wait(begin + ms(20)));
-        assert_eq!(drivers[1].next(begin), Next::Wait(begin + ms(10)));
-        // Asked again after a stall, each moment that has passed comes with its own time.
+        assert_eq!(drivers[0].next(begin), Step::Begin { from: begin, measured: false });
+        assert_eq!(drivers[0].next(begin), Step::Wait(begin + ms(20)));
+        assert_eq!(drivers[1].next(begin), Step::Wait(begin + ms(10)));
+        // After a stall, each missed slot is returned with its original time.
         let late = begin + ms(1_500);
-        let froms: Vec<Instant> = std::iter::from_fn(|| match drivers[1].next(late) {
-            Next::Begin { from, .. } => Some(from),
+        let start_times: Vec<Instant> = std::iter::from_fn(|| match drivers[1].next(late) {
+            Step::Begin { from, .. } => Some(from),
             _ => None,
         })
         .collect();
-        assert_eq!(froms, (0..75).map(|at| begin + ms(10 + 20 * at)).collect::<Vec<_>>());
+        assert_eq!(start_times, (0..75).map(|at| begin + ms(10 + 20 * at)).collect::<Vec<_>>());
         assert_eq!(drivers[0].late(late), 74);
-        // Two hundred moments in all; patience lasts until two seconds after the last.
-        assert_eq!(drivers[0].next(begin + ms(3_990)), Next::Begin { from: begin + ms(20), measured: false });
-        assert_eq!(drivers[0].next(begin + ms(4_001)), Next::Over);
+        // There are 200 slots, and the grace period lasts for two seconds after them.
+        assert_eq!(drivers[0].next(begin + ms(3_990)), Step::Begin { from: begin + ms(20), measured: false });
+        assert_eq!(drivers[0].next(begin + ms(4_001)), Step::Over);
         assert_eq!(drivers[0].late(begin + ms(4_001)), 98);
     }
 
@@ -193,7 +189,7 @@ mod tests {
         let mut drivers = Schedule::all(plan(Some(1_000), Length::Count(500)), begin, 3);
         let mut measured = 0;
         for driver in &mut drivers {
-            while let Next::Begin { measured: counts, .. } = driver.next(begin + ms(1_600)) {
+            while let Step::Begin { measured: counts, .. } = driver.next(begin + ms(1_600)) {
                 measured += u32::from(counts);
             }
             assert_eq!(driver.late(begin + ms(9_000)), 0);

@@ -1,6 +1,4 @@
-//! Sizes of keys and values: fixed or drawn, the same for the same seed.
-//!
-//! A size is a function of a number that its caller names, so that whoever checks a data set draws the same one.
+//! Size distributions for keys and values. Sizes are drawn from a seeded stream, so `bench check` can reproduce them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,19 +9,18 @@ use rand_distr::{Distribution, Zipf};
 use crate::cli::bench::draw;
 use crate::model::types::Invalid;
 
-/// Theta of `zipf:LOW..HIGH`: of a thousand sizes the smallest tenth makes up about 70 %.
+/// The skew of `zipf:LOW..HIGH`. Out of 1,000 sizes, the smallest 100 get about 70% of the draws.
 const THETA: f64 = 0.99;
 
 const FORMS: &str = "a size such as 100, 4KiB or 1MiB, uniform:100..2000, or zipf:100..2000";
 
-/// How large keys or values are, in bytes.
+/// A distribution of sizes in bytes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Sizes {
-    /// All alike.
     Fixed(usize),
-    /// Each size from the first to the second equally often.
+    /// Every size in the inclusive range is equally likely.
     Uniform(usize, usize),
-    /// From the first to the second, small ones most often.
+    /// Small sizes in the inclusive range are the most likely.
     Zipf(usize, usize),
 }
 
@@ -35,14 +32,14 @@ impl Sizes {
             Self::Uniform(low, high) => rng.random_range(low..=high),
             Self::Zipf(low, high) => {
                 let ranks = draw::float(u64::try_from(high - low + 1).unwrap_or(u64::MAX));
-                // A count of at least one and a positive theta are all that it asks for.
+                // This cannot fail, because the count is at least one and theta is positive.
                 let rank = Zipf::new(ranks, THETA).map_or(1.0, |zipf| zipf.sample(rng));
-                low + usize::try_from(draw::whole(rank)).unwrap_or(usize::MAX).saturating_sub(1).min(high - low)
+                low + usize::try_from(draw::floor(rank)).unwrap_or(usize::MAX).saturating_sub(1).min(high - low)
             }
         }
     }
 
-    /// The smallest and the largest there are.
+    /// Returns the minimum and maximum size.
     pub(super) fn bounds(self) -> (usize, usize) {
         match self {
             Self::Fixed(size) => (size, size),
@@ -54,7 +51,7 @@ impl Sizes {
 impl FromStr for Sizes {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let refused = || Invalid::new("size", text, FORMS);
+        let invalid = || Invalid::new("size", text, FORMS);
         let range = |range: &str| {
             let (low, high) = range.split_once("..")?;
             let (low, high) = (size(low)?, size(high)?);
@@ -66,7 +63,7 @@ impl FromStr for Sizes {
             Some(("zipf", rest)) => range(rest).map(|(low, high)| Self::Zipf(low, high)),
             Some(_) => None,
         }
-        .ok_or_else(refused)
+        .ok_or_else(invalid)
     }
 }
 
@@ -97,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_and_shown_in_one_form() {
+    fn sizes_round_trip_as_text() {
         for (text, sizes) in [
             ("100", Sizes::Fixed(100)),
             ("4KiB", Sizes::Fixed(4096)),
@@ -109,12 +106,12 @@ mod tests {
             assert_eq!(sizes.to_string().parse(), Ok(sizes), "{text}");
         }
         for bad in ["", "x", "4kb", "uniform:9..1", "uniform:9", "normal:1..2", "99999999999999999999"] {
-            assert!(bad.parse::<Sizes>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<Sizes>().is_err(), "{bad:?} was accepted");
         }
     }
 
     #[test]
-    fn drawn_sizes_stay_within_their_bounds_and_reach_them() {
+    fn draws_cover_the_range() {
         for sizes in [Sizes::Uniform(10, 14), Sizes::Zipf(10, 14)] {
             let mut rng = draw::stream(&[1]);
             let mut counts = [0_u32; 5];

@@ -1,4 +1,4 @@
-//! Walking a data set in batches: which keys go together, and errors counted by kind.
+//! Processes a whole data set in batches, and counts errors by kind.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -9,42 +9,41 @@ use std::pin::pin;
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
-use crate::cli::bench::cluster::problem;
+use crate::cli::bench::cluster::classify_error;
 use crate::cli::bench::data::DataSet;
-use crate::cli::bench::recorder::Errors;
+use crate::cli::bench::recorder::ErrorCount;
 use crate::cli::output;
 use crate::client::ClientError;
 
-/// Keys of one batch, and bytes of values after which it has fewer.
+/// The maximum number of keys and of value bytes in one batch.
 const BATCH_KEYS: u64 = 200;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Errors by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Failures(BTreeMap<&'static str, Errors>);
+pub(super) struct Failures(BTreeMap<&'static str, ErrorCount>);
 
 impl Failures {
-    /// Counts one.
     pub(super) fn add(&mut self, error: ClientError) {
-        let problem = problem(error);
-        self.0.entry(problem.kind).or_insert(Errors { count: 0, example: problem.text }).count += 1;
+        let problem = classify_error(error);
+        self.0.entry(problem.kind).or_insert(ErrorCount { count: 0, example: problem.text }).count += 1;
     }
 
-    /// Counts those of another.
+    /// Merges the counts of `other`.
     pub(super) fn add_all(&mut self, other: Self) {
-        for (kind, Errors { count, example }) in other.0 {
-            self.0.entry(kind).or_insert(Errors { count: 0, example }).count += count;
+        for (kind, ErrorCount { count, example }) in other.0 {
+            self.0.entry(kind).or_insert(ErrorCount { count: 0, example }).count += count;
         }
     }
 
-    /// How many.
+    /// Returns the total number of errors.
     pub(super) fn count(&self) -> u64 {
         self.0.values().map(|errors| errors.count).sum()
     }
 
-    /// A line for each kind.
+    /// Formats one line per error kind.
     pub(super) fn text(&self) -> String {
-        self.0.iter().map(|(kind, Errors { count, example })| format!("{count} errors, {kind}: {example}\n")).collect()
+        self.0.iter().map(|(kind, ErrorCount { count, example })| format!("{count} errors, {kind}: {example}\n")).collect()
     }
 }
 
@@ -56,24 +55,24 @@ impl Serialize for Failures {
             example: &'a str,
         }
         serializer
-            .collect_map(self.0.iter().map(|(kind, Errors { count, example })| (kind, Kind { count: *count, example })))
+            .collect_map(self.0.iter().map(|(kind, ErrorCount { count, example })| (kind, Kind { count: *count, example })))
     }
 }
 
-/// Does something with all keys, batch by batch, so many batches at once, and hands each batch's result over as it
-/// comes. False when ^C ended it early.
-pub(super) async fn walk<T, F: Future<Output = T>>(
+/// Calls `work` for each batch of keys, with up to `concurrency` batches in flight, and passes each result to
+/// `on_result`. `action` labels the progress line. Returns false if Ctrl-C interrupted it.
+pub(super) async fn for_each_batch<T, F: Future<Output = T>>(
     data: &DataSet,
     keys: u64,
-    at_once: usize,
-    what: &str,
+    concurrency: usize,
+    action: &str,
     work: impl FnMut(Range<u64>) -> F,
-    mut take: impl FnMut(T),
+    mut on_result: impl FnMut(T),
 ) -> bool {
-    let shows_progress = std::io::stderr().is_terminal();
-    let step = batch(data);
+    let show_progress = std::io::stderr().is_terminal();
+    let step = batch_size(data);
     let batches = stream::iter((0..keys.div_ceil(step)).map(move |batch| batch * step..((batch + 1) * step).min(keys)));
-    let mut results = pin!(batches.map(work).buffer_unordered(at_once));
+    let mut results = pin!(batches.map(work).buffer_unordered(concurrency));
     let mut interrupt = pin!(interrupted());
     let mut done = 0_u64;
     loop {
@@ -81,31 +80,31 @@ pub(super) async fn walk<T, F: Future<Output = T>>(
             biased;
             () = &mut interrupt => return false,
             result = results.next() => match result {
-                Some(result) => take(result),
+                Some(result) => on_result(result),
                 None => break,
             }
         }
         done += step;
-        if shows_progress {
-            output::progress(&format!("{} of {keys} keys {what}", done.min(keys)));
+        if show_progress {
+            output::progress(&format!("{} of {keys} keys {action}", done.min(keys)));
         }
     }
-    if shows_progress {
+    if show_progress {
         output::progress("");
     }
     true
 }
 
-/// Completes at ^C.
+/// Completes when Ctrl-C is pressed.
 pub(super) async fn interrupted() {
     if let Err(error) = tokio::signal::ctrl_c().await {
-        tracing::warn!(%error, "^C will end this without a report");
+        tracing::warn!(%error, "failed to install the Ctrl-C handler; interrupting will not print a report");
         std::future::pending::<()>().await;
     }
 }
 
-/// Keys of one batch: fewer when values are large.
-fn batch(data: &DataSet) -> u64 {
+/// Returns the number of keys per batch, which is smaller for large values.
+fn batch_size(data: &DataSet) -> u64 {
     let (_, largest) = data.value_sizes.bounds();
     let fit = u64::try_from(BATCH_BYTES / largest.max(1)).unwrap_or(BATCH_KEYS);
     fit.clamp(1, BATCH_KEYS)
@@ -117,13 +116,13 @@ mod tests {
     use crate::cli::bench::sizes::Sizes;
 
     #[tokio::test]
-    async fn every_key_is_met_once_whatever_the_batches() {
+    async fn visits_every_key_once() {
         for (keys, size) in [(1, 24), (200, 24), (1_001, 24), (23, 8 << 20)] {
             let data = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(size)).unwrap();
-            let mut met = Vec::new();
-            let whole = walk(&data, keys, 3, "met", async |range: Range<u64>| range, |range| met.extend(range)).await;
-            met.sort_unstable();
-            assert!(whole && met == (0..keys).collect::<Vec<_>>(), "{keys} keys: {met:?}");
+            let mut visited = Vec::new();
+            let completed = for_each_batch(&data, keys, 3, "met", async |range: Range<u64>| range, |range| visited.extend(range)).await;
+            visited.sort_unstable();
+            assert!(completed && visited == (0..keys).collect::<Vec<_>>(), "{keys} keys: {visited:?}");
         }
     }
 

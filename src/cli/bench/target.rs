@@ -1,32 +1,31 @@
-//! What load is put on: the seam between the measuring core and a cluster, so that the core can be tried on a target
-//! whose delays are known.
+//! The interface between the load generator and the system under test. Tests substitute targets with known delays.
 
 use std::future::Future;
 
 use crate::cli::bench::workload::Operation;
 
-/// Something that carries out operations.
+/// A system that executes benchmark operations.
 pub(super) trait Target: Send + Sync + 'static {
-    /// Carries one out, to its end. It may be dropped on the way.
-    fn perform(&self, operation: Operation) -> impl Future<Output = Result<Answer, Problem>> + Send;
+    /// Executes one operation. The future may be dropped before it completes.
+    fn perform(&self, operation: Operation) -> impl Future<Output = Result<OperationOutcome, OperationError>> + Send;
 }
 
-/// What came of an operation that succeeded.
+/// The result of a successful operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Answer {
+pub(super) struct OperationOutcome {
     /// A read found no value.
     pub(super) missing: bool,
-    /// A read found several values, written concurrently.
+    /// A read found siblings.
     pub(super) siblings: bool,
-    /// A write was preceded by a read, to replace what concurrent writes had left.
-    pub(super) settled: bool,
+    /// A write was preceded by a read to merge siblings.
+    pub(super) read_first: bool,
 }
 
-/// Why an operation failed.
+/// The error of a failed operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Problem {
-    /// In a word, to be counted by.
+pub(super) struct OperationError {
+    /// A short category, by which errors are counted.
     pub(super) kind: &'static str,
-    /// In full.
+    /// The full message.
     pub(super) text: String,
 }

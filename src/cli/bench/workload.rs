@@ -1,6 +1,6 @@
-//! What is asked for next: operations one after the other, as the mix, the popularity of keys and the seed say.
+//! Generates the sequence of operations from the mix, the key distribution and the seed.
 //!
-//! Pure but for the count of keys, which all drivers share as inserts make it grow.
+//! The only shared state is the key count, which grows with each insert by any driver.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,81 +11,77 @@ use rand::RngExt;
 use crate::cli::bench::data::{DataSet, NEIGHBOURS};
 use crate::cli::bench::draw;
 use crate::cli::bench::draw::Stream;
-use crate::cli::bench::mix::{Kind, Mix};
-use crate::cli::bench::popularity::{Chooser, Popularity};
+use crate::cli::bench::mix::{OperationKind, Mix};
+use crate::cli::bench::popularity::{KeyChooser, KeyDistribution};
 
-/// Stream of the choices of one driver.
+/// The tag of the random stream from which a driver draws its operations.
 const FOR_CHOICES: u64 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Operation {
-    /// What is done.
-    pub(super) kind: Kind,
-    /// The number of the key.
+    pub(super) kind: OperationKind,
+    /// The key's number in the data set.
     pub(super) number: u64,
-    /// The key; what the keys begin with, for a scan.
+    /// The key, or the prefix for a scan.
     pub(super) key: Bytes,
-    /// What is written, for kinds that write.
+    /// The value to write. Empty for reads.
     pub(super) value: Bytes,
-    /// Keys after which a scan ends.
+    /// The maximum number of keys that a scan reads.
     pub(super) limit: u64,
 }
 
-/// What the operations of a run follow from.
+/// The parameters from which a run's operations are generated.
 #[derive(Debug, Clone)]
 pub(super) struct Workload {
-    /// Keys and values.
     pub(super) data: DataSet,
-    /// How often each kind comes.
     pub(super) mix: Mix,
-    /// How often each key does.
-    pub(super) popularity: Popularity,
-    /// Keys there are at the beginning.
+    pub(super) distribution: KeyDistribution,
+    /// The initial number of keys.
     pub(super) keys: u64,
-    /// The number of the first write of this run; above those of all runs before.
+    /// The number of this run's first write, which is higher than those of all earlier runs.
     pub(super) first_write: u64,
 }
 
 impl Workload {
-    /// The sources of operations for so many drivers.
-    pub(super) fn sources(&self, drivers: u64) -> Vec<Source> {
+    /// Creates one operation generator per driver.
+    pub(super) fn sources(&self, drivers: u64) -> Vec<OperationSource> {
         let keys = Arc::new(AtomicU64::new(self.keys));
-        let source = |place: u64| Source {
+        let source = |index: u64| OperationSource {
             data: self.data,
             mix: self.mix.clone(),
-            chooser: Chooser::new(self.popularity, self.keys, place, drivers),
-            rng: draw::stream(&[self.data.seed, FOR_CHOICES, place]),
+            chooser: KeyChooser::new(self.distribution, self.keys, index, drivers),
+            rng: draw::stream(&[self.data.seed, FOR_CHOICES, index]),
             keys: keys.clone(),
-            write: self.first_write + place,
+            write: self.first_write + index,
             step: drivers,
         };
         (0..drivers).map(source).collect()
     }
 }
 
-/// The operations of one driver.
+/// Generates the operations of one driver.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct OperationSource {
     data: DataSet,
     mix: Mix,
-    chooser: Chooser,
+    chooser: KeyChooser,
     rng: Stream,
     keys: Arc<AtomicU64>,
     write: u64,
     step: u64,
 }
 
-impl Source {
+impl OperationSource {
     pub(super) fn next(&mut self) -> Operation {
         let kind = self.mix.draw(&mut self.rng);
         let number = match kind {
-            Kind::Insert => self.keys.fetch_add(1, Ordering::Relaxed),
+            OperationKind::Insert => self.keys.fetch_add(1, Ordering::Relaxed),
             _ => self.chooser.choose(self.keys.load(Ordering::Relaxed), &mut self.rng),
         };
         let (key, value, limit) = match kind {
-            Kind::Get => (self.data.key(number), Bytes::new(), 1),
-            Kind::Scan => (self.data.neighbours(number), Bytes::new(), self.rng.random_range(1..=NEIGHBOURS)),
-            Kind::Put | Kind::Insert | Kind::ReadModifyWrite => {
+            OperationKind::Get => (self.data.key(number), Bytes::new(), 1),
+            OperationKind::Scan => (self.data.scan_prefix(number), Bytes::new(), self.rng.random_range(1..=NEIGHBOURS)),
+            OperationKind::Put | OperationKind::Insert | OperationKind::ReadModifyWrite => {
                 let write = self.write;
                 self.write += self.step;
                 (self.data.key(number), self.data.value(number, write), 1)
@@ -105,37 +101,37 @@ mod tests {
     fn workload(mix: &str) -> Workload {
         let mix: Mix = mix.parse().unwrap();
         let data = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(24)).unwrap();
-        Workload { data, popularity: mix.popularity(), mix, keys: 100, first_write: 1_000 }
+        Workload { data, distribution: mix.distribution(), mix, keys: 100, first_write: 1_000 }
     }
 
     #[test]
-    fn the_same_seed_asks_for_the_same_and_drivers_for_different_things() {
-        let take = |source: &mut Source| -> Vec<Operation> { (0..100).map(|_| source.next()).collect() };
+    fn operations_are_reproducible_and_differ_per_driver() {
+        let on_result = |source: &mut OperationSource| -> Vec<Operation> { (0..100).map(|_| source.next()).collect() };
         let [mut first, mut again] = [0, 1].map(|_| workload("ycsb-a").sources(2));
-        assert_eq!(take(&mut first[0]), take(&mut again[0]));
-        assert_ne!(take(&mut first[0]), take(&mut first[1]));
+        assert_eq!(on_result(&mut first[0]), on_result(&mut again[0]));
+        assert_ne!(on_result(&mut first[0]), on_result(&mut first[1]));
     }
 
     #[test]
-    fn every_write_of_a_run_is_told_apart_and_is_what_a_check_expects() {
+    fn writes_are_unique_and_verifiable() {
         let workload = workload("put");
         let mut seen = BTreeSet::new();
         for source in &mut workload.sources(3) {
             for _ in 0..100 {
                 let Operation { number, value, .. } = source.next();
-                assert_eq!(workload.data.judge(number, &value), Ok(()));
-                assert!(seen.insert(value[8..16].to_vec()), "two writes have one number");
+                assert_eq!(workload.data.verify(number, &value), Ok(()));
+                assert!(seen.insert(value[8..16].to_vec()), "two writes have the same number");
             }
         }
     }
 
     #[test]
-    fn inserts_go_on_where_the_keys_end_whoever_makes_them() {
+    fn inserts_extend_the_key_range() {
         let workload = workload("ycsb-d");
         let mut inserted = Vec::new();
         for source in &mut workload.sources(2) {
             let operations = (0..2_000).map(|_| source.next());
-            inserted.extend(operations.filter(|one| one.kind == Kind::Insert).map(|one| one.number));
+            inserted.extend(operations.filter(|operation| operation.kind == OperationKind::Insert).map(|operation| operation.number));
         }
         let count = u64::try_from(inserted.len()).unwrap();
         assert_eq!(inserted, (100..100 + count).collect::<Vec<_>>());
