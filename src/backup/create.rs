@@ -20,7 +20,7 @@ use crate::backup::writer::{BackupSize, BackupWriter, DirWriter};
 use crate::backup::{BackupMetadata, Entry, Manifest, ResumePoint, Scope, directory, lineage, writer};
 use crate::client::Client;
 use crate::common::env::Env;
-use crate::daemon::lock::Lock;
+use crate::storage::lock::Lock;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
 use crate::storage;

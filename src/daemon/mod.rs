@@ -3,7 +3,6 @@
 //! Start with `serve`, which builds the node's parts from its configuration and shuts them down again.
 
 pub(crate) mod journal;
-pub(crate) mod lock;
 pub(crate) mod logging;
 pub(crate) mod parent;
 mod parts;
@@ -28,7 +27,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, judge_node};
-use crate::daemon::lock::Lock;
+use crate::storage::lock::Lock;
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::Renewal;
 use crate::daemon::signals::Signals;

@@ -17,6 +17,8 @@ mod epoch;
 mod error;
 mod files;
 mod health;
+#[cfg(feature = "cli")]
+pub(crate) mod lock;
 mod memory;
 mod position_file;
 mod records;

@@ -19,7 +19,7 @@ use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
 use crate::common::limits;
 use crate::config::client::DEV_CLIENT_FILE;
-use crate::daemon::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, Locked};
 use crate::model::types::Zone;
 use crate::placement::layout::{Change, Role};
 use crate::wire::gossip::{MemberState, MemberStatus};

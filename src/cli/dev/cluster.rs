@@ -25,7 +25,7 @@ use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
 use crate::config::{HostChecks, judge_node};
 use crate::daemon;
-use crate::daemon::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, Locked};
 use crate::model::types::NodeName;
 
 /// How long to wait for the processes of the previous run to exit.

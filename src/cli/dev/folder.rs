@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::dev::{ClusterOptions, Storage};
-use crate::daemon::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, Locked};
 
 /// The spec file, which also marks the directory as a dev cluster.
 const SPEC: &str = "dev.json";

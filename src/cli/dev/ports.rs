@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 
 use crate::cli::Usage;
-use crate::daemon::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, Locked};
 
 /// The first port that the search tries.
 pub(super) const BASE: u16 = 7600;
