@@ -86,8 +86,9 @@ impl WriteMode {
         };
         match self {
             Self::Put(options) => {
-                let puts =
-                    lines.iter().flat_map(|line| line.values.iter().map(|sibling| put(line, line.context.clone(), sibling)));
+                let puts = lines
+                    .iter()
+                    .flat_map(|line| line.values.iter().map(|sibling| put(line, line.context.clone(), sibling)));
                 let mut outcomes = client.multi_put(puts.collect(), options.clone()).await.into_iter();
                 lines.iter().map(|line| outcomes.by_ref().take(line.values.len()).collect()).collect()
             }
@@ -106,7 +107,8 @@ impl WriteMode {
 
                 let mut indexes = Vec::new();
                 let mut puts = Vec::new();
-                for (index, line) in lines.iter().enumerate().filter(|(index, line)| last.get(&line.key) == Some(index)) {
+                for (index, line) in lines.iter().enumerate().filter(|(index, line)| last.get(&line.key) == Some(index))
+                {
                     for value in line.values.iter().skip(1).filter(|_| outcomes[index].iter().all(Result::is_ok)) {
                         indexes.push(index);
                         puts.push(put(line, CausalContext::default(), value));
@@ -122,7 +124,11 @@ impl WriteMode {
 
 /// Writes a chunk. The result for each entry is its last write, `None` if all its values had expired, or an error
 /// message.
-pub(crate) async fn write_chunk(client: &Client, mode: &WriteMode, chunk: &[BatchEntry]) -> Vec<Result<Option<Written>, String>> {
+pub(crate) async fn write_chunk(
+    client: &Client,
+    mode: &WriteMode,
+    chunk: &[BatchEntry],
+) -> Vec<Result<Option<Written>, String>> {
     let writes: Vec<&KeyWrites> = chunk.iter().filter_map(|entry| entry.writes.as_ref().ok()).collect();
     let mut outcomes = mode.write(client, &writes).await.into_iter();
     let outcome = |entry: &BatchEntry| match &entry.writes {
@@ -151,4 +157,3 @@ fn reduce_outcomes(outcomes: Outcomes) -> Result<Option<Written>, String> {
     let written = outcomes.into_iter().collect::<Result<Vec<Written>, _>>();
     written.map(|mut written| written.pop()).map_err(|error| error.to_string())
 }
-

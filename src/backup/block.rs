@@ -169,7 +169,7 @@ pub struct BlockHeader {
     pub kind: BlockKind,
     /// The stored length of the body, in bytes.
     pub stored_len: usize,
-    raw: usize,
+    raw_len: usize,
     body_checksum: [u8; 8],
 }
 
@@ -191,10 +191,10 @@ impl BlockHeader {
         let header = Self {
             kind: kind.ok_or(FormatError::CorruptHeader)?,
             stored_len: number(4),
-            raw: number(8),
+            raw_len: number(8),
             body_checksum: covered[12..].try_into().unwrap_or_default(),
         };
-        let is_bounded = header.stored_len <= header.raw && header.raw <= limits::BACKUP_BLOCK_MAX;
+        let is_bounded = header.stored_len <= header.raw_len && header.raw_len <= limits::BACKUP_BLOCK_MAX;
         if is_bounded { Ok(header) } else { Err(FormatError::CorruptHeader) }
     }
 
@@ -206,11 +206,11 @@ impl BlockHeader {
         if body.len() != self.stored_len || checksum::<8>(&body) != self.body_checksum {
             return Err(FormatError::CorruptBlock);
         }
-        if self.stored_len == self.raw {
+        if self.stored_len == self.raw_len {
             return Ok(body);
         }
-        let raw = lz4_flex::block::decompress(&body, self.raw).map_err(|_| FormatError::CorruptBlock)?;
-        if raw.len() == self.raw { Ok(raw.into()) } else { Err(FormatError::CorruptBlock) }
+        let raw = lz4_flex::block::decompress(&body, self.raw_len).map_err(|_| FormatError::CorruptBlock)?;
+        if raw.len() == self.raw_len { Ok(raw.into()) } else { Err(FormatError::CorruptBlock) }
     }
 }
 

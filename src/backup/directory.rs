@@ -82,7 +82,10 @@ pub(crate) fn chain(dir: &Path, number: Option<u32>) -> anyhow::Result<Vec<Backu
         chain.push(backups.swap_remove(index));
         match chain.last().and_then(|backup| backup.manifest.after) {
             Some(parent) if chain.len() < limits::BACKUP_CHAIN_MAX => next = parent,
-            Some(_) => bail!("the chain of incremental backups in {dir_name} is longer than the limit of {}", limits::BACKUP_CHAIN_MAX),
+            Some(_) => bail!(
+                "the chain of incremental backups in {dir_name} is longer than the limit of {}",
+                limits::BACKUP_CHAIN_MAX
+            ),
             None => return Ok(chain),
         }
     }

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::backup::{Entry, ResumePoint, KeyPosition};
 use crate::backup::reader::BackupReader;
 use crate::backup::writer::BackupWriter;
+use crate::backup::{Entry, KeyPosition, ResumePoint};
 use crate::client::Client;
 use crate::common::limits;
 use crate::model::record;
@@ -18,15 +18,15 @@ use crate::wire::rpc::Fetched;
 
 /// The comparison of the cluster with the previous backups.
 pub(super) struct Diff {
-previous: BackupReader,
-/// Differences that have not been written yet, in key order.
-pending: Vec<Difference>,
+    previous: BackupReader,
+    /// Differences that have not been written yet, in key order.
+    pending: Vec<Difference>,
 }
 
 /// A key that differs from the previous backups.
 struct Difference {
-key: Bytes,
-removed: bool,
+    key: Bytes,
+    removed: bool,
 }
 
 impl Diff {
@@ -86,8 +86,13 @@ impl Diff {
         self.flush(fetcher, writer).await
     }
 
-    async fn push(&mut self, fetcher: &RecordFetcher<'_>, difference: Difference, writer: &mut BackupWriter) -> anyhow::Result<()> {
-    self.pending.push(difference);
+    async fn push(
+        &mut self,
+        fetcher: &RecordFetcher<'_>,
+        difference: Difference,
+        writer: &mut BackupWriter,
+    ) -> anyhow::Result<()> {
+        self.pending.push(difference);
         if self.pending.len() >= limits::BATCH_KEYS_MAX { self.flush(fetcher, writer).await } else { Ok(()) }
     }
 
@@ -97,7 +102,7 @@ impl Diff {
         let changed = pending.iter().filter(|diff| !diff.removed).map(|diff| Blob(diff.key.clone())).collect();
         let mut records = fetcher.read(changed).await?.into_iter();
         for Difference { key, removed } in pending {
-        let record = if removed { None } else { records.next().flatten() };
+            let record = if removed { None } else { records.next().flatten() };
             writer.push(Entry { key: Blob(record::namespaced_key(fetcher.namespace, &key)), record })?;
         }
         Ok(())

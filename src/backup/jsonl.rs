@@ -99,9 +99,9 @@ struct ExportedSibling {
 
 /// One line of the input, before parsing.
 enum RawLine {
-Text(Vec<u8>),
-/// The line exceeded the length limit and was skipped.
-TooLong,
+    Text(Vec<u8>),
+    /// The line exceeded the length limit and was skipped.
+    TooLong,
 }
 
 /// Reads entries from JSON lines.
@@ -173,7 +173,8 @@ impl Line {
     }
 
     fn writes(self, default: Option<Duration>, now_ms: u64) -> Result<KeyWrites, String> {
-        let line_ttl = self.ttl.as_deref().map(parse_ttl).transpose().map_err(|invalid| invalid.to_string())?.or(default);
+        let line_ttl =
+            self.ttl.as_deref().map(parse_ttl).transpose().map_err(|invalid| invalid.to_string())?.or(default);
         let context = self.context.as_deref().map(str::parse).transpose();
         let context = context.map_err(|invalid| format!("has an invalid context: {invalid}"))?;
         let values = match self.siblings {
@@ -181,7 +182,9 @@ impl Line {
             Some(_) if self.value.is_some() || self.value_base64.is_some() => {
                 return Err("has both value and siblings; give only one".to_owned());
             }
-            Some(siblings) if siblings.is_empty() => return Err("has no value: the list of siblings is empty".to_owned()),
+            Some(siblings) if siblings.is_empty() => {
+                return Err("has no value: the list of siblings is empty".to_owned());
+            }
             Some(siblings) => {
                 let values = siblings.into_iter().map(|sibling| sibling.value(line_ttl, now_ms));
                 values.filter_map(Result::transpose).collect::<Result<_, _>>()?

@@ -91,7 +91,8 @@ impl ResumePoint {
     pub fn includes(&self, position: &KeyPosition) -> bool {
         let key_bucket = (&*position.namespace, position.bucket.0);
         let own_bucket = (self.namespace.as_str(), self.bucket);
-        key_bucket < own_bucket || key_bucket == own_bucket && self.after.as_ref().is_some_and(|after| position.key <= *after)
+        key_bucket < own_bucket
+            || key_bucket == own_bucket && self.after.as_ref().is_some_and(|after| position.key <= *after)
     }
 
     /// Returns the scan cursor that resumes from this position.
@@ -156,10 +157,10 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct VersionOnly {
-        form: u32,
+            form: u32,
         }
         match serde_json::from_slice::<VersionOnly>(bytes)?.form {
-        version if version > VERSION => Err(ManifestError::NewerVersion(version)),
+            version if version > VERSION => Err(ManifestError::NewerVersion(version)),
             _ => Ok(serde_json::from_slice(bytes)?),
         }
     }

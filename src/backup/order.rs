@@ -31,6 +31,7 @@ impl KeyPosition {
 /// is empty once all backups are exhausted.
 pub fn merge_step(heads: &[Option<&KeyPosition>]) -> Vec<usize> {
     let first = heads.iter().flatten().min();
-    let index_if_first = |(index, head): (usize, &Option<&KeyPosition>)| (head.is_some() && head.as_ref() == first).then_some(index);
+    let index_if_first =
+        |(index, head): (usize, &Option<&KeyPosition>)| (head.is_some() && head.as_ref() == first).then_some(index);
     heads.iter().enumerate().filter_map(index_if_first).collect()
 }

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 
-use crate::backup::{
-    BackupMetadata, FileDigest, Entry, FILE_HEADER_LEN, FormatError, BLOCK_HEADER_LEN, BlockHeader, BlockKind, KeyPosition, check_file_header, decode_entries, merge_step,
-};
-use crate::backup::directory;
 use crate::backup::directory::Backup;
+use crate::backup::{
+    BLOCK_HEADER_LEN, BackupMetadata, BlockHeader, BlockKind, Entry, FILE_HEADER_LEN, FileDigest, FormatError,
+    KeyPosition, check_file_header, decode_entries, directory, merge_step,
+};
 use crate::common::escape::escape;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
@@ -32,7 +32,13 @@ pub(super) struct BlockReader {
 
 impl BlockReader {
     fn new(input: impl Read + Send + 'static, name: String) -> Self {
-        Self { input: Box::new(BufReader::new(input)), name, digest: FileDigest::default(), bytes: 0, has_header: false }
+        Self {
+            input: Box::new(BufReader::new(input)),
+            name,
+            digest: FileDigest::default(),
+            bytes: 0,
+            has_header: false,
+        }
     }
 
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
@@ -197,8 +203,9 @@ impl BackupReader {
             Ok((BlockKind::Metadata, _)) => None,
             Ok((BlockKind::Records, body)) => match decode_entries(&body) {
                 Ok(entries) => {
-                    let with_position =
-                        |entry: Entry| Some((KeyPosition::new(&self.hash, self.metadata.partitions, &entry.key.0)?, entry));
+                    let with_position = |entry: Entry| {
+                        Some((KeyPosition::new(&self.hash, self.metadata.partitions, &entry.key.0)?, entry))
+                    };
                     layer.buffered.extend(entries.into_iter().filter_map(with_position));
                     None
                 }

@@ -71,7 +71,11 @@ fn compresses_and_distinguishes_header_from_body_corruption() {
     for at in 0..block.len() {
         let mut corrupt = block.clone();
         corrupt[at] ^= 1;
-        assert_eq!(open(&corrupt), Err(if at < BLOCK_HEADER_LEN { FormatError::CorruptHeader } else { FormatError::CorruptBlock }), "byte {at}");
+        assert_eq!(
+            open(&corrupt),
+            Err(if at < BLOCK_HEADER_LEN { FormatError::CorruptHeader } else { FormatError::CorruptBlock }),
+            "byte {at}"
+        );
     }
 }
 
@@ -98,8 +102,11 @@ fn positions_follow_scan_order() {
 
 #[test]
 fn resume_point_includes_earlier_keys() {
-    let position =
-        |bucket, key: &'static str| KeyPosition { namespace: "default".into(), bucket: Bucket(bucket), key: key.into() };
+    let position = |bucket, key: &'static str| KeyPosition {
+        namespace: "default".into(),
+        bucket: Bucket(bucket),
+        key: key.into(),
+    };
     let point = ResumePoint { namespace: Namespace::default(), bucket: 5, after: Some(b"k".to_vec()) };
     assert!(point.includes(&position(4, "z")) && point.includes(&position(5, "k")));
     assert!(!point.includes(&position(5, "l")) && !point.includes(&position(6, "a")));

@@ -12,7 +12,10 @@ use std::{fs, io};
 use anyhow::{Context as _, bail};
 use serde::Serialize;
 
-use crate::backup::{BackupMetadata, FileDigest, DataFile, EntryCounts, Entry, MANIFEST_FILE, BlockKind, Manifest, ResumePoint, file_header, encode_block};
+use crate::backup::{
+    BackupMetadata, BlockKind, DataFile, Entry, EntryCounts, FileDigest, MANIFEST_FILE, Manifest, ResumePoint,
+    encode_block, file_header,
+};
 use crate::common::limits;
 use crate::storage;
 
@@ -30,14 +33,15 @@ struct BlockWriter<W> {
 impl<W: Write> BlockWriter<W> {
     fn begin(output: W, metadata: &BackupMetadata) -> anyhow::Result<Self> {
         let counts = EntryCounts::default();
-        let mut blocks = Self { output, digest: FileDigest::default(), bytes: 0, entries: Vec::new(), buffered_bytes: 0, counts };
+        let mut blocks =
+            Self { output, digest: FileDigest::default(), bytes: 0, entries: Vec::new(), buffered_bytes: 0, counts };
         blocks.write(&file_header())?;
         blocks.write_json(BlockKind::Metadata, metadata)?;
         Ok(blocks)
     }
 
     fn size(&self) -> BackupSize {
-    BackupSize { keys: self.counts.keys, removed: self.counts.gone, bytes: self.bytes }
+        BackupSize { keys: self.counts.keys, removed: self.counts.gone, bytes: self.bytes }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -95,11 +99,11 @@ pub(super) struct Stream(Box<BlockWriter<BufWriter<Box<dyn Write>>>>);
 /// The size of a backup so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BackupSize {
-/// The number of keys with records.
-pub(crate) keys: u64,
-/// The number of keys removed since the previous backup.
-pub(crate) removed: u64,
-pub(crate) bytes: u64,
+    /// The number of keys with records.
+    pub(crate) keys: u64,
+    /// The number of keys removed since the previous backup.
+    pub(crate) removed: u64,
+    pub(crate) bytes: u64,
 }
 
 /// A backup that is being written to a directory.
@@ -112,7 +116,7 @@ pub(super) struct DirWriter {
 impl BackupWriter {
     /// Starts a backup that consists of a single stream.
     pub(super) fn stream(output: Box<dyn Write>, metadata: &BackupMetadata) -> anyhow::Result<Self> {
-    Ok(Self::Stream(Stream(Box::new(BlockWriter::begin(BufWriter::new(output), metadata)?))))
+        Ok(Self::Stream(Stream(Box::new(BlockWriter::begin(BufWriter::new(output), metadata)?))))
     }
 
     /// Appends an entry. Entries must be in key order.
@@ -133,17 +137,17 @@ impl BackupWriter {
 
     /// Returns the size of the backup so far.
     pub(super) fn size(&self) -> BackupSize {
-    match self {
-    Self::Files(files) => {
-    let open = files.open.as_ref().map(BlockWriter::size).unwrap_or_default();
-    BackupSize {
-    keys: files.manifest.keys() + open.keys,
-    removed: files.manifest.removed() + open.removed,
-    bytes: files.manifest.bytes() + open.bytes,
-    }
-    }
-    Self::Stream(Stream(blocks)) => blocks.size(),
-    }
+        match self {
+            Self::Files(files) => {
+                let open = files.open.as_ref().map(BlockWriter::size).unwrap_or_default();
+                BackupSize {
+                    keys: files.manifest.keys() + open.keys,
+                    removed: files.manifest.removed() + open.removed,
+                    bytes: files.manifest.bytes() + open.bytes,
+                }
+            }
+            Self::Stream(Stream(blocks)) => blocks.size(),
+        }
     }
 
     /// Completes the backup.

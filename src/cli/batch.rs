@@ -90,4 +90,3 @@ pub(crate) fn format_result(
         Err(error) => format!("failed\t{escaped}\t{error}\n"),
     }
 }
-

@@ -7,11 +7,11 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cli::connect::{Connect, KeyEncoding};
-use crate::common::escape::{escape};
-use crate::cli::{AlreadyReported, Context, explain, out_file, program};
 use crate::backup::jsonl;
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::cli::{AlreadyReported, Context, explain, out_file, program};
 use crate::client::{Client, ClientError, Found, GetOptions, Sibling};
+use crate::common::escape::escape;
 use crate::common::meter::quantity;
 use crate::model::collection::Value;
 

@@ -62,8 +62,8 @@ impl Args {
             }
             anyhow::Ok(())
         };
-        let result =
-            connect.run(context, async |client, config| import(client, config.w, config.timeout, source, on_event).await);
+        let result = connect
+            .run(context, async |client, config| import(client, config.w, config.timeout, source, on_event).await);
         show_progress("");
         let report = result?;
 

@@ -9,10 +9,10 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::cli::connect::{Connect, KeyEncoding};
-use crate::common::escape::{escape};
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context};
 use crate::client::Client;
+use crate::common::escape::escape;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::{Namespace, NodeName};
 use crate::placement::view::ClusterView;

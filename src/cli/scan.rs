@@ -1,11 +1,10 @@
 //! `dynamomini scan`: lists keys.
 
-
-use crate::cli::connect::{Connect, KeyEncoding};
-use crate::common::escape::{escape};
 use crate::backup::jsonl;
 use crate::cli::Context;
+use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::{Found, ScanOptions};
+use crate::common::escape::escape;
 
 /// The number of buffered output bytes that triggers a flush.
 pub(crate) const FLUSH_BYTES: usize = 64 * 1024;

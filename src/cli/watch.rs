@@ -9,11 +9,11 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::cli::connect::{Connect, KeyEncoding};
-use crate::common::escape::{escape};
-use crate::cli::{Context, Usage, out_file, output, scan};
 use crate::backup::jsonl;
+use crate::cli::connect::{Connect, KeyEncoding};
+use crate::cli::{Context, Usage, out_file, output, scan};
 use crate::client::{Change, Client, Resume, Watch, WatchOptions};
+use crate::common::escape::escape;
 
 /// How long after a change the resume token is saved again. By then every node has reported the change, so a resumed
 /// watch does not repeat it.

@@ -11,12 +11,12 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde_json::json;
 
+use crate::backup::batch::parse_ttl;
 use crate::cli::connect::KeyEncoding;
 use crate::cli::{Context, Usage};
 use crate::client::{Client, Written};
 use crate::common::limits;
 use crate::config::ClientConfig;
-use crate::backup::batch::parse_ttl;
 
 /// The key and value to write, or a batch file.
 #[derive(Debug, clap::Args)]

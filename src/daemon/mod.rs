@@ -27,7 +27,6 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, judge_node};
-use crate::storage::lock::Lock;
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::Renewal;
 use crate::daemon::signals::Signals;
@@ -38,6 +37,7 @@ use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
 use crate::node::admin::Admin;
 use crate::node::{Bounds, Node, Parts, ProcessHost};
+use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 

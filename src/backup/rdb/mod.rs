@@ -9,7 +9,7 @@ mod read;
 mod tests;
 mod write;
 
-pub use read::{Parser, RdbError, DumpValue, Item};
+pub use read::{DumpValue, Item, Parser, RdbError};
 pub use write::Writer;
 
 /// The magic bytes that precede the version digits.

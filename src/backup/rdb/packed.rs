@@ -89,7 +89,8 @@ pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
     loop {
         let start = cursor.position;
         let head = cursor.byte()?;
-        let short = |cursor: &mut Cursor<'_>, mask: u8| Some(usize::from(head & mask) << 8 | usize::from(cursor.byte()?));
+        let short =
+            |cursor: &mut Cursor<'_>, mask: u8| Some(usize::from(head & mask) << 8 | usize::from(cursor.byte()?));
         members.push(match head {
             0xff => return (cursor.position == packed.len()).then_some(members),
             0..=0x7f => text(head.into()),

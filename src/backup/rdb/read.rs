@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::backup::rdb::packed::{Cursor, intset, listpack, decompress_lzf, ziplist};
+use crate::backup::rdb::packed::{Cursor, decompress_lzf, intset, listpack, ziplist};
 use crate::backup::rdb::{HEADER_LEN, MAGIC, VALKEY_MAGIC, code, form};
 use crate::model::collection::{Value, by_score};
 
@@ -100,8 +100,11 @@ impl Parser {
             code::MODULE => reader.module()?,
             form => {
                 let key = reader.string()?;
-                let value =
-                    if self.valkey && form > form::STREAM_3 { reader.valkey_value(form)? } else { reader.value(form)? };
+                let value = if self.valkey && form > form::STREAM_3 {
+                    reader.valkey_value(form)?
+                } else {
+                    reader.value(form)?
+                };
                 let expires_at = self.expires_at.take();
                 return Ok(Item::Key { database: self.database, key, value, expires_at });
             }
@@ -311,7 +314,11 @@ fn sorted(mut members: Vec<(f64, Bytes)>) -> Value {
 
 fn pairs(members: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, RdbError> {
     let pair = |entry: &[Bytes]| (entry[0].clone(), entry[1].clone());
-    if members.len().is_multiple_of(2) { Ok(members.chunks_exact(2).map(pair).collect()) } else { Err(RdbError::Corrupt) }
+    if members.len().is_multiple_of(2) {
+        Ok(members.chunks_exact(2).map(pair).collect())
+    } else {
+        Err(RdbError::Corrupt)
+    }
 }
 
 fn scored(members: Vec<Bytes>) -> Result<Value, RdbError> {

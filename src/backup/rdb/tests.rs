@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::packed::{intset, listpack, decompress_lzf, ziplist};
+use super::packed::{decompress_lzf, intset, listpack, ziplist};
 use super::*;
 use crate::model::collection::{Value, by_score};
 
@@ -64,7 +64,7 @@ fn skips_unsupported_values() {
     let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff12345678"].concat();
     let items = read(&dump, 7).unwrap();
     let value_of = |item: &Item| match item {
-        Item::Key { database: 3, value: value_of, .. } => Some(value_of.clone()),
+        Item::Key { database: 3, value, .. } => Some(value.clone()),
         _ => None,
     };
     let values: Vec<DumpValue> = items.iter().filter_map(value_of).collect();

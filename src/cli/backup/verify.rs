@@ -34,7 +34,11 @@ impl Args {
         });
         context.output.print(&value, |_| {
             if corruptions.is_empty() {
-                return format!("verified {} with {}\n", output::count(files as u64, "file"), output::count(keys, "key"));
+                return format!(
+                    "verified {} with {}\n",
+                    output::count(files as u64, "file"),
+                    output::count(keys, "key")
+                );
             }
             corruptions.iter().map(|corruption| format!("{}: {}\n", corruption.file, corruption.reason)).collect()
         })?;

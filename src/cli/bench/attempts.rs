@@ -50,8 +50,11 @@ impl RequestCounts {
             (self.retries, "retried"),
             (self.turned_away, "rejected by overloaded nodes"),
         ];
-        let parts: Vec<String> =
-            parts.into_iter().filter(|(count, _)| *count > 0).map(|(count, label)| format!("{count} {label}")).collect();
+        let parts: Vec<String> = parts
+            .into_iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, label)| format!("{count} {label}"))
+            .collect();
         (!parts.is_empty()).then(|| format!("{} requests: {}\n", self.sent, parts.join(", ")))
     }
 }

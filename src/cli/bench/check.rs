@@ -9,9 +9,9 @@ use serde::Serialize;
 use crate::cli::bench::data::{DataArgs, DataSet, ValueError};
 use crate::cli::bench::tally::{Failures, for_each_batch};
 use crate::cli::connect::{Connect, Connector};
-use crate::common::escape::escape;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError, Found, GetOptions};
+use crate::common::escape::escape;
 use crate::model::types::NodeName;
 
 /// Arguments of `bench check`.
@@ -83,11 +83,7 @@ impl Args {
         if report.passes.iter().all(|pass| pass.right == keys) {
             return Ok(());
         }
-        if context.output.is_json() {
-            Err(AlreadyReported.into())
-        } else {
-            bail!("the data set failed verification")
-        }
+        if context.output.is_json() { Err(AlreadyReported.into()) } else { bail!("the data set failed verification") }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::cli::bench::contexts::{ContextCache, WritePlan};
 use crate::cli::bench::data;
 use crate::cli::bench::mix::OperationKind;
-use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
+use crate::cli::bench::target::{OperationError, OperationOutcome, Target};
 use crate::cli::bench::workload::Operation;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, ScanOptions};
 use crate::model::types::Consistency;
@@ -47,7 +47,11 @@ impl ClusterTarget {
             let text = format!("key {} returned a value that bench never wrote under it", operation.number);
             return Err(OperationError { kind: "wrong-value", text });
         }
-        let outcome = OperationOutcome { missing: !found.exists(), siblings: found.siblings.len() > 1, ..OperationOutcome::default() };
+        let outcome = OperationOutcome {
+            missing: !found.exists(),
+            siblings: found.siblings.len() > 1,
+            ..OperationOutcome::default()
+        };
         Ok((found, outcome))
     }
 

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::pacer::Pacer;
 use crate::cli::bench::recorder::Recorder;
-use crate::cli::bench::schedule::{Step, Schedule};
-use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
+use crate::cli::bench::schedule::{Schedule, Step};
+use crate::cli::bench::target::{OperationError, OperationOutcome, Target};
 use crate::cli::bench::workload::{Operation, OperationSource};
 
 /// A recorder that its driver writes and the timeline reads.

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::draw;
 use crate::cli::bench::tally::{Failures, for_each_batch};
 use crate::cli::connect::Connect;
-use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
 use crate::common::meter::quantity;

@@ -11,7 +11,7 @@ use crate::cli::bench::data::DataSet;
 use crate::cli::bench::measure::{Measurement, measure};
 use crate::cli::bench::schedule::{Length, RunPlan};
 use crate::cli::bench::sizes::Sizes;
-use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
+use crate::cli::bench::target::{OperationError, OperationOutcome, Target};
 use crate::cli::bench::workload::{Operation, Workload};
 use crate::common::env::Env;
 
@@ -98,7 +98,8 @@ async fn percentiles_match_the_target() {
 #[tokio::test(start_paused = true)]
 async fn concurrency_is_split_across_clients() {
     let targets = (0..3).map(|_| Stepped::default()).collect();
-    let Measurement { total, elapsed, points, .. } = run(targets, closed(10, Length::Time(Duration::from_secs(10)))).await;
+    let Measurement { total, elapsed, points, .. } =
+        run(targets, closed(10, Length::Time(Duration::from_secs(10)))).await;
     let done = crate::cli::bench::draw::float(total.all().count());
     // Ten concurrent operations of 3.65 ms on average, plus up to 1 ms of timer rounding each.
     let expected = 10.0 * 10.0 / 3.65e-3;

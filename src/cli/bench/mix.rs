@@ -151,7 +151,10 @@ mod tests {
             let got = counts(mix);
             assert_eq!(got.len(), expected.len(), "{mix}: {got:?}");
             for ((kind, count), (expected_kind, expected)) in got.into_iter().zip(expected) {
-                assert!(kind == expected_kind && count.abs_diff(expected) < 200, "{mix}: {kind:?} {count}, not {expected}");
+                assert!(
+                    kind == expected_kind && count.abs_diff(expected) < 200,
+                    "{mix}: {kind:?} {count}, not {expected}"
+                );
             }
         }
     }

@@ -54,7 +54,8 @@ fn time_axis(end_s: f64, x: impl Fn(f64) -> f64) -> Vec<String> {
 }
 
 fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
-    let all: Vec<f64> = points.iter().flat_map(|point| CURVES.iter().filter_map(|(_, _, value_of)| value_of(point))).collect();
+    let all: Vec<f64> =
+        points.iter().flat_map(|point| CURVES.iter().filter_map(|(_, _, value_of)| value_of(point))).collect();
     let low = all.iter().copied().fold(f64::INFINITY, f64::min).clamp(1e-3, 1e9).log10().floor();
     let high = all.iter().copied().fold(0.0, f64::max).clamp(1e-2, 1e9).log10().ceil().max(low + 1.0);
     let y = |ms: f64| LATENCY.1 - (LATENCY.1 - LATENCY.0) * (ms.max(1e-3).log10() - low) / (high - low);

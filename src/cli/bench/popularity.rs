@@ -76,7 +76,9 @@ impl KeyChooser {
     /// Creates the chooser for driver `index` of `drivers`.
     pub(super) fn new(distribution: KeyDistribution, keys: u64, index: u64, drivers: u64) -> Self {
         let ranks = match distribution {
-            KeyDistribution::Zipf(theta) | KeyDistribution::Latest(theta) => Zipf::new(draw::float(keys.max(1)), theta).ok(),
+            KeyDistribution::Zipf(theta) | KeyDistribution::Latest(theta) => {
+                Zipf::new(draw::float(keys.max(1)), theta).ok()
+            }
             KeyDistribution::Uniform | KeyDistribution::Sequential => None,
         };
         Self { distribution, ranks, next: index, step: drivers.max(1) }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use crate::cli::bench::mix::OperationKind;
-use crate::cli::bench::target::{OperationOutcome, OperationError};
+use crate::cli::bench::target::{OperationError, OperationOutcome};
 use crate::common::limits;
 
 /// The number of significant digits that histograms keep, for a precision of 0.1%.
@@ -19,7 +19,10 @@ pub(super) struct Latencies(Histogram<u64>);
 impl Default for Latencies {
     fn default() -> Self {
         let max = u64::try_from(limits::BENCH_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
-        Self(Histogram::new_with_bounds(1, max, DIGITS).expect("the histogram's bounds and precision are valid constants"))
+        Self(
+            Histogram::new_with_bounds(1, max, DIGITS)
+                .expect("the histogram's bounds and precision are valid constants"),
+        )
     }
 }
 
@@ -95,7 +98,12 @@ pub(super) struct Interval {
 
 impl Recorder {
     /// Records a finished operation.
-    pub(super) fn record(&mut self, kind: OperationKind, latency: Duration, outcome: Result<OperationOutcome, OperationError>) {
+    pub(super) fn record(
+        &mut self,
+        kind: OperationKind,
+        latency: Duration,
+        outcome: Result<OperationOutcome, OperationError>,
+    ) {
         match outcome {
             Ok(OperationOutcome { missing, siblings, read_first }) => {
                 self.kinds.entry(kind).or_default().record(latency);
@@ -173,7 +181,11 @@ mod tests {
     #[test]
     fn counts_errors_by_kind() {
         let mut recorder = Recorder::default();
-        recorder.record(OperationKind::Get, Duration::from_millis(1), Ok(OperationOutcome { siblings: true, ..OperationOutcome::default() }));
+        recorder.record(
+            OperationKind::Get,
+            Duration::from_millis(1),
+            Ok(OperationOutcome { siblings: true, ..OperationOutcome::default() }),
+        );
         recorder.record(OperationKind::Put, Duration::from_millis(3), Ok(OperationOutcome::default()));
         recorder.record(OperationKind::Put, Duration::from_secs(5), failure("timeout", "first"));
         recorder.record(OperationKind::Put, Duration::from_secs(5), failure("timeout", "second"));

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::cli::bench::measure::measure;
 use crate::cli::bench::measure_tests::{closed, workload};
 use crate::cli::bench::schedule::Length;
-use crate::cli::bench::target::{OperationOutcome, OperationError, Target};
+use crate::cli::bench::target::{OperationError, OperationOutcome, Target};
 use crate::cli::bench::workload::Operation;
 use crate::common::env::Env;
 
@@ -131,11 +131,15 @@ async fn percentiles_agree_with_redis_benchmark() {
     assert_eq!(ours.count(), REQUESTS);
     for (quantile, expected) in PERCENTILES {
         let ours = ours.quantile_ms(quantile).unwrap();
-        let theirs = theirs.iter().filter(|(level, _)| *level >= quantile).map(|(_, ms)| *ms).fold(f64::INFINITY, f64::min);
+        let theirs =
+            theirs.iter().filter(|(level, _)| *level >= quantile).map(|(_, ms)| *ms).fold(f64::INFINITY, f64::min);
         eprintln!("{quantile}: {ours:.1} ms, redis-benchmark {theirs:.1} ms, known {expected} ms");
         // A busy machine slows down both tools, but by less than the gap to the next delay.
         for (tool, ms) in [("this", ours), ("redis-benchmark", theirs)] {
-            assert!((expected..expected * 1.5 + 15.0).contains(&(ms + 1.0)), "{quantile}: {tool} says {ms}, not {expected}");
+            assert!(
+                (expected..expected * 1.5 + 15.0).contains(&(ms + 1.0)),
+                "{quantile}: {tool} says {ms}, not {expected}"
+            );
         }
         assert!((ours - theirs).abs() <= expected * 0.15 + 5.0, "{quantile}: {ours} here, {theirs} there");
     }

@@ -138,11 +138,11 @@ fn usage_since(baseline: &(NodeProcess, Option<ResourceUsage>)) -> ProcessReport
 impl RunReport {
     /// Builds the report, sampling the processes' usage a second time.
     pub(super) fn new(
-    parameters: RunParameters,
-    measurement: &Measurement,
-    baseline: &UsageBaseline,
-    contexts_refused: u64,
-    requests: RequestCounts,
+        parameters: RunParameters,
+        measurement: &Measurement,
+        baseline: &UsageBaseline,
+        contexts_refused: u64,
+        requests: RequestCounts,
     ) -> Self {
         let Measurement { total, elapsed, points, interrupted } = measurement;
         let seconds = elapsed.as_secs_f64();
@@ -195,7 +195,8 @@ impl RunReport {
     }
 
     fn head(&self) -> String {
-        let RunParameters { mix, distribution, keys, key_size, value_size, clients, in_flight, rate, .. } = &self.parameters;
+        let RunParameters { mix, distribution, keys, key_size, value_size, clients, in_flight, rate, .. } =
+            &self.parameters;
         let mode = match rate {
             Some(rate) => format!("open loop at {rate}/s, latency measured from the scheduled start"),
             None => "closed loop".to_owned(),
@@ -293,7 +294,7 @@ mod tests {
 
     use super::*;
     use crate::cli::bench::recorder::Recorder;
-    use crate::cli::bench::target::{OperationOutcome, OperationError};
+    use crate::cli::bench::target::{OperationError, OperationOutcome};
 
     fn parameters() -> RunParameters {
         RunParameters {
@@ -326,7 +327,8 @@ mod tests {
 
     #[test]
     fn text_and_json_agree() {
-        let report = RunReport::new(parameters(), &measurement(), &UsageBaseline::default(), 0, RequestCounts::default());
+        let report =
+            RunReport::new(parameters(), &measurement(), &UsageBaseline::default(), 0, RequestCounts::default());
         let text = report.text();
         assert!(text.contains("closed loop; 64 in flight over 1 client; 10.0 s\n"), "{text}");
         assert!(text.contains("1 errors, quorum: needed 2, got 1"), "{text}");

@@ -12,11 +12,11 @@ use futures_util::future::join_all;
 use crate::cli::bench::attempts::RequestCounts;
 use crate::cli::bench::cluster::ClusterTarget;
 use crate::cli::bench::contexts::ContextCache;
-use crate::cli::bench::measure::{RunEvent, Point, measure};
+use crate::cli::bench::measure::{Point, RunEvent, measure};
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::report::{RunParameters, RunReport, UsageBaseline};
 use crate::cli::bench::schedule::RunPlan;
-use crate::cli::bench::tally::{interrupted, for_each_batch};
+use crate::cli::bench::tally::{for_each_batch, interrupted};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
 use crate::cli::connect::{Connect, Connector};
@@ -72,7 +72,9 @@ async fn load(context: &Context, connector: &Connector, job: &RunConfig) -> anyh
     let mut sent = RequestCounts::default();
     let show_progress = std::io::stderr().is_terminal();
     let on_event = |event: RunEvent<'_>| match event {
-        RunEvent::WarmupEnded => (baseline, sent) = (UsageBaseline::sample(&nodes, own.as_ref()), RequestCounts::total(&clients)),
+        RunEvent::WarmupEnded => {
+            (baseline, sent) = (UsageBaseline::sample(&nodes, own.as_ref()), RequestCounts::total(&clients))
+        }
         RunEvent::Point(point) if show_progress => output::progress(&progress(point)),
         RunEvent::Point(_) => {}
     };
@@ -86,7 +88,8 @@ async fn load(context: &Context, connector: &Connector, job: &RunConfig) -> anyh
     let overflows = contexts.as_ref().map_or(0, |contexts| contexts.overflows());
     let parameters = parameters(connector, job, contexts.is_some());
     let title = format!("{}, {}, {} in flight", parameters.mix, parameters.distribution, parameters.in_flight);
-    let report = RunReport::new(parameters, &measurement, &baseline, overflows, RequestCounts::total(&clients).since(sent));
+    let report =
+        RunReport::new(parameters, &measurement, &baseline, overflows, RequestCounts::total(&clients).since(sent));
     join_all(clients.into_iter().map(Client::close)).await;
     if let Some(file) = &job.plot {
         out_file::replace(file, plot::svg(&title, &measurement.points).as_bytes())?;

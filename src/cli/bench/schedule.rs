@@ -120,7 +120,8 @@ impl Schedule {
     /// Returns the number of this driver's slots that are due but have not started.
     pub(super) fn late(&self, now: Instant) -> u64 {
         let Some(rate) = self.plan.rate else { return 0 };
-        let slots = (now.saturating_duration_since(self.begin).as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
+        let slots =
+            (now.saturating_duration_since(self.begin).as_nanos() * u128::from(rate)).div_ceil(NANOS_PER_SECOND);
         let due = u64::try_from(slots).unwrap_or(u64::MAX).min(self.end(rate));
         due.saturating_sub(self.slot).div_ceil(self.step)
     }

@@ -43,7 +43,10 @@ impl Failures {
 
     /// Formats one line per error kind.
     pub(super) fn text(&self) -> String {
-        self.0.iter().map(|(kind, ErrorCount { count, example })| format!("{count} errors, {kind}: {example}\n")).collect()
+        self.0
+            .iter()
+            .map(|(kind, ErrorCount { count, example })| format!("{count} errors, {kind}: {example}\n"))
+            .collect()
     }
 }
 
@@ -54,8 +57,9 @@ impl Serialize for Failures {
             count: u64,
             example: &'a str,
         }
-        serializer
-            .collect_map(self.0.iter().map(|(kind, ErrorCount { count, example })| (kind, Kind { count: *count, example })))
+        serializer.collect_map(
+            self.0.iter().map(|(kind, ErrorCount { count, example })| (kind, Kind { count: *count, example })),
+        )
     }
 }
 
@@ -120,7 +124,9 @@ mod tests {
         for (keys, size) in [(1, 24), (200, 24), (1_001, 24), (23, 8 << 20)] {
             let data = DataSet::new(1, Sizes::Fixed(16), Sizes::Fixed(size)).unwrap();
             let mut visited = Vec::new();
-            let completed = for_each_batch(&data, keys, 3, "met", async |range: Range<u64>| range, |range| visited.extend(range)).await;
+            let completed =
+                for_each_batch(&data, keys, 3, "met", async |range: Range<u64>| range, |range| visited.extend(range))
+                    .await;
             visited.sort_unstable();
             assert!(completed && visited == (0..keys).collect::<Vec<_>>(), "{keys} keys: {visited:?}");
         }

@@ -11,7 +11,7 @@ use rand::RngExt;
 use crate::cli::bench::data::{DataSet, NEIGHBOURS};
 use crate::cli::bench::draw;
 use crate::cli::bench::draw::Stream;
-use crate::cli::bench::mix::{OperationKind, Mix};
+use crate::cli::bench::mix::{Mix, OperationKind};
 use crate::cli::bench::popularity::{KeyChooser, KeyDistribution};
 
 /// The tag of the random stream from which a driver draws its operations.
@@ -131,7 +131,11 @@ mod tests {
         let mut inserted = Vec::new();
         for source in &mut workload.sources(2) {
             let operations = (0..2_000).map(|_| source.next());
-            inserted.extend(operations.filter(|operation| operation.kind == OperationKind::Insert).map(|operation| operation.number));
+            inserted.extend(
+                operations
+                    .filter(|operation| operation.kind == OperationKind::Insert)
+                    .map(|operation| operation.number),
+            );
         }
         let count = u64::try_from(inserted.len()).unwrap();
         assert_eq!(inserted, (100..100 + count).collect::<Vec<_>>());

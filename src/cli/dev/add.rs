@@ -19,9 +19,9 @@ use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
 use crate::common::limits;
 use crate::config::client::DEV_CLIENT_FILE;
-use crate::storage::lock::{Lock, Locked};
 use crate::model::types::Zone;
 use crate::placement::layout::{Change, Role};
+use crate::storage::lock::{Lock, Locked};
 use crate::wire::gossip::{MemberState, MemberStatus};
 
 /// The timeout for the running `dev` to respond.

@@ -25,8 +25,8 @@ use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
 use crate::config::{HostChecks, judge_node};
 use crate::daemon;
-use crate::storage::lock::{Lock, Locked};
 use crate::model::types::NodeName;
+use crate::storage::lock::{Lock, Locked};
 
 /// How long to wait for the processes of the previous run to exit.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(12);
