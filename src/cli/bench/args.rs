@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::cli::bench::data::DataArgs;
 use crate::cli::bench::mix::Mix;
-use crate::cli::bench::popularity::KeyDistribution;
+use crate::cli::bench::distribution::KeyDistribution;
 use crate::cli::bench::schedule::{Length, RunPlan};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{check, load, run};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::cli::bench::data::{DataArgs, DataSet, ValueError};
-use crate::cli::bench::tally::{Failures, for_each_batch};
+use crate::cli::bench::batches::{Failures, for_each_batch};
 use crate::cli::connect::{Connect, Connector};
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError, Found, GetOptions};

@@ -8,7 +8,7 @@ use rand::Rng;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cli::Usage;
-use crate::cli::bench::draw;
+use crate::cli::bench::random;
 use crate::cli::bench::sizes::Sizes;
 use crate::common::limits;
 
@@ -94,7 +94,7 @@ impl DataSet {
     pub(super) fn key(&self, number: u64) -> Bytes {
         let size = match self.key_sizes {
             Sizes::Fixed(size) => size,
-            sizes => sizes.draw(&mut draw::stream(&[self.seed, FOR_KEY, number])),
+            sizes => sizes.draw(&mut random::stream(&[self.seed, FOR_KEY, number])),
         };
         let mut key = format!("{KEY_PREFIX}{number:0KEY_DIGITS$}").into_bytes();
         key.resize(size.max(KEY_SIZE_MIN), b'x');
@@ -110,13 +110,13 @@ impl DataSet {
     pub(super) fn value(&self, key: u64, write: u64) -> Bytes {
         let size = match self.value_sizes {
             Sizes::Fixed(size) => size,
-            sizes => sizes.draw(&mut draw::stream(&[self.seed, FOR_VALUE_SIZE, key, write])),
+            sizes => sizes.draw(&mut random::stream(&[self.seed, FOR_VALUE_SIZE, key, write])),
         };
         let size = size.max(VALUE_SIZE_MIN);
         let mut value = vec![0; size];
         value[..WORD].copy_from_slice(&key.to_le_bytes());
         value[WORD..2 * WORD].copy_from_slice(&write.to_le_bytes());
-        draw::stream(&[self.seed, FOR_VALUE, key, write]).fill_bytes(&mut value[2 * WORD..size - WORD]);
+        random::stream(&[self.seed, FOR_VALUE, key, write]).fill_bytes(&mut value[2 * WORD..size - WORD]);
         let checksum = xxh3_64(&value[..size - WORD]);
         value[size - WORD..].copy_from_slice(&checksum.to_le_bytes());
         value.into()

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::cli::bench::data::{DataArgs, DataSet};
-use crate::cli::bench::draw;
-use crate::cli::bench::tally::{Failures, for_each_batch};
+use crate::cli::bench::random;
+use crate::cli::bench::batches::{Failures, for_each_batch};
 use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};
@@ -136,7 +136,7 @@ impl LoadReport {
     fn text(&self) -> String {
         let Self { keys, written, seconds, bytes, .. } = self;
         let size = quantity::bytes(*bytes);
-        let rate = draw::float(*written) / seconds.max(1e-9);
+        let rate = random::float(*written) / seconds.max(1e-9);
         let suffix = if self.interrupted { ", interrupted" } else { "" };
         format!(
             "{written} of {keys} keys written, {size}, in {seconds:.1} s ({rate:.0}/s){suffix}\n{}",

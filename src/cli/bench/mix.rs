@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use rand::{Rng, RngExt};
 
-use crate::cli::bench::popularity::KeyDistribution;
+use crate::cli::bench::distribution::KeyDistribution;
 use crate::model::types::Invalid;
 
 const FORMS: &str = "put, get, mixed, ycsb-a to ycsb-f, or weights such as get=95,put=5 (get, put, insert, scan, rmw)";
@@ -128,11 +128,11 @@ impl fmt::Display for Mix {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::bench::draw;
+    use crate::cli::bench::random;
 
     fn counts(mix: &str) -> Vec<(OperationKind, u32)> {
         let mix = mix.parse::<Mix>().unwrap();
-        let mut rng = draw::stream(&[3]);
+        let mut rng = random::stream(&[3]);
         let drawn: Vec<OperationKind> = (0..10_000).map(|_| mix.draw(&mut rng)).collect();
         let count = |kind| u32::try_from(drawn.iter().filter(|other| **other == kind).count()).unwrap();
         OperationKind::ALL.map(|kind| (kind, count(kind))).into_iter().filter(|(_, count)| *count > 0).collect()

@@ -5,12 +5,12 @@
 //! Start reading at `run`. The benchmark measures performance; it does not check consistency under faults.
 
 mod args;
-mod attempts;
+mod request_counts;
 mod check;
 mod cluster;
 mod contexts;
 mod data;
-mod draw;
+mod random;
 mod driver;
 mod load;
 mod measure;
@@ -19,7 +19,7 @@ mod measure_tests;
 mod mix;
 mod pacer;
 mod plot;
-mod popularity;
+mod distribution;
 mod processes;
 mod recorder;
 #[cfg(test)]
@@ -28,7 +28,7 @@ mod report;
 mod run;
 mod schedule;
 mod sizes;
-mod tally;
+mod batches;
 mod target;
 mod workload;
 

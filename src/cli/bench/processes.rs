@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-use crate::cli::bench::draw;
+use crate::cli::bench::random;
 
 /// The file that `dev` maintains while its cluster is running.
 const CLUSTER_FILE: &str = "cluster.json";
@@ -83,7 +83,7 @@ impl NodeProcess {
     pub(super) fn usage(&self) -> Option<ResourceUsage> {
         let Stat { started, ticks, .. } = stat(self.pid)?;
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let cpu_s = draw::float(ticks) / draw::float(rustix::param::clock_ticks_per_second());
+        let cpu_s = random::float(ticks) / random::float(rustix::param::clock_ticks_per_second());
         (started == self.started).then(|| ResourceUsage { cpu_s, rss: rss(&status) })
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cli::bench::attempts::RequestCounts;
-use crate::cli::bench::draw;
+use crate::cli::bench::request_counts::RequestCounts;
+use crate::cli::bench::random;
 use crate::cli::bench::measure::{Measurement, Point};
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::processes::{NodeProcess, ResourceUsage};
@@ -148,7 +148,7 @@ impl RunReport {
         let seconds = elapsed.as_secs_f64();
         let summary = |latencies: &Latencies| summary(latencies, seconds);
         let all = total.all();
-        let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / draw::float(all.count()));
+        let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / random::float(all.count()));
         let processes: Vec<ProcessReport> = baseline.nodes.iter().map(usage_since).collect();
         // Report no sum if a process has exited, because a partial sum would understate the cost.
         let node_cpu_s = processes.iter().map(|process| process.cpu_s).sum::<Option<f64>>();
@@ -277,7 +277,7 @@ fn summary(latencies: &Latencies, seconds: f64) -> Option<Summary> {
     let at = |quantile| latencies.quantile_ms(quantile);
     Some(Summary {
         operations: latencies.count(),
-        per_second: draw::float(latencies.count()) / seconds.max(1e-9),
+        per_second: random::float(latencies.count()) / seconds.max(1e-9),
         mean: latencies.mean_ms()?,
         min: at(0.0)?,
         p50: at(0.5)?,

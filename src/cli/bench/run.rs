@@ -9,14 +9,14 @@ use anyhow::bail;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::cli::bench::attempts::RequestCounts;
+use crate::cli::bench::request_counts::RequestCounts;
 use crate::cli::bench::cluster::ClusterTarget;
 use crate::cli::bench::contexts::ContextCache;
 use crate::cli::bench::measure::{Point, RunEvent, measure};
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::report::{RunParameters, RunReport, UsageBaseline};
 use crate::cli::bench::schedule::RunPlan;
-use crate::cli::bench::tally::{for_each_batch, interrupted};
+use crate::cli::bench::batches::{for_each_batch, interrupted};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
 use crate::cli::connect::{Connect, Connector};

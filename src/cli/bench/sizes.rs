@@ -6,7 +6,7 @@ use std::str::FromStr;
 use rand::{Rng, RngExt};
 use rand_distr::{Distribution, Zipf};
 
-use crate::cli::bench::draw;
+use crate::cli::bench::random;
 use crate::model::types::Invalid;
 
 /// The skew of `zipf:LOW..HIGH`. Out of 1,000 sizes, the smallest 100 get about 70% of the draws.
@@ -31,10 +31,10 @@ impl Sizes {
             Self::Fixed(size) => size,
             Self::Uniform(low, high) => rng.random_range(low..=high),
             Self::Zipf(low, high) => {
-                let ranks = draw::float(u64::try_from(high - low + 1).unwrap_or(u64::MAX));
+                let ranks = random::float(u64::try_from(high - low + 1).unwrap_or(u64::MAX));
                 // This cannot fail, because the count is at least one and theta is positive.
                 let rank = Zipf::new(ranks, THETA).map_or(1.0, |zipf| zipf.sample(rng));
-                low + usize::try_from(draw::floor(rank)).unwrap_or(usize::MAX).saturating_sub(1).min(high - low)
+                low + usize::try_from(random::floor(rank)).unwrap_or(usize::MAX).saturating_sub(1).min(high - low)
             }
         }
     }
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn draws_cover_the_range() {
         for sizes in [Sizes::Uniform(10, 14), Sizes::Zipf(10, 14)] {
-            let mut rng = draw::stream(&[1]);
+            let mut rng = random::stream(&[1]);
             let mut counts = [0_u32; 5];
             for _ in 0..10_000 {
                 counts[sizes.draw(&mut rng) - 10] += 1;

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use rand::RngExt;
 
 use crate::cli::bench::data::{DataSet, NEIGHBOURS};
-use crate::cli::bench::draw;
-use crate::cli::bench::draw::Stream;
+use crate::cli::bench::random;
+use crate::cli::bench::random::Stream;
 use crate::cli::bench::mix::{Mix, OperationKind};
-use crate::cli::bench::popularity::{KeyChooser, KeyDistribution};
+use crate::cli::bench::distribution::{KeyChooser, KeyDistribution};
 
 /// The tag of the random stream from which a driver draws its operations.
 const FOR_CHOICES: u64 = 4;
@@ -50,7 +50,7 @@ impl Workload {
             data: self.data,
             mix: self.mix.clone(),
             chooser: KeyChooser::new(self.distribution, self.keys, index, drivers),
-            rng: draw::stream(&[self.data.seed, FOR_CHOICES, index]),
+            rng: random::stream(&[self.data.seed, FOR_CHOICES, index]),
             keys: keys.clone(),
             write: self.first_write + index,
             step: drivers,

@@ -10,11 +10,11 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::dev::adopt::AddResponse;
+use crate::cli::dev::add_request::AddResponse;
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
-use crate::cli::dev::folder::AddedNode;
-use crate::cli::dev::layout::ClusterPaths;
-use crate::cli::dev::{adopt, files, folder, ready};
+use crate::cli::dev::directory::AddedNode;
+use crate::cli::dev::paths::ClusterPaths;
+use crate::cli::dev::{add_request, files, directory, ready};
 use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
 use crate::common::limits;
@@ -92,24 +92,24 @@ impl Args {
             }
             Locked::Unusable(error) => anyhow!("failed to lock the cluster directory: {error}"),
         })?;
-        folder::remove(&layout.add_response())?;
+        directory::remove(&layout.add_response())?;
         let zone = self.zone.as_ref().map(ToString::to_string);
         let request = AddedNode { zone, weight: self.weight, approve: self.approve };
-        folder::write_atomically(&layout.add_request(), &serde_json::to_string(&request)?)?;
+        directory::write_atomically(&layout.add_request(), &serde_json::to_string(&request)?)?;
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while Instant::now() < deadline {
             if let Ok(text) = fs::read_to_string(layout.add_response()) {
-                folder::remove(&layout.add_response())?;
+                directory::remove(&layout.add_response())?;
                 return match serde_json::from_str(&text)? {
                     AddResponse::Started(entry) => Ok(entry),
                     AddResponse::Refused(reason) => bail!("{reason}"),
                 };
             }
             check_running(layout)?;
-            sleep(adopt::POLL_INTERVAL).await;
+            sleep(add_request::POLL_INTERVAL).await;
         }
         // Withdraw the request, so that it is not carried out unexpectedly later.
-        folder::remove(&layout.add_request())?;
+        directory::remove(&layout.add_request())?;
         bail!("the running `dynamomini dev` did not respond within {} s", RESPONSE_TIMEOUT.as_secs())
     }
 
@@ -137,7 +137,7 @@ impl Args {
             } else if let Some((change, version)) = self.find_join(client, entry).await? {
                 return cluster::wait(client, &change, version, None).await?.text().map(|_| true);
             }
-            sleep(adopt::POLL_INTERVAL).await;
+            sleep(add_request::POLL_INTERVAL).await;
         }
     }
 

@@ -11,15 +11,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::dev::adopt::NodeAdder;
+use crate::cli::dev::add_request::NodeAdder;
 use crate::cli::dev::event::{Event, EventPrinter};
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
-use crate::cli::dev::folder::{AddedNode, ClusterDir, Spec};
-use crate::cli::dev::layout::{ClusterPaths, node_name};
+use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
+use crate::cli::dev::paths::{ClusterPaths, node_name};
 use crate::cli::dev::ports::{ClaimError, Ports};
 use crate::cli::dev::process::{Exited, Process, ProcessKind, StopControl};
 use crate::cli::dev::signals::Signals;
-use crate::cli::dev::{ClusterOptions, Storage, adopt, files, folder, guard, ports, process, ready, redis, settings};
+use crate::cli::dev::{ClusterOptions, Storage, add_request, files, directory, guard, ports, process, ready, redis, settings};
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
@@ -56,7 +56,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     files::create_certificates(context, &layout, &spec)?;
     files::write_configs(&layout, &spec, &ports)?;
     let ClusterSettings { shutdown_timeout, redis_tls } = check(context, &layout, &spec)?;
-    folder::remove(&layout.cluster_json())?;
+    directory::remove(&layout.cluster_json())?;
     events.emit(&Event::Starting {
         nodes: spec.total(),
         storage: spec.storage.name(),
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
         dir: layout.root.clone(),
         again: cluster_dir.is_restart(),
     });
-    adopt::clear(&layout)?;
+    add_request::clear(&layout)?;
     let redis_cli = files::redis_cli(&layout, &ports, redis_tls);
     let mut cluster = Cluster::new(layout, events, shutdown_timeout, redis_cli);
     let outcome = match cluster.start(&spec, &ports, program, &mut signals).await {
@@ -78,7 +78,7 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     };
     events.emit(&Event::Stopping { why: outcome.as_ref().map_or("startup failed", |reason| reason) });
     cluster.stop(&mut signals).await;
-    folder::remove(&cluster.layout.cluster_json())?;
+    directory::remove(&cluster.layout.cluster_json())?;
     events.emit(&Event::Done { dir: cluster.layout.root.clone() });
     outcome.map(drop)
 }
@@ -273,7 +273,7 @@ impl Cluster {
         if spec.storage == Storage::Redis {
             self.start_redis(spec, entry).await?;
             let socket = self.layout.redis_socket(&entry.id);
-            timeout(adopt::REDIS_START_TIMEOUT, redis::wait_until_serving(&socket))
+            timeout(add_request::REDIS_START_TIMEOUT, redis::wait_until_serving(&socket))
                 .await
                 .map_err(|_| anyhow!("the node's redis-server did not start in time"))?;
         }
@@ -342,7 +342,7 @@ impl Cluster {
         let redis_cli = self.redis_cli.clone();
         let dir = dir.to_owned();
         self.events.emit(&Event::Ready { nodes, client_config, redis_cli, dir, default_dir });
-        let mut poll = interval(adopt::POLL_INTERVAL);
+        let mut poll = interval(add_request::POLL_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -354,9 +354,9 @@ impl Cluster {
                     }
                     self.report(exited);
                 }
-                _ = poll.tick() => if let Some(options) = adopt::take_request(&self.layout) {
+                _ = poll.tick() => if let Some(options) = add_request::take_request(&self.layout) {
                     let outcome = self.admit(&mut file, &mut adder, options).await;
-                    adopt::respond(&self.layout, outcome);
+                    add_request::respond(&self.layout, outcome);
                 },
             }
         }

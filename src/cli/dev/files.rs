@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
-use crate::cli::dev::folder::Spec;
-use crate::cli::dev::layout::{ClusterPaths, node_name};
+use crate::cli::dev::directory::Spec;
+use crate::cli::dev::paths::{ClusterPaths, node_name};
 use crate::cli::dev::ports::{NodePorts, Ports};
 use crate::cli::dev::process::ProcessKind;
-use crate::cli::dev::{Storage, folder, settings};
+use crate::cli::dev::{Storage, directory, settings};
 use crate::cli::{Context, program};
 use crate::common::limits;
 use crate::config;
@@ -127,7 +127,7 @@ pub(super) fn write_node_config(layout: &ClusterPaths, spec: &Spec, ports: &Port
     create_directory(&layout.node(&name))?;
     let table = node_table(layout, spec, ports, index, &values);
     let note = "# Rewritten by `dynamomini dev` at each start. To change settings, pass them to `dev` after --.\n";
-    folder::write_atomically(&layout.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
+    directory::write_atomically(&layout.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
 }
 
 /// Writes the client configuration.
@@ -137,7 +137,7 @@ pub(super) fn write_client_config(layout: &ClusterPaths, spec: &Spec, ports: &Po
     let nodes = (0..spec.total()).map(|index| local(ports.node(index).quic).into());
     set(&mut table, "nodes", toml::Value::Array(nodes.collect()));
     set_identity(&mut table, &admin(layout));
-    folder::write_atomically(&layout.client_config(), &toml::to_string(&table)?)
+    directory::write_atomically(&layout.client_config(), &toml::to_string(&table)?)
 }
 
 fn node_table(
@@ -314,6 +314,6 @@ impl ClusterFile {
 
     /// Rewrites `cluster.json` atomically.
     pub(super) fn write(&self, layout: &ClusterPaths) -> anyhow::Result<()> {
-        folder::write_atomically(&layout.cluster_json(), &serde_json::to_string_pretty(self)?)
+        directory::write_atomically(&layout.cluster_json(), &serde_json::to_string_pretty(self)?)
     }
 }

@@ -5,13 +5,13 @@
 //! production. Start reading at `cluster::run`.
 
 mod add;
-mod adopt;
+mod add_request;
 mod cluster;
 mod event;
 mod files;
-mod folder;
+mod directory;
 mod guard;
-mod layout;
+mod paths;
 mod ports;
 mod process;
 mod ready;

@@ -18,7 +18,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::dev::layout::ClusterPaths;
+use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::settings;
 use crate::common::limits;
 use crate::model::types::NodeName;

@@ -15,8 +15,8 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::dev::folder;
-use crate::cli::dev::layout::ClusterPaths;
+use crate::cli::dev::directory;
+use crate::cli::dev::paths::ClusterPaths;
 use crate::common::limits;
 use crate::model::types::NodeName;
 
@@ -67,7 +67,7 @@ pub(super) fn configure(layout: &ClusterPaths, name: &NodeName, durability: Opti
         dir = quoted(&dir),
         log = quoted(&layout.redis_log(name)),
     );
-    folder::write_atomically(&layout.redis_config(name), &text)
+    directory::write_atomically(&layout.redis_config(name), &text)
 }
 
 fn quoted(path: &Path) -> String {

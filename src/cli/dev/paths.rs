@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::cli::dev::folder;
+use crate::cli::dev::directory;
 use crate::model::types::NodeName;
 
 /// The paths of one cluster. They are absolute, so that they work from any working directory.
@@ -28,7 +28,7 @@ impl ClusterPaths {
 
     /// The lock file that a running `dev` holds.
     pub(super) fn dev_lock(&self) -> PathBuf {
-        self.root.join(folder::LOCK)
+        self.root.join(directory::LOCK)
     }
 
     /// The lock file that a running `dev add` holds.

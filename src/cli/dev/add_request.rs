@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::Context;
 use crate::cli::dev::files::NodeEntry;
-use crate::cli::dev::folder::{AddedNode, ClusterDir, Spec};
-use crate::cli::dev::layout::ClusterPaths;
+use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
+use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::ports::Ports;
-use crate::cli::dev::{files, folder};
+use crate::cli::dev::{files, directory};
 use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{HostChecks, judge_node};
@@ -36,8 +36,8 @@ pub(super) enum AddResponse {
 
 /// Removes any request and response left over from an earlier run.
 pub(super) fn clear(layout: &ClusterPaths) -> anyhow::Result<()> {
-    folder::remove(&layout.add_request())?;
-    folder::remove(&layout.add_response())
+    directory::remove(&layout.add_request())?;
+    directory::remove(&layout.add_response())
 }
 
 /// Takes the pending request, if any. An unreadable request gets an error response and does not stop the cluster.
@@ -49,7 +49,7 @@ pub(super) fn take_request(layout: &ClusterPaths) -> Option<AddedNode> {
             text => text?,
         };
         // Remove the file before parsing it, so that an invalid request is handled only once.
-        folder::remove(&path)?;
+        directory::remove(&path)?;
         Ok(Some(serde_json::from_str(&text)?))
     };
     read().unwrap_or_else(|error| {
@@ -67,7 +67,7 @@ pub(super) fn respond(layout: &ClusterPaths, outcome: anyhow::Result<NodeEntry>)
         }
     };
     let text = serde_json::to_string(&respond).context("failed to encode the response");
-    let written = text.and_then(|text| folder::write_atomically(&layout.add_response(), &text));
+    let written = text.and_then(|text| directory::write_atomically(&layout.add_response(), &text));
     if let Err(error) = written {
         tracing::warn!("failed to respond to `dynamomini dev add`: {error:#}");
     }

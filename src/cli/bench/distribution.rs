@@ -6,8 +6,8 @@ use std::str::FromStr;
 use rand::RngExt;
 use rand_distr::{Distribution, Zipf};
 
-use crate::cli::bench::draw;
-use crate::cli::bench::draw::Stream;
+use crate::cli::bench::random;
+use crate::cli::bench::random::Stream;
 use crate::model::types::Invalid;
 
 /// A key distribution.
@@ -77,7 +77,7 @@ impl KeyChooser {
     pub(super) fn new(distribution: KeyDistribution, keys: u64, index: u64, drivers: u64) -> Self {
         let ranks = match distribution {
             KeyDistribution::Zipf(theta) | KeyDistribution::Latest(theta) => {
-                Zipf::new(draw::float(keys.max(1)), theta).ok()
+                Zipf::new(random::float(keys.max(1)), theta).ok()
             }
             KeyDistribution::Uniform | KeyDistribution::Sequential => None,
         };
@@ -87,10 +87,10 @@ impl KeyChooser {
     /// Returns a key number below `keys`, which grows as keys are inserted.
     pub(super) fn choose(&mut self, keys: u64, rng: &mut Stream) -> u64 {
         let keys = keys.max(1);
-        let rank = |rng: &mut Stream| self.ranks.map_or(0, |ranks| draw::floor(ranks.sample(rng)).saturating_sub(1));
+        let rank = |rng: &mut Stream| self.ranks.map_or(0, |ranks| random::floor(ranks.sample(rng)).saturating_sub(1));
         match self.distribution {
             KeyDistribution::Uniform => rng.random_range(0..keys),
-            KeyDistribution::Zipf(_) => draw::scatter(rank(rng)) % keys,
+            KeyDistribution::Zipf(_) => random::scatter(rank(rng)) % keys,
             KeyDistribution::Latest(_) => keys - 1 - rank(rng).min(keys - 1),
             KeyDistribution::Sequential => {
                 let chosen = self.next % keys;
@@ -112,7 +112,7 @@ mod tests {
 
     fn counts(distribution: KeyDistribution) -> Vec<(u64, u32)> {
         let mut chooser = KeyChooser::new(distribution, KEYS, 0, 1);
-        let mut rng = draw::stream(&[5]);
+        let mut rng = random::stream(&[5]);
         let mut counts = BTreeMap::new();
         for _ in 0..DRAWS {
             *counts.entry(chooser.choose(KEYS, &mut rng)).or_insert(0_u32) += 1;
@@ -144,14 +144,14 @@ mod tests {
         let counts = counts(KeyDistribution::Latest(0.99));
         assert_eq!((counts[0].0, counts[1].0), (KEYS - 1, KEYS - 2));
         let mut chooser = KeyChooser::new(KeyDistribution::Latest(0.99), 10, 0, 1);
-        let mut rng = draw::stream(&[5]);
+        let mut rng = random::stream(&[5]);
         let newest = (0..1_000).filter(|_| chooser.choose(50, &mut rng) == 49).count();
         assert!(newest > 200, "{newest}");
     }
 
     #[test]
     fn drivers_interleave_a_sequence() {
-        let mut rng = draw::stream(&[5]);
+        let mut rng = random::stream(&[5]);
         let mut choosers = [0, 1].map(|index| KeyChooser::new(KeyDistribution::Sequential, 5, index, 2));
         let mut chosen: Vec<u64> =
             (0..3).flat_map(|_| choosers.each_mut().map(|chooser| chooser.choose(5, &mut rng))).collect();
