@@ -13,7 +13,7 @@ use crate::model::types::{Invalid, parse_duration};
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
     match parse_duration(text)? {
         Duration::ZERO => Err(Invalid::new("time to live", text, "more than 0; omit it for no expiry")),
-        span => Ok(span),
+        ttl => Ok(ttl),
     }
 }
 

@@ -28,7 +28,7 @@ use crate::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
-/// Where a backup is written.
+/// The destination of a backup.
 pub(crate) enum Destination<'a> {
     /// A backup directory, which is created if necessary. The backup is incremental if possible, unless `full` is set.
     Directory { path: &'a Path, full: bool },
@@ -53,7 +53,7 @@ pub(crate) struct BackupJob<'a> {
     metadata: BackupMetadata,
     number: Option<u32>,
     parent: Option<u32>,
-    /// Where an interrupted backup stopped.
+    /// The point at which an interrupted backup stopped.
     resume: Option<ResumePoint>,
     /// The comparison with the earlier backups, if this backup is incremental.
     diff: Option<Diff>,

@@ -204,7 +204,7 @@ fn object(key: &str, reports: &[NodeReport]) -> Value {
                 "role": role,
                 "digest": digest(held).map(|digest| format!("{digest:016x}")),
                 "unreadable": if let KeyContent::Unreadable(cause) = held { Some(cause) } else { None },
-                "versions": versions.iter().map(|one| version(one, *wall_ms)).collect::<Vec<_>>(),
+                "versions": versions.iter().map(|stored| version(stored, *wall_ms)).collect::<Vec<_>>(),
                 "hints_for": hints.iter().map(|owner| owner.as_str()).collect::<Vec<_>>(),
             })
         }

@@ -127,6 +127,21 @@ mod tests {
     }
 
     #[test]
+    fn new_file_appears_only_when_finished() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("all.jsonl");
+        drop(OutFile::create(&path).unwrap());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "a temporary file was left behind");
+
+        let mut out = OutFile::create(&path).unwrap();
+        out.file().write_all(b"new").unwrap();
+        assert!(!path.exists());
+        out.finish().unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert!(OutFile::create(&dir.path().join("none/all.jsonl")).is_err());
+    }
+
+    #[test]
     fn overwrite_keeps_old_contents_when_allocation_fails() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("value");

@@ -31,7 +31,7 @@ Examples:
 )]
 pub(crate) struct Args {
     /// Refresh until Ctrl-C, every 2s or at the given interval.
-    #[arg(long, value_name = "SPAN", num_args = 0..=1, default_missing_value = "2s", value_parser = redraw::interval)]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "2s", value_parser = redraw::interval)]
     watch: Option<Duration>,
     /// With --watch, stop after this many refreshes.
     #[arg(long, value_name = "NUMBER", requires = "watch")]

@@ -33,7 +33,7 @@ Examples:
 )]
 pub(crate) struct Args {
     /// The refresh interval, such as 500ms or 5s.
-    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = redraw::interval)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = redraw::interval)]
     interval: Duration,
     /// The sort order.
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "name")]

@@ -11,7 +11,7 @@ pub(crate) struct WaitFlags {
     #[arg(long)]
     pub(crate) wait: bool,
     /// The maximum time to wait, such as 30s or 5m. By default there is no limit.
-    #[arg(long, value_name = "SPAN", value_parser = within, requires = "wait")]
+    #[arg(long, value_name = "DURATION", value_parser = within, requires = "wait")]
     pub(crate) within: Option<Duration>,
 }
 

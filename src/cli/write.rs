@@ -34,7 +34,7 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["key", "value", "file", "if_absent", "key_base64", "key_hex"])]
     pub(crate) batch: Option<PathBuf>,
     /// Expire the value after this time, such as 30s or 7d. Defaults to the namespace's TTL.
-    #[arg(long, value_name = "SPAN", value_parser = parse_ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) quorum: QuorumFlags,

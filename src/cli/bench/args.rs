@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::cli::bench::data::DataArgs;
-use crate::cli::bench::mix::Mix;
 use crate::cli::bench::distribution::KeyDistribution;
+use crate::cli::bench::mix::Mix;
 use crate::cli::bench::schedule::{Length, RunPlan};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{check, load, run};
@@ -90,13 +90,13 @@ struct RunArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = count(limits::BENCH_CLIENTS_MAX))]
     clients: u64,
     /// The length of the run, such as 30s or 5m. Defaults to 10s unless --count is given.
-    #[arg(long, value_name = "SPAN", conflicts_with = "count", value_parser = nonzero_duration)]
+    #[arg(long, value_name = "DURATION", conflicts_with = "count", value_parser = nonzero_duration)]
     duration: Option<Duration>,
     /// Stop after this many operations.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// The warm-up time, which is not measured.
-    #[arg(long, value_name = "SPAN", default_value = "1s", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
     /// Start operations at this fixed rate, regardless of response times (an open loop).
     #[arg(long, value_name = "NUMBER/s", value_parser = rate)]

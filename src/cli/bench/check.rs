@@ -6,8 +6,8 @@ use anyhow::bail;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::cli::bench::data::{DataArgs, DataSet, ValueError};
 use crate::cli::bench::batches::{Failures, for_each_batch};
+use crate::cli::bench::data::{DataArgs, DataSet, ValueError};
 use crate::cli::connect::{Connect, Connector};
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError, Found, GetOptions};

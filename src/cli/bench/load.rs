@@ -8,9 +8,9 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::backup::chunk_timeout::ChunkTimeout;
+use crate::cli::bench::batches::{Failures, for_each_batch};
 use crate::cli::bench::data::{DataArgs, DataSet};
 use crate::cli::bench::random;
-use crate::cli::bench::batches::{Failures, for_each_batch};
 use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{BatchPut, Client, GetOptions, PutOptions};

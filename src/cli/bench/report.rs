@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cli::bench::request_counts::RequestCounts;
-use crate::cli::bench::random;
 use crate::cli::bench::measure::{Measurement, Point};
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::processes::{NodeProcess, ResourceUsage};
+use crate::cli::bench::random;
 use crate::cli::bench::recorder::Latencies;
+use crate::cli::bench::request_counts::RequestCounts;
 use crate::cli::table;
 use crate::common::meter::quantity;
 
@@ -77,9 +77,10 @@ pub(super) struct RunReport {
     all: Option<Summary>,
     kinds: BTreeMap<&'static str, Summary>,
     failed: Option<Summary>,
-    errors: u64,
+    pub(super) errors: u64,
     error_kinds: BTreeMap<&'static str, ErrorSummary>,
-    not_begun: u64,
+    #[serde(rename = "not_begun")]
+    pub(super) not_started: u64,
     missing: u64,
     siblings: u64,
     settled: u64,
@@ -166,7 +167,7 @@ impl RunReport {
             error_kinds: errors
                 .map(|(kind, errors)| (*kind, ErrorSummary { count: errors.count, example: errors.example.clone() }))
                 .collect(),
-            not_begun: total.not_started,
+            not_started: total.not_started,
             missing: total.missing,
             siblings: total.siblings,
             settled: total.read_first,
@@ -178,11 +179,6 @@ impl RunReport {
             processes,
             timeline: points.iter().map(TimelineEntry::from).collect(),
         }
-    }
-
-    /// Returns the number of failed operations and the number of operations that never started.
-    pub(super) fn shortfall(&self) -> (u64, u64) {
-        (self.errors, self.not_begun)
     }
 
     /// Formats the report as text.
@@ -239,7 +235,7 @@ impl RunReport {
             text.push_str(&format!("{count} errors, {kind}: {example}\n"));
         }
         let remarks = [
-            (self.not_begun, "operations never started because the cluster could not keep up"),
+            (self.not_started, "operations never started because the cluster could not keep up"),
             (self.missing, "reads found no value; create the keys with `bench load`"),
             (self.siblings, "reads found siblings from concurrent writes"),
             (self.settled, "writes were preceded by a read to merge the siblings of a hot key"),
@@ -338,7 +334,7 @@ mod tests {
         assert_eq!(json["all"]["per_second"], 100.0);
         assert_eq!(json["error_kinds"]["quorum"]["count"], 1);
         assert!((json["kinds"]["get"]["p99_9"].as_f64().unwrap() - 999.0).abs() < 1.0, "{json}");
-        assert!(json["node_cpu_s_per_1000"].is_null() && report.shortfall() == (1, 0));
+        assert!(json["node_cpu_s_per_1000"].is_null() && (report.errors, report.not_started) == (1, 0));
     }
 
     #[test]

@@ -9,14 +9,14 @@ use anyhow::bail;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::cli::bench::request_counts::RequestCounts;
+use crate::cli::bench::batches::{for_each_batch, interrupted};
 use crate::cli::bench::cluster::ClusterTarget;
 use crate::cli::bench::contexts::ContextCache;
 use crate::cli::bench::measure::{Point, RunEvent, measure};
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::report::{RunParameters, RunReport, UsageBaseline};
+use crate::cli::bench::request_counts::RequestCounts;
 use crate::cli::bench::schedule::RunPlan;
-use crate::cli::bench::batches::{for_each_batch, interrupted};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
 use crate::cli::connect::{Connect, Connector};
@@ -46,7 +46,7 @@ pub(super) fn run(context: &Context, connect: Connect, mut job: RunConfig) -> an
     job.plan.grace = connector.config.timeout;
     let report = context.block_on(None, load(context, &connector, &job))?;
     context.output.print(&report, RunReport::text)?;
-    match report.shortfall() {
+    match (report.errors, report.not_started) {
         (0, 0) => Ok(()),
         _ if context.output.is_json() => Err(AlreadyReported.into()),
         (0, not_started) => bail!("{not_started} operations never started"),

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use rand::RngExt;
 
 use crate::cli::bench::data::{DataSet, NEIGHBOURS};
+use crate::cli::bench::distribution::{KeyChooser, KeyDistribution};
+use crate::cli::bench::mix::{Mix, OperationKind};
 use crate::cli::bench::random;
 use crate::cli::bench::random::Stream;
-use crate::cli::bench::mix::{Mix, OperationKind};
-use crate::cli::bench::distribution::{KeyChooser, KeyDistribution};
 
 /// The tag of the random stream from which a driver draws its operations.
 const FOR_CHOICES: u64 = 4;

@@ -11,10 +11,10 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::dev::add_request::AddResponse;
-use crate::cli::dev::files::{ClusterFile, NodeEntry};
 use crate::cli::dev::directory::AddedNode;
+use crate::cli::dev::files::{ClusterFile, NodeEntry};
 use crate::cli::dev::paths::ClusterPaths;
-use crate::cli::dev::{add_request, files, directory, ready};
+use crate::cli::dev::{add_request, directory, files, ready};
 use crate::cli::{Context, cluster, output, program};
 use crate::client::Client;
 use crate::common::limits;
@@ -66,50 +66,50 @@ impl Args {
         context.init_logging()?;
         let path_text = self.dir.display().to_string();
         let root = fs::canonicalize(&self.dir).with_context(|| format!("no cluster in {path_text}"))?;
-        let layout = ClusterPaths { root };
-        context.block_on(Some(1), self.add(context, &layout))
+        let paths = ClusterPaths { root };
+        context.block_on(Some(1), self.add(context, &paths))
     }
 
-    async fn add(&self, context: &Context, layout: &ClusterPaths) -> anyhow::Result<()> {
-        check_running(layout)?;
-        let entry = self.request_node(layout).await?;
-        let text = fs::read_to_string(layout.cluster_json()).context("cluster.json")?;
+    async fn add(&self, context: &Context, paths: &ClusterPaths) -> anyhow::Result<()> {
+        check_running(paths)?;
+        let entry = self.request_node(paths).await?;
+        let text = fs::read_to_string(paths.cluster_json()).context("cluster.json")?;
         let file: ClusterFile = serde_json::from_str(&text).context("cluster.json")?;
-        let identity = files::admin(layout);
+        let identity = files::admin(paths);
         let client =
             ready::client(&identity, file.nodes.iter().map(|node| node.quic.as_str()), REQUEST_TIMEOUT).await?;
         let owns = self.wait(&client, &entry).await;
         client.close().await;
         let owns = owns?;
-        context.output.print(&json!({"node": entry, "owns": owns}), |_| self.text(&entry, layout, owns))
+        context.output.print(&json!({"node": entry, "owns": owns}), |_| self.text(&entry, paths, owns))
     }
 
     /// Asks the running `dev` to start the node.
-    async fn request_node(&self, layout: &ClusterPaths) -> anyhow::Result<NodeEntry> {
-        let _lock = Lock::take(&layout.add_lock()).map_err(|locked| match locked {
+    async fn request_node(&self, paths: &ClusterPaths) -> anyhow::Result<NodeEntry> {
+        let _lock = Lock::take(&paths.add_lock()).map_err(|locked| match locked {
             Locked::By(pid) => {
                 anyhow!("another `dynamomini dev add` is in progress (pid {pid}); wait for it to finish")
             }
             Locked::Unusable(error) => anyhow!("failed to lock the cluster directory: {error}"),
         })?;
-        directory::remove(&layout.add_response())?;
+        directory::remove(&paths.add_response())?;
         let zone = self.zone.as_ref().map(ToString::to_string);
         let request = AddedNode { zone, weight: self.weight, approve: self.approve };
-        directory::write_atomically(&layout.add_request(), &serde_json::to_string(&request)?)?;
+        directory::write_atomically(&paths.add_request(), &serde_json::to_string(&request)?)?;
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         while Instant::now() < deadline {
-            if let Ok(text) = fs::read_to_string(layout.add_response()) {
-                directory::remove(&layout.add_response())?;
+            if let Ok(text) = fs::read_to_string(paths.add_response()) {
+                directory::remove(&paths.add_response())?;
                 return match serde_json::from_str(&text)? {
                     AddResponse::Started(entry) => Ok(entry),
                     AddResponse::Refused(reason) => bail!("{reason}"),
                 };
             }
-            check_running(layout)?;
+            check_running(paths)?;
             sleep(add_request::POLL_INTERVAL).await;
         }
         // Withdraw the request, so that it is not carried out unexpectedly later.
-        directory::remove(&layout.add_request())?;
+        directory::remove(&paths.add_request())?;
         bail!("the running `dynamomini dev` did not respond within {} s", RESPONSE_TIMEOUT.as_secs())
     }
 
@@ -155,13 +155,13 @@ impl Args {
         Ok(role.map(|role| (join(role), layout.version)))
     }
 
-    fn text(&self, entry: &NodeEntry, layout: &ClusterPaths, owns: bool) -> String {
+    fn text(&self, entry: &NodeEntry, paths: &ClusterPaths, owns: bool) -> String {
         let NodeEntry { id, pid, quic, config, .. } = entry;
         let is_default = Some(self.dir.as_path()) == Path::new(DEV_CLIENT_FILE).parent();
         let client = if is_default {
             String::new()
         } else {
-            format!(" --config {}", program::shell_quote(layout.client_config()))
+            format!(" --config {}", program::shell_quote(paths.client_config()))
         };
         let program = program::name();
         let pid = pid.unwrap_or_default();
@@ -184,13 +184,13 @@ impl Args {
 }
 
 /// Fails unless `dev` is running in the cluster directory.
-fn check_running(layout: &ClusterPaths) -> anyhow::Result<()> {
-    if !layout.cluster_json().exists() {
-        bail!("no cluster is running in {}; start one with `{} dev`", layout.root.display(), program::name());
+fn check_running(paths: &ClusterPaths) -> anyhow::Result<()> {
+    if !paths.cluster_json().exists() {
+        bail!("no cluster is running in {}; start one with `{} dev`", paths.root.display(), program::name());
     }
-    match Lock::take(&layout.dev_lock()) {
+    match Lock::take(&paths.dev_lock()) {
         Err(Locked::By(_)) => Ok(()),
-        Err(Locked::Unusable(error)) => bail!("{}: {error}", layout.dev_lock().display()),
-        Ok(_) => bail!("`{} dev` is not running in {}; start it first", program::name(), layout.root.display()),
+        Err(Locked::Unusable(error)) => bail!("{}: {error}", paths.dev_lock().display()),
+        Ok(_) => bail!("`{} dev` is not running in {}; start it first", program::name(), paths.root.display()),
     }
 }

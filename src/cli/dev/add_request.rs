@@ -11,11 +11,11 @@ use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::Context;
-use crate::cli::dev::files::NodeEntry;
 use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
+use crate::cli::dev::files::NodeEntry;
 use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::ports::Ports;
-use crate::cli::dev::{files, directory};
+use crate::cli::dev::{directory, files};
 use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{HostChecks, judge_node};
@@ -35,14 +35,14 @@ pub(super) enum AddResponse {
 }
 
 /// Removes any request and response left over from an earlier run.
-pub(super) fn clear(layout: &ClusterPaths) -> anyhow::Result<()> {
-    directory::remove(&layout.add_request())?;
-    directory::remove(&layout.add_response())
+pub(super) fn clear(paths: &ClusterPaths) -> anyhow::Result<()> {
+    directory::remove(&paths.add_request())?;
+    directory::remove(&paths.add_response())
 }
 
 /// Takes the pending request, if any. An unreadable request gets an error response and does not stop the cluster.
-pub(super) fn take_request(layout: &ClusterPaths) -> Option<AddedNode> {
-    let path = layout.add_request();
+pub(super) fn take_request(paths: &ClusterPaths) -> Option<AddedNode> {
+    let path = paths.add_request();
     let read = || -> anyhow::Result<Option<AddedNode>> {
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -53,12 +53,12 @@ pub(super) fn take_request(layout: &ClusterPaths) -> Option<AddedNode> {
         Ok(Some(serde_json::from_str(&text)?))
     };
     read().unwrap_or_else(|error| {
-        respond(layout, Err(error.context(path.display().to_string())));
+        respond(paths, Err(error.context(path.display().to_string())));
         None
     })
 }
 
-pub(super) fn respond(layout: &ClusterPaths, outcome: anyhow::Result<NodeEntry>) {
+pub(super) fn respond(paths: &ClusterPaths, outcome: anyhow::Result<NodeEntry>) {
     let respond = match outcome {
         Ok(entry) => AddResponse::Started(entry),
         Err(error) => {
@@ -67,7 +67,7 @@ pub(super) fn respond(layout: &ClusterPaths, outcome: anyhow::Result<NodeEntry>)
         }
     };
     let text = serde_json::to_string(&respond).context("failed to encode the response");
-    let written = text.and_then(|text| directory::write_atomically(&layout.add_response(), &text));
+    let written = text.and_then(|text| directory::write_atomically(&paths.add_response(), &text));
     if let Err(error) = written {
         tracing::warn!("failed to respond to `dynamomini dev add`: {error:#}");
     }
@@ -84,7 +84,7 @@ pub(super) struct NodeAdder<'a> {
 impl NodeAdder<'_> {
     /// Creates the certificate and configuration of a new node, and returns the extended spec. The cluster does not
     /// change until the spec is passed to [`Self::commit`].
-    pub(super) fn prepare(&mut self, layout: &ClusterPaths, request: AddedNode) -> anyhow::Result<(Spec, NodeEntry)> {
+    pub(super) fn prepare(&mut self, paths: &ClusterPaths, request: AddedNode) -> anyhow::Result<(Spec, NodeEntry)> {
         let index = self.spec.total();
         if index >= limits::DEV_NODES_MAX {
             bail!("the cluster already has {index} nodes, the maximum for `dynamomini dev`");
@@ -92,9 +92,9 @@ impl NodeAdder<'_> {
         self.ports.extend(index).context("no ports are available for another node")?;
         let mut spec = self.spec.clone();
         spec.added.push(request);
-        files::create_certificates(self.context, layout, &spec)?;
-        files::write_node_config(layout, &spec, &self.ports, index)?;
-        let entry = NodeEntry::new(layout, &self.ports, index);
+        files::create_certificates(self.context, paths, &spec)?;
+        files::write_node_config(paths, &spec, &self.ports, index)?;
+        let entry = NodeEntry::new(paths, &self.ports, index);
         let inputs = Inputs { file: Some(entry.config.clone()), ..Inputs::default() };
         judge_node(&inputs, HostChecks::WithoutPorts, self.context.env.wall_ms()).into_result()?;
         Ok((spec, entry))

@@ -12,14 +12,16 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::dev::add_request::NodeAdder;
+use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
 use crate::cli::dev::event::{Event, EventPrinter};
 use crate::cli::dev::files::{ClusterFile, NodeEntry};
-use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
 use crate::cli::dev::paths::{ClusterPaths, node_name};
 use crate::cli::dev::ports::{ClaimError, Ports};
 use crate::cli::dev::process::{Exited, Process, ProcessKind, StopControl};
 use crate::cli::dev::signals::Signals;
-use crate::cli::dev::{ClusterOptions, Storage, add_request, files, directory, guard, ports, process, ready, redis, settings};
+use crate::cli::dev::{
+    ClusterOptions, Storage, add_request, directory, files, guard, ports, process, ready, redis, settings,
+};
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
@@ -44,30 +46,30 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     let cluster_dir = ClusterDir::open(&dir)?;
     let mut spec = cluster_dir.resolve_spec(&options)?;
     let program = if spec.storage == Storage::Redis { Some(redis::find().await?) } else { None };
-    let layout = ClusterPaths { root: cluster_dir.root.clone() };
+    let paths = ClusterPaths { root: cluster_dir.root.clone() };
     tokio::select! {
         biased;
         _ = signals.next() => return Ok(()),
-        exited = wait_for_previous_run(&events, &layout, &spec) => exited?,
+        exited = wait_for_previous_run(&events, &paths, &spec) => exited?,
     }
     let ports = take_ports(&spec, options.base_port)?;
     spec.base_port = ports.base;
     cluster_dir.save_spec(&spec)?;
-    files::create_certificates(context, &layout, &spec)?;
-    files::write_configs(&layout, &spec, &ports)?;
-    let ClusterSettings { shutdown_timeout, redis_tls } = check(context, &layout, &spec)?;
-    directory::remove(&layout.cluster_json())?;
+    files::create_certificates(context, &paths, &spec)?;
+    files::write_configs(&paths, &spec, &ports)?;
+    let ClusterSettings { shutdown_timeout, redis_tls } = check(context, &paths, &spec)?;
+    directory::remove(&paths.cluster_json())?;
     events.emit(&Event::Starting {
         nodes: spec.total(),
         storage: spec.storage.name(),
         zones: spec.zones,
         base_port: ports.base,
-        dir: layout.root.clone(),
+        dir: paths.root.clone(),
         again: cluster_dir.is_restart(),
     });
-    add_request::clear(&layout)?;
-    let redis_cli = files::redis_cli(&layout, &ports, redis_tls);
-    let mut cluster = Cluster::new(layout, events, shutdown_timeout, redis_cli);
+    add_request::clear(&paths)?;
+    let redis_cli = files::redis_cli(&paths, &ports, redis_tls);
+    let mut cluster = Cluster::new(paths, events, shutdown_timeout, redis_cli);
     let outcome = match cluster.start(&spec, &ports, program, &mut signals).await {
         Ok(Some(file)) => {
             let adder = NodeAdder { context, cluster_dir: &cluster_dir, spec, ports };
@@ -78,8 +80,8 @@ pub(super) async fn run(context: &Context, dir: PathBuf, options: ClusterOptions
     };
     events.emit(&Event::Stopping { why: outcome.as_ref().map_or("startup failed", |reason| reason) });
     cluster.stop(&mut signals).await;
-    directory::remove(&cluster.layout.cluster_json())?;
-    events.emit(&Event::Done { dir: cluster.layout.root.clone() });
+    directory::remove(&cluster.paths.cluster_json())?;
+    events.emit(&Event::Done { dir: cluster.paths.root.clone() });
     outcome.map(drop)
 }
 
@@ -103,11 +105,11 @@ fn take_ports(spec: &Spec, base_port: Option<u16>) -> anyhow::Result<Ports> {
 
 /// Waits until no process of the previous run still uses its data. If `dev` was killed, its children take a moment to
 /// exit.
-async fn wait_for_previous_run(events: &EventPrinter, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
+async fn wait_for_previous_run(events: &EventPrinter, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
     let deadline = Instant::now() + PREVIOUS_RUN_TIMEOUT;
     for name in (0..spec.total()).map(node_name) {
         let mut announced = false;
-        while let Some(user) = data_user(layout, &name).await {
+        while let Some(user) = data_user(paths, &name).await {
             if Instant::now() >= deadline {
                 bail!("{user} of this cluster is already running, perhaps started by hand; stop it first");
             }
@@ -122,11 +124,11 @@ async fn wait_for_previous_run(events: &EventPrinter, layout: &ClusterPaths, spe
 }
 
 /// Describes the process that is using a node's data, if any.
-async fn data_user(layout: &ClusterPaths, name: &NodeName) -> Option<String> {
-    if let Err(Locked::By(pid)) = Lock::take(&layout.node_data(name).join(daemon::LOCK)) {
+async fn data_user(paths: &ClusterPaths, name: &NodeName) -> Option<String> {
+    if let Err(Locked::By(pid)) = Lock::take(&paths.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
     }
-    let serves = redis::is_listening(&layout.redis_socket(name)).await;
+    let serves = redis::is_listening(&paths.redis_socket(name)).await;
     serves.then(|| format!("the redis-server of {name}"))
 }
 
@@ -139,12 +141,12 @@ struct ClusterSettings {
 }
 
 /// Validates each node's configuration as the node itself will.
-fn check(context: &Context, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
+fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<ClusterSettings> {
     let mut env = Inputs::from_process().env;
     settings::managed_variables().for_each(|variable| drop(env.remove(&variable)));
     let mut merged = ClusterSettings { shutdown_timeout: Duration::ZERO, redis_tls: false };
     for index in 0..spec.total() {
-        let file = Some(layout.node_config(&node_name(index)));
+        let file = Some(paths.node_config(&node_name(index)));
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
         let config = judge_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
         merged.shutdown_timeout = merged.shutdown_timeout.max(config.timeouts.shutdown);
@@ -156,7 +158,7 @@ fn check(context: &Context, layout: &ClusterPaths, spec: &Spec) -> anyhow::Resul
 
 /// The running processes of a cluster.
 struct Cluster {
-    layout: ClusterPaths,
+    paths: ClusterPaths,
     events: EventPrinter,
     running: FuturesUnordered<BoxFuture<'static, Exited>>,
     names: Vec<(ProcessKind, NodeName)>,
@@ -170,14 +172,14 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(layout: ClusterPaths, events: EventPrinter, shutdown_timeout: Duration, redis_cli: String) -> Self {
+    fn new(paths: ClusterPaths, events: EventPrinter, shutdown_timeout: Duration, redis_cli: String) -> Self {
         let stop = |shutdown_timeout| StopControl {
             requested: CancellationToken::new(),
             kill: CancellationToken::new(),
             timeout: shutdown_timeout,
         };
         Self {
-            layout,
+            paths,
             events,
             running: FuturesUnordered::new(),
             names: Vec::new(),
@@ -201,13 +203,13 @@ impl Cluster {
         signals: &mut Signals,
     ) -> anyhow::Result<Option<ClusterFile>> {
         let indices = 0..spec.total();
-        let mut entries: Vec<NodeEntry> = indices.map(|index| NodeEntry::new(&self.layout, ports, index)).collect();
+        let mut entries: Vec<NodeEntry> = indices.map(|index| NodeEntry::new(&self.paths, ports, index)).collect();
         if let Some(program) = program {
             self.program = program;
             for entry in &mut entries {
                 self.start_redis(spec, entry).await?;
             }
-            let sockets: Vec<PathBuf> = entries.iter().map(|entry| self.layout.redis_socket(&entry.id)).collect();
+            let sockets: Vec<PathBuf> = entries.iter().map(|entry| self.paths.redis_socket(&entry.id)).collect();
             let serving = async {
                 join_all(sockets.iter().map(|socket| redis::wait_until_serving(socket))).await;
                 Ok(())
@@ -217,21 +219,21 @@ impl Cluster {
             }
         }
         for entry in &mut entries {
-            let node = Process::node(&self.layout, &entry.id)?;
+            let node = Process::node(&self.paths, &entry.id)?;
             entry.pid = Some(self.add(node));
         }
-        let identity = files::admin(&self.layout);
+        let identity = files::admin(&self.paths);
         let nodes: Vec<_> = entries.iter().map(|entry| (entry.id.clone(), entry.quic.clone())).collect();
         let serves = self.await_startup(signals, "a node", ready::wait(&identity, &nodes)).await?;
-        let file = ClusterFile { nodes: entries, client_config: self.layout.client_config() };
+        let file = ClusterFile { nodes: entries, client_config: self.paths.client_config() };
         Ok(serves.map(|()| file))
     }
 
     /// Starts the redis-server of a node.
     async fn start_redis(&mut self, spec: &Spec, entry: &mut NodeEntry) -> anyhow::Result<()> {
         let durability = settings::values(&spec.settings)?.get("storage.durability").map(ToString::to_string);
-        redis::configure(&self.layout, &entry.id, durability.as_deref())?;
-        let server = Process::redis(&self.layout, &entry.id, self.program).await?;
+        redis::configure(&self.paths, &entry.id, durability.as_deref())?;
+        let server = Process::redis(&self.paths, &entry.id, self.program).await?;
         entry.redis_pid = Some(self.add(server));
         Ok(())
     }
@@ -243,13 +245,13 @@ impl Cluster {
         adder: &mut NodeAdder<'_>,
         request: AddedNode,
     ) -> anyhow::Result<NodeEntry> {
-        let (spec, mut entry) = adder.prepare(&self.layout, request)?;
+        let (spec, mut entry) = adder.prepare(&self.paths, request)?;
         // Save the spec before starting the node: once it has joined, the next run must start it too.
         let before = adder.spec.clone();
         adder.commit(spec)?;
         if let Err(error) = self.start_added(&adder.spec, &mut entry).await {
             if entry.redis_pid.is_some() {
-                redis::shut_down(&self.layout.redis_socket(&entry.id)).await;
+                redis::shut_down(&self.paths.redis_socket(&entry.id)).await;
             }
             adder
                 .commit(before)
@@ -258,8 +260,8 @@ impl Cluster {
         }
 
         file.nodes.push(entry.clone());
-        let client_file = files::write_client_config(&self.layout, &adder.spec, &adder.ports);
-        if let Err(error) = file.write(&self.layout).and(client_file) {
+        let client_file = files::write_client_config(&self.paths, &adder.spec, &adder.ports);
+        if let Err(error) = file.write(&self.paths).and(client_file) {
             tracing::warn!(
                 "{} is running, but the client files will not list it until the next run: {error:#}",
                 entry.id
@@ -272,12 +274,12 @@ impl Cluster {
     async fn start_added(&mut self, spec: &Spec, entry: &mut NodeEntry) -> anyhow::Result<()> {
         if spec.storage == Storage::Redis {
             self.start_redis(spec, entry).await?;
-            let socket = self.layout.redis_socket(&entry.id);
+            let socket = self.paths.redis_socket(&entry.id);
             timeout(add_request::REDIS_START_TIMEOUT, redis::wait_until_serving(&socket))
                 .await
                 .map_err(|_| anyhow!("the node's redis-server did not start in time"))?;
         }
-        entry.pid = Some(self.add(Process::node(&self.layout, &entry.id)?));
+        entry.pid = Some(self.add(Process::node(&self.paths, &entry.id)?));
         Ok(())
     }
 
@@ -323,8 +325,8 @@ impl Cluster {
 
     fn log(&self, kind: ProcessKind, name: &NodeName) -> PathBuf {
         match kind {
-            ProcessKind::Node => self.layout.node_log(name),
-            ProcessKind::Redis => self.layout.redis_log(name),
+            ProcessKind::Node => self.paths.node_log(name),
+            ProcessKind::Redis => self.paths.redis_log(name),
         }
     }
 
@@ -336,7 +338,7 @@ impl Cluster {
         signals: &mut Signals,
         mut adder: NodeAdder<'_>,
     ) -> anyhow::Result<&'static str> {
-        file.write(&self.layout)?;
+        file.write(&self.paths)?;
         let default_dir = Some(dir) == Path::new(DEV_CLIENT_FILE).parent();
         let ClusterFile { nodes, client_config } = file.clone();
         let redis_cli = self.redis_cli.clone();
@@ -349,14 +351,14 @@ impl Cluster {
                 reason = signals.next() => return Ok(reason),
                 Some(exited) = self.running.next() => {
                     file.forget(exited.kind, &exited.name);
-                    if let Err(error) = file.write(&self.layout) {
+                    if let Err(error) = file.write(&self.paths) {
                         tracing::warn!("failed to remove an exited process from cluster.json: {error:#}");
                     }
                     self.report(exited);
                 }
-                _ = poll.tick() => if let Some(options) = add_request::take_request(&self.layout) {
+                _ = poll.tick() => if let Some(options) = add_request::take_request(&self.paths) {
                     let outcome = self.admit(&mut file, &mut adder, options).await;
-                    add_request::respond(&self.layout, outcome);
+                    add_request::respond(&self.paths, outcome);
                 },
             }
         }
@@ -369,11 +371,11 @@ impl Cluster {
                 format!(
                     "{} node --config {}",
                     program::name(),
-                    program::shell_quote(self.layout.node_config(&exited.name))
+                    program::shell_quote(self.paths.node_config(&exited.name))
                 )
             }
             ProcessKind::Redis => {
-                format!("{} {}", self.program, program::shell_quote(self.layout.redis_config(&exited.name)))
+                format!("{} {}", self.program, program::shell_quote(self.paths.redis_config(&exited.name)))
             }
         };
         let Exited { name, kind, pid, exit_status: how, log, .. } = exited;
@@ -395,7 +397,7 @@ impl Cluster {
         self.stop_redis.requested.cancel();
         self.drain(ProcessKind::Redis, signals).await;
         for name in &self.unguarded {
-            if timeout(guard::STOP_TIMEOUT, redis::shut_down(&self.layout.redis_socket(name))).await.is_err() {
+            if timeout(guard::STOP_TIMEOUT, redis::shut_down(&self.paths.redis_socket(name))).await.is_err() {
                 tracing::warn!(%name, "failed to stop a redis-server that has lost its guard");
             }
         }

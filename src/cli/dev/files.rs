@@ -64,24 +64,24 @@ fn available_mib() -> u64 {
 }
 
 /// Returns the TLS files of a node or client.
-fn identity(layout: &ClusterPaths, name: &str) -> TlsFiles {
-    let certs = layout.certs();
+fn identity(paths: &ClusterPaths, name: &str) -> TlsFiles {
+    let certs = paths.certs();
     let [cert, key] = ["crt", "key"].map(|extension| certs.join(format!("{name}.{extension}")));
     TlsFiles { ca: certs.join(authority::CA_CERT), cert, key }
 }
 
 /// Returns the TLS files of the administrator.
-pub(super) fn admin(layout: &ClusterPaths) -> TlsFiles {
-    identity(layout, ADMIN)
+pub(super) fn admin(paths: &ClusterPaths) -> TlsFiles {
+    identity(paths, ADMIN)
 }
 
 /// Returns the `redis-cli` command line for the first node.
-pub(super) fn redis_cli(layout: &ClusterPaths, ports: &Ports, tls: bool) -> String {
+pub(super) fn redis_cli(paths: &ClusterPaths, ports: &Ports, tls: bool) -> String {
     let plain = format!("redis-cli -p {}", ports.node(0).redis);
     if !tls {
         return plain;
     }
-    let TlsFiles { ca, cert, key } = admin(layout);
+    let TlsFiles { ca, cert, key } = admin(paths);
     let [ca, cert, key] = [ca, cert, key].map(program::shell_quote);
     format!("{plain} --tls --cacert {ca} --cert {cert} --key {key}")
 }
@@ -93,8 +93,8 @@ fn set_identity(table: &mut Table, files: &TlsFiles) {
 }
 
 /// Creates the CA and any missing certificates.
-pub(super) fn create_certificates(context: &Context, layout: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
-    let dir = layout.certs();
+pub(super) fn create_certificates(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
+    let dir = paths.certs();
     if !dir.join(authority::CA_CERT).exists() {
         // Overwrite a key without a certificate: an interrupted start left it, and it has signed nothing.
         Authority::create(&context.env, &CLUSTER.parse::<ClusterName>()?, DAYS)?.save(&dir, true)?;
@@ -105,7 +105,7 @@ pub(super) fn create_certificates(context: &Context, layout: &ClusterPaths, spec
         subjects.push(Subject::node(node_name(index), &["127.0.0.1", "localhost"])?);
     }
     for subject in subjects {
-        let files = identity(layout, subject.identity().name());
+        let files = identity(paths, subject.identity().name());
         if !(files.cert.exists() && files.key.exists()) {
             let issued = authority.issue(&context.env, &subject, DAYS)?;
             store::write_pair((&files.cert, &issued.cert_pem), (&files.key, &issued.key_pem), true)?;
@@ -115,38 +115,32 @@ pub(super) fn create_certificates(context: &Context, layout: &ClusterPaths, spec
 }
 
 /// Writes the configurations of all nodes and of the client.
-pub(super) fn write_configs(layout: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
-    (0..spec.total()).try_for_each(|index| write_node_config(layout, spec, ports, index))?;
-    write_client_config(layout, spec, ports)
+pub(super) fn write_configs(paths: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
+    (0..spec.total()).try_for_each(|index| write_node_config(paths, spec, ports, index))?;
+    write_client_config(paths, spec, ports)
 }
 
 /// Writes the configuration of one node.
-pub(super) fn write_node_config(layout: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16) -> anyhow::Result<()> {
+pub(super) fn write_node_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16) -> anyhow::Result<()> {
     let values = settings::values(&spec.settings)?;
     let name = node_name(index);
-    create_directory(&layout.node(&name))?;
-    let table = node_table(layout, spec, ports, index, &values);
+    create_directory(&paths.node(&name))?;
+    let table = node_table(paths, spec, ports, index, &values);
     let note = "# Rewritten by `dynamomini dev` at each start. To change settings, pass them to `dev` after --.\n";
-    directory::write_atomically(&layout.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
+    directory::write_atomically(&paths.node_config(&name), &format!("{note}\n{}", toml::to_string(&table)?))
 }
 
 /// Writes the client configuration.
-pub(super) fn write_client_config(layout: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
+pub(super) fn write_client_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
     let mut table = Table::new();
     set(&mut table, "cluster.name", CLUSTER.into());
     let nodes = (0..spec.total()).map(|index| local(ports.node(index).quic).into());
     set(&mut table, "nodes", toml::Value::Array(nodes.collect()));
-    set_identity(&mut table, &admin(layout));
-    directory::write_atomically(&layout.client_config(), &toml::to_string(&table)?)
+    set_identity(&mut table, &admin(paths));
+    directory::write_atomically(&paths.client_config(), &toml::to_string(&table)?)
 }
 
-fn node_table(
-    layout: &ClusterPaths,
-    spec: &Spec,
-    ports: &Ports,
-    index: u16,
-    values: &BTreeMap<String, Value>,
-) -> Table {
+fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
     let name = node_name(index);
     let NodePorts { quic, gossip, admin, redis } = ports.node(index);
     let mut table = Table::new();
@@ -168,16 +162,16 @@ fn node_table(
     }
     set(&mut table, "cluster.name", CLUSTER.into());
     set(&mut table, "node.name", name.as_str().into());
-    set(&mut table, "node.data_dir", text(&layout.node_data(&name)));
+    set(&mut table, "node.data_dir", text(&paths.node_data(&name)));
     set(&mut table, "listen.quic", local(quic).into());
     set(&mut table, "listen.gossip", local(gossip).into());
     set(&mut table, "listen.admin", local(admin).into());
     set(&mut table, "listen.redis", local(redis).into());
     set(&mut table, "storage.engine", spec.storage.name().into());
     if spec.storage == Storage::Redis {
-        set(&mut table, "storage.redis.url", RedisEndpoint::Unix(layout.redis_socket(&name)).to_string().into());
+        set(&mut table, "storage.redis.url", RedisEndpoint::Unix(paths.redis_socket(&name)).to_string().into());
     }
-    set_identity(&mut table, &identity(layout, name.as_str()));
+    set_identity(&mut table, &identity(paths, name.as_str()));
     match spec.added(index) {
         None => drop(table.insert("members".to_owned(), members(spec, ports))),
         Some(added) => {
@@ -277,7 +271,7 @@ pub(super) struct NodeEntry {
 
 impl NodeEntry {
     /// Creates the entry for the node with this index, which is not running yet.
-    pub(super) fn new(layout: &ClusterPaths, ports: &Ports, index: u16) -> Self {
+    pub(super) fn new(paths: &ClusterPaths, ports: &Ports, index: u16) -> Self {
         let name = node_name(index);
         let NodePorts { quic, gossip, admin, redis } = ports.node(index);
         Self {
@@ -286,8 +280,8 @@ impl NodeEntry {
             gossip: local(gossip),
             admin: local(admin),
             redis: local(redis),
-            dir: layout.node(&name),
-            config: layout.node_config(&name),
+            dir: paths.node(&name),
+            config: paths.node_config(&name),
             id: name,
             redis_pid: None,
         }
@@ -313,7 +307,7 @@ impl ClusterFile {
     }
 
     /// Rewrites `cluster.json` atomically.
-    pub(super) fn write(&self, layout: &ClusterPaths) -> anyhow::Result<()> {
-        directory::write_atomically(&layout.cluster_json(), &serde_json::to_string_pretty(self)?)
+    pub(super) fn write(&self, paths: &ClusterPaths) -> anyhow::Result<()> {
+        directory::write_atomically(&paths.cluster_json(), &serde_json::to_string_pretty(self)?)
     }
 }

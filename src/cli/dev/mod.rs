@@ -7,9 +7,9 @@
 mod add;
 mod add_request;
 mod cluster;
+mod directory;
 mod event;
 mod files;
-mod directory;
 mod guard;
 mod paths;
 mod ports;

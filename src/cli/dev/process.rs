@@ -73,10 +73,10 @@ pub(super) struct Exited {
 
 impl Process {
     /// Starts a node.
-    pub(super) fn node(layout: &ClusterPaths, name: &NodeName) -> anyhow::Result<Self> {
-        let log = layout.node_log(name);
+    pub(super) fn node(paths: &ClusterPaths, name: &NodeName) -> anyhow::Result<Self> {
+        let log = paths.node_log(name);
         let mut command = own_executable()?;
-        command.arg("node").arg("--config").arg(layout.node_config(name)).arg("--stop-on-stdin-eof");
+        command.arg("node").arg("--config").arg(paths.node_config(name)).arg("--stop-on-stdin-eof");
         for variable in settings::managed_variables() {
             command.env_remove(variable);
         }
@@ -87,11 +87,11 @@ impl Process {
     }
 
     /// Starts a redis-server under a guard.
-    pub(super) async fn redis(layout: &ClusterPaths, name: &NodeName, program: &str) -> anyhow::Result<Self> {
-        let log = layout.redis_log(name);
+    pub(super) async fn redis(paths: &ClusterPaths, name: &NodeName, program: &str) -> anyhow::Result<Self> {
+        let log = paths.redis_log(name);
         let mut command = own_executable()?;
         command.args(["dev", "guard-redis", "--program", program]);
-        command.arg("--config").arg(layout.redis_config(name)).arg("--socket").arg(layout.redis_socket(name));
+        command.arg("--config").arg(paths.redis_config(name)).arg("--socket").arg(paths.redis_socket(name));
         command.stdout(Stdio::piped()).stderr(open_log(&log)?.1);
         let (mut child, _, stdin) = spawn(command)?;
         let out = child.stdout.take().context("the guard has no output")?;

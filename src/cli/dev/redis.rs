@@ -49,9 +49,9 @@ pub(super) async fn find() -> anyhow::Result<&'static str> {
 ///
 /// # Errors
 /// Fails if the socket path is too long.
-pub(super) fn configure(layout: &ClusterPaths, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
-    let dir = layout.redis(name);
-    let socket = layout.redis_socket(name);
+pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Option<&str>) -> anyhow::Result<()> {
+    let dir = paths.redis(name);
+    let socket = paths.redis_socket(name);
     let length = OsStr::as_bytes(socket.as_os_str()).len();
     if length > SOCKET_PATH_MAX {
         let path_text = socket.display();
@@ -65,9 +65,9 @@ pub(super) fn configure(layout: &ClusterPaths, name: &NodeName, durability: Opti
          logfile {log}\nappendonly yes\nappendfsync {sync}\nsave \"\"\nmaxmemory-policy noeviction\ndaemonize no\n",
         socket = quoted(&socket),
         dir = quoted(&dir),
-        log = quoted(&layout.redis_log(name)),
+        log = quoted(&paths.redis_log(name)),
     );
-    directory::write_atomically(&layout.redis_config(name), &text)
+    directory::write_atomically(&paths.redis_config(name), &text)
 }
 
 fn quoted(path: &Path) -> String {

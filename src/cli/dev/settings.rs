@@ -48,8 +48,8 @@ pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Val
     if !problems.is_empty() {
         return Err(ConfigError::Invalid { title: NODE.title, problems }.into());
     }
-    let given = settled.values.into_iter().filter(|(_, sourced)| matches!(sourced.source, Source::Flag(_)));
-    Ok(given.map(|(key, sourced)| (key, sourced.value)).collect())
+    let from_flags = settled.values.into_iter().filter(|(_, sourced)| matches!(sourced.source, Source::Flag(_)));
+    Ok(from_flags.map(|(key, sourced)| (key, sourced.value)).collect())
 }
 
 /// Returns the environment variables that would override the settings that `dev` manages.

@@ -88,7 +88,7 @@ enum Command {
         /// The task ID, as shown by `list`.
         id: String,
         /// The maximum time to wait, such as 30s or 5m. By default there is no limit.
-        #[arg(long, value_name = "SPAN", value_parser = waiting::within)]
+        #[arg(long, value_name = "DURATION", value_parser = waiting::within)]
         within: Option<Duration>,
         #[command(flatten)]
         connect: Connect,
