@@ -5,8 +5,8 @@ use serde_json::json;
 
 use crate::cli::Context;
 use crate::config::settings::{CLIENT, NODE};
-use crate::config::settle::Settled;
-use crate::config::{ClientFlags, ConfigError, HostChecks, NodeFlags, judge_client, judge_node, show};
+use crate::config::settle::MergedSettings;
+use crate::config::{ClientFlags, ConfigError, HostChecks, NodeFlags, load_client, load_node, show};
 
 /// Arguments of `config`.
 #[derive(Debug, clap::Args)]
@@ -59,29 +59,29 @@ impl Args {
         match self.command {
             Command::Check { skip_ports, flags } => {
                 let checks = if skip_ports { HostChecks::WithoutPorts } else { HostChecks::All };
-                let checked = judge_node(&flags.inputs(), checks, now_ms);
-                let warnings = warnings(&checked.settled);
+                let checked = load_node(&flags.inputs(), checks, now_ms);
+                let warnings = warnings(&checked.merged);
                 let config = checked.into_result()?;
                 print_ok(context, &format!("node {} of cluster {}", config.name, config.cluster), &warnings)
             }
             Command::CheckClient { flags } => {
-                let checked = judge_client(&flags.inputs()?, HostChecks::All, now_ms);
-                let warnings = warnings(&checked.settled);
+                let checked = load_client(&flags.inputs()?, HostChecks::All, now_ms);
+                let warnings = warnings(&checked.merged);
                 let config = checked.into_result()?;
                 print_ok(context, &format!("client of cluster {}", config.cluster), &warnings)
             }
             Command::Show { flags } => {
-                print_settings(context, judge_node(&flags.inputs(), HostChecks::None, now_ms).settled)
+                print_settings(context, load_node(&flags.inputs(), HostChecks::None, now_ms).merged)
             }
             Command::ShowClient { flags } => {
-                print_settings(context, judge_client(&flags.inputs()?, HostChecks::None, now_ms).settled)
+                print_settings(context, load_client(&flags.inputs()?, HostChecks::None, now_ms).merged)
             }
             Command::Keys { markdown } => print_keys(context, markdown),
         }
     }
 }
 
-fn warnings(settled: &Settled) -> Vec<String> {
+fn warnings(settled: &MergedSettings) -> Vec<String> {
     settled.warnings.iter().map(ToString::to_string).collect()
 }
 
@@ -94,7 +94,7 @@ fn print_ok(context: &Context, subject: &str, warnings: &[String]) -> anyhow::Re
 }
 
 /// Prints the configuration even if it is invalid, and then fails if it is.
-fn print_settings(context: &Context, settled: Settled) -> anyhow::Result<()> {
+fn print_settings(context: &Context, settled: MergedSettings) -> anyhow::Result<()> {
     context.output.print(&show::json(&settled), |_| show::text(&settled))?;
     if settled.problems.is_empty() {
         return Ok(());

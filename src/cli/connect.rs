@@ -9,7 +9,7 @@ use crate::backup::jsonl::from_base64;
 use crate::cli::{Context, Usage, program};
 use crate::client::{Client, ClientError, Hedging};
 use crate::config::settings::CLIENT;
-use crate::config::{ClientConfig, ClientFlags, HostChecks, judge_client};
+use crate::config::{ClientConfig, ClientFlags, HostChecks, load_client};
 use crate::model::types::{Namespace, NodeName};
 use crate::net::TlsMaterial;
 
@@ -65,8 +65,8 @@ impl Connect {
     pub(crate) fn prepare(self, context: &Context) -> anyhow::Result<Connector> {
         context.init_logging()?;
         let inputs = self.flags.inputs()?;
-        let checked = judge_client(&inputs, HostChecks::All, context.env.wall_ms());
-        checked.settled.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let checked = load_client(&inputs, HostChecks::All, context.env.wall_ms());
+        checked.merged.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let config = checked.into_result()?;
         Ok(Connector { tls: TlsMaterial::load(&config.tls)?, config, file: inputs.file, node: self.node })
     }

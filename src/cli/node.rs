@@ -2,7 +2,7 @@
 
 use crate::cli::Context;
 use crate::common::limits;
-use crate::config::{HostChecks, NodeFlags, judge_node};
+use crate::config::{HostChecks, NodeFlags, load_node};
 use crate::daemon::{logging, raise_open_files, serve};
 
 /// Arguments of `node`.
@@ -21,9 +21,9 @@ impl Args {
     /// Validates the configuration, then runs the node until SIGTERM or SIGINT.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let inputs = self.flags.inputs();
-        let checked = judge_node(&inputs, HostChecks::All, context.env.wall_ms());
-        let warnings: Vec<String> = checked.settled.warnings.iter().map(ToString::to_string).collect();
-        let (config, deferred) = checked.into_patient()?;
+        let checked = load_node(&inputs, HostChecks::All, context.env.wall_ms());
+        let warnings: Vec<String> = checked.merged.warnings.iter().map(ToString::to_string).collect();
+        let (config, deferred) = checked.into_config_and_transient_problems()?;
         let host = logging::start(&config.log)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let files = raise_open_files();

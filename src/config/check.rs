@@ -9,100 +9,101 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::node;
-use crate::config::settle::Settled;
+use crate::config::settle::MergedSettings;
 use crate::net::certs::verify;
 use crate::net::certs::verify::Expected;
 
 /// Checks a node's settings against the host, skipping settings that have no value.
-pub(crate) fn node(settled: &mut Settled, ports: bool, now_ms: u64) {
-    let expected = settled.parsed("node.name").map_or(Expected::AnyNode, Expected::Node);
-    certificate(settled, &expected, now_ms);
+pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
+    let expected = merged.parsed("node.name").map_or(Expected::AnyNode, Expected::Node);
+    certificate(merged, &expected, now_ms);
 
-    if let Some(folder) = settled.path("node.data_dir")
-        && let Err(error) = writable(&folder)
+    if let Some(dir) = merged.path("node.data_dir")
+        && let Err(error) = writable(&dir)
     {
-        let what = format!("{} cannot be written: {error}", folder.display());
+        let message = format!("{} is not writable: {error}", dir.display());
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-            settled.report_transient("node.data_dir", what, "make room there");
+            merged.report_transient("node.data_dir", message, "free up disk space");
         } else {
-            settled.report(
+            merged.report(
                 "node.data_dir",
-                what,
-                "let the user that runs the node write there, or name another folder",
+                message,
+                "give the node's user write access, or choose another directory",
             );
         }
     }
 
-    if let Some(users) = settled.path("redis.users").filter(|_| settled.text("listen.redis").is_some())
+    if let Some(users) = merged.path("redis.users").filter(|_| merged.text("listen.redis").is_some())
         && let Ok(false) = users.try_exists()
     {
-        let what = format!("there is no file {}", users.display());
-        settled.report_transient("redis.users", what, "correct the path, or make the file");
+        let message = format!("file {} does not exist", users.display());
+        merged.report_transient("redis.users", message, "correct the path, or create the file");
     }
 
     if ports {
         // Hold every socket until the end, so that two settings with the same address cannot both succeed.
-        let quic = udp(settled, "listen.quic");
-        let gossip = udp(settled, "listen.gossip");
-        let admin = tcp(settled, "listen.admin");
-        let redis = tcp(settled, "listen.redis");
+        let quic = udp(merged, "listen.quic");
+        let gossip = udp(merged, "listen.gossip");
+        let admin = tcp(merged, "listen.admin");
+        let redis = tcp(merged, "listen.redis");
         drop((quic, gossip, admin, redis));
     }
 }
 
 /// Checks a client's settings against the host, skipping settings that have no value.
-pub(crate) fn client(settled: &mut Settled, now_ms: u64) {
-    certificate(settled, &Expected::ClientOrAdmin, now_ms);
+pub(crate) fn client(merged: &mut MergedSettings, now_ms: u64) {
+    certificate(merged, &Expected::ClientOrAdmin, now_ms);
 }
 
-fn certificate(settled: &mut Settled, expected: &Expected, now_ms: u64) {
-    let Some(tls) = node::tls(settled) else { return };
-    for fault in verify::check(&tls, expected, now_ms) {
-        if fault.transient {
-            settled.report_transient(fault.key, fault.what, fault.fix);
+fn certificate(merged: &mut MergedSettings, expected: &Expected, now_ms: u64) {
+    let Some(tls) = node::tls(merged) else { return };
+    for finding in verify::check(&tls, expected, now_ms) {
+        if finding.transient {
+            merged.report_transient(finding.key, finding.what, finding.fix);
         } else {
-            settled.report(fault.key, fault.what, fault.fix);
+            merged.report(finding.key, finding.what, finding.fix);
         }
     }
 }
 
-fn udp(settled: &mut Settled, key: &str) -> Option<UdpSocket> {
-    let address: SocketAddr = settled.parsed(key)?;
+fn udp(merged: &mut MergedSettings, key: &str) -> Option<UdpSocket> {
+    let address: SocketAddr = merged.parsed(key)?;
     // A clash between two settings has already been reported, with a more useful message than a bind error.
-    if settled.problems.iter().any(|problem| problem.key == key) {
+    if merged.problems.iter().any(|problem| problem.key == key) {
         return None;
     }
-    UdpSocket::bind(address).map_err(|error| bind_failed(settled, key, "UDP", address, &error)).ok()
+    UdpSocket::bind(address).map_err(|error| bind_failed(merged, key, "UDP", address, &error)).ok()
 }
 
-fn tcp(settled: &mut Settled, key: &str) -> Option<TcpListener> {
-    let address: SocketAddr = settled.parsed(key)?;
-    TcpListener::bind(address).map_err(|error| bind_failed(settled, key, "TCP", address, &error)).ok()
+fn tcp(merged: &mut MergedSettings, key: &str) -> Option<TcpListener> {
+    let address: SocketAddr = merged.parsed(key)?;
+    TcpListener::bind(address).map_err(|error| bind_failed(merged, key, "TCP", address, &error)).ok()
 }
 
-fn bind_failed(settled: &mut Settled, key: &str, protocol: &str, address: SocketAddr, error: &std::io::Error) {
-    let (what, fix) = match error.kind() {
+fn bind_failed(merged: &mut MergedSettings, key: &str, protocol: &str, address: SocketAddr, error: &std::io::Error) {
+    let (message, fix) = match error.kind() {
         ErrorKind::AddrInUse => (
             format!("{protocol} port {address} is in use"),
-            "stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port",
+            "stop the process that uses it or choose another port; if the node is already running, use `config \
+             check --skip-ports`",
         ),
         // Transient: the network may come up late, or a floating address may move to this host.
         ErrorKind::AddrNotAvailable => {
-            let what = format!("{} is not an address of this host", address.ip());
-            return settled.report_transient(key, what, "use 0.0.0.0, [::], or an address it has");
+            let message = format!("{} is not an address of this host", address.ip());
+            return merged.report_transient(key, message, "use 0.0.0.0, [::], or one of this host's addresses");
         }
         ErrorKind::PermissionDenied => {
-            (format!("{protocol} port {address} needs privileges"), "choose a port from 1024 up")
+            (format!("{protocol} port {address} needs privileges"), "choose port 1024 or higher")
         }
         _ => (format!("{protocol} port {address} cannot be used: {error}"), "choose another address or port"),
     };
-    settled.report(key, what, fix);
+    merged.report(key, message, fix);
 }
 
 /// Creates and removes a probe file in `folder`, or in its nearest existing ancestor. The directory itself is not
 /// created, because the check may run as a different user than the node.
-fn writable(folder: &Path) -> std::io::Result<()> {
-    let mut existing = folder;
+fn writable(dir: &Path) -> std::io::Result<()> {
+    let mut existing = dir;
     while !existing.exists() {
         existing = match existing.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -111,7 +112,7 @@ fn writable(folder: &Path) -> std::io::Result<()> {
     }
 
     if !existing.is_dir() {
-        return Err(std::io::Error::new(ErrorKind::NotADirectory, format!("{} is not a folder", existing.display())));
+        return Err(std::io::Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", existing.display())));
     }
 
     static PROBES: AtomicU64 = AtomicU64::new(0);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::config::node;
 use crate::config::problem::ConfigError;
-use crate::config::settle::{ENV_CLIENT_CONFIG, Inputs, Settled};
+use crate::config::settle::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::config::value::{HostPort, Value};
 use crate::model::types::{ClusterName, Consistency, Namespace, Zone};
 use crate::net::TlsFiles;
@@ -40,48 +40,48 @@ pub const DEV_CLIENT_FILE: &str = ".dynamomini/client.toml";
 /// # Errors
 /// [`ConfigError::NotFound`] if there is no file, the other settings are incomplete, and `nodes` is not set.
 pub fn find(flag: Option<&Path>, inputs: &Inputs) -> Result<Option<PathBuf>, ConfigError> {
-    if let Some(named) = flag {
-        return Ok(Some(named.to_owned()));
+    if let Some(path) = flag {
+        return Ok(Some(path.to_owned()));
     }
-    if let Some(named) = inputs.env.get(ENV_CLIENT_CONFIG) {
-        return Ok(Some(PathBuf::from(named)));
+    if let Some(path) = inputs.env.get(ENV_CLIENT_CONFIG) {
+        return Ok(Some(PathBuf::from(path)));
     }
 
-    let places: Vec<PathBuf> = [Some(PathBuf::from(DEV_CLIENT_FILE)), user_file()].into_iter().flatten().collect();
-    if let Some(found) = places.iter().find(|place| place.exists()) {
+    let candidates: Vec<PathBuf> = [Some(PathBuf::from(DEV_CLIENT_FILE)), user_file()].into_iter().flatten().collect();
+    if let Some(found) = candidates.iter().find(|candidate| candidate.exists()) {
         return Ok(Some(found.clone()));
     }
 
     // A user who has set `nodes` without a file should be told which setting is missing, not to write a file.
-    let settled = Settled::new(&crate::config::settings::CLIENT, inputs);
-    if settled.problems.is_empty() || settled.get("nodes").is_some() {
+    let merged = MergedSettings::new(&crate::config::settings::CLIENT, inputs);
+    if merged.problems.is_empty() || merged.get("nodes").is_some() {
         return Ok(None);
     }
 
-    let shown: Vec<String> = places.iter().map(|place| place.display().to_string()).collect();
-    Err(ConfigError::NotFound { looked: shown.join(", ") })
+    let paths: Vec<String> = candidates.iter().map(|candidate| candidate.display().to_string()).collect();
+    Err(ConfigError::NotFound { searched: paths.join(", ") })
 }
 
 fn user_file() -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let folder = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))?;
-    Some(folder.join("dynamomini").join("client.toml"))
+    let dir = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))?;
+    Some(dir.join("dynamomini").join("client.toml"))
 }
 
 /// Builds the configuration. Returns `None` if a required value is missing, which is already recorded as a problem.
-pub(crate) fn build(settled: &Settled) -> Option<ClientConfig> {
-    let nodes = match settled.get("nodes").map(|found| &found.value) {
+pub(crate) fn build(merged: &MergedSettings) -> Option<ClientConfig> {
+    let nodes = match merged.get("nodes").map(|found| &found.value) {
         Some(Value::List(texts)) => texts.iter().filter_map(|text| text.parse().ok()).collect(),
         _ => return None,
     };
     Some(ClientConfig {
-        cluster: settled.parsed("cluster.name")?,
+        cluster: merged.parsed("cluster.name")?,
         nodes,
-        tls: node::tls(settled)?,
-        namespace: settled.parsed("namespace")?,
-        zone: settled.parsed("zone"),
-        timeout: Duration::from_millis(settled.number("timeout_ms")),
-        r: settled.parsed("r"),
-        w: settled.parsed("w"),
+        tls: node::tls(merged)?,
+        namespace: merged.parsed("namespace")?,
+        zone: merged.parsed("zone"),
+        timeout: Duration::from_millis(merged.number("timeout_ms")),
+        r: merged.parsed("r"),
+        w: merged.parsed("w"),
     })
 }

@@ -19,7 +19,7 @@ pub(crate) struct Document {
     /// The full dotted keys with their values and locations.
     pub(crate) values: Vec<(String, Value, Source)>,
     /// The keys that were present but whose values were rejected.
-    pub(crate) refused: Vec<String>,
+    pub(crate) rejected: Vec<String>,
     /// Namespaces that have a table, even an empty one.
     pub(crate) namespaces: Vec<String>,
     /// The location of each `[[members]]` table.
@@ -27,29 +27,29 @@ pub(crate) struct Document {
     /// All problems found in the file.
     pub(crate) problems: Vec<Problem>,
     /// Whether the file could not be read or parsed, in which case missing keys are not worth reporting.
-    pub(crate) broken: bool,
+    pub(crate) unparsable: bool,
 }
 
 /// Reads and flattens a file.
 pub(crate) fn read(catalogue: &'static Catalogue, path: &Path) -> Document {
-    let broken = |problem| Document { problems: vec![problem], broken: true, ..Document::default() };
+    let unparsable = |problem| Document { problems: vec![problem], unparsable: true, ..Document::default() };
     match read_text(path) {
         Ok(text) => parse(catalogue, path, &text),
-        Err(problem) => broken(problem),
+        Err(problem) => unparsable(problem),
     }
 }
 
 fn read_text(path: &Path) -> Result<String, Problem> {
-    let place = path.display().to_string();
+    let location = path.display().to_string();
     if path.to_str().is_none() {
-        let what = "has a path that is not UTF-8, to which the paths in it cannot be relative";
-        return Err(Problem::at(place, what, "move it to another folder"));
+        let message = "has a path that is not UTF-8, so relative paths in the file cannot be resolved";
+        return Err(Problem::at(location, message, "move the file to another directory"));
     }
 
     let bytes = match std::fs::metadata(path) {
-        Ok(found) if found.len() > limits::CONFIG_FILE_MAX => {
-            let what = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
-            return Err(Problem::at(place, what, "name a configuration file"));
+        Ok(metadata) if metadata.len() > limits::CONFIG_FILE_MAX => {
+            let message = format!("is larger than {} bytes", limits::CONFIG_FILE_MAX);
+            return Err(Problem::at(location, message, "check that the path points to a configuration file"));
         }
         Ok(_) => std::fs::read(path),
         Err(error) => Err(error),
@@ -57,33 +57,33 @@ fn read_text(path: &Path) -> Result<String, Problem> {
 
     let bytes = bytes.map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => {
-            Problem::at(&place, "there is no such file", "correct the path given by --config, or make the file")
+            Problem::at(&location, "file not found", "correct the --config path, or create the file")
         }
-        _ => Problem::at(&place, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
+        _ => Problem::at(&location, format!("cannot be read: {error}"), "correct the path or the file's permissions"),
     })?;
 
     String::from_utf8(bytes).map_err(|error| {
-        let what = format!("is not UTF-8 text (byte {})", error.utf8_error().valid_up_to());
-        Problem::at(place, what, "save it as UTF-8")
+        let message = format!("is not UTF-8 text (byte {})", error.utf8_error().valid_up_to());
+        Problem::at(location, message, "save it as UTF-8")
     })
 }
 
 /// Parses and flattens the text of a file.
 pub(crate) fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> Document {
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut walk = Walk { catalogue, path: path.to_owned(), text, document: Document::default() };
+    let mut flattener = Flattener { catalogue, path: path.to_owned(), text, document: Document::default() };
     if errors.is_empty() {
-        walk.table("", table.get_ref());
+        flattener.table("", table.get_ref());
     }
 
     for error in &errors {
         let (line, column) = position(text, error.span().map_or(0, |span| span.start));
-        let place = format!("{}:{line}:{column}", path.display());
-        let what = format!("is not valid TOML: {}", error.message());
-        walk.document.problems.push(Problem::at(place, what, "correct the line; values that are text need quotes"));
-        walk.document.broken = true;
+        let location = format!("{}:{line}:{column}", path.display());
+        let message = format!("is not valid TOML: {}", error.message());
+        flattener.document.problems.push(Problem::at(location, message, "check the syntax; string values must be quoted"));
+        flattener.document.unparsable = true;
     }
-    walk.document
+    flattener.document
 }
 
 /// Converts a byte offset in `text` to a line and column, both 1-based.
@@ -93,14 +93,14 @@ fn position(text: &str, byte: usize) -> (usize, usize) {
     (before.matches('\n').count() + 1, before.get(start..).unwrap_or("").chars().count() + 1)
 }
 
-struct Walk<'a> {
+struct Flattener<'a> {
     catalogue: &'static Catalogue,
     path: PathBuf,
     text: &'a str,
     document: Document,
 }
 
-impl Walk<'_> {
+impl Flattener<'_> {
     fn source(&self, byte: usize) -> Source {
         Source::File(self.path.clone(), position(self.text, byte).0)
     }
@@ -128,22 +128,22 @@ impl Walk<'_> {
             }
             DeValue::Array(items) if key == "members" && !self.catalogue.members.is_empty() => {
                 for (index, item) in items.iter().enumerate() {
-                    let place = self.source(item.span().start);
-                    self.member(index, item.get_ref(), place);
+                    let location = self.source(item.span().start);
+                    self.member(index, item.get_ref(), location);
                 }
             }
-            found => match self.catalogue.find(&key) {
-                Some(setting) => match from_toml(&setting.kind, found) {
+            leaf => match self.catalogue.find(&key) {
+                Some(setting) => match from_toml(&setting.kind, leaf) {
                     Ok(value) => {
-                        let value = self.anchored(&setting.kind, value);
+                        let value = self.resolve_path(&setting.kind, value);
                         self.document.values.push((key, value, source));
                     }
-                    Err(refusal) => {
-                        self.document.problems.push(Problem::refused(&source, &key, refusal));
-                        self.document.refused.push(key);
+                    Err(error) => {
+                        self.document.problems.push(Problem::invalid_value(&source, &key, error));
+                        self.document.rejected.push(key);
                     }
                 },
-                None => self.unknown(&key, found, &source),
+                None => self.report_unknown_key(&key, leaf, &source),
             },
         }
     }
@@ -165,15 +165,15 @@ impl Walk<'_> {
             self.table(&format!("members[{index}]"), inner);
         } else {
             let fix = "write [[members]] tables with name and quic";
-            self.document.problems.push(Problem::new(&source, "members", "holds something that is not a table", fix));
+            self.document.problems.push(Problem::new(&source, "members", "contains an element that is not a table", fix));
         }
         self.document.members.push(source);
     }
 
     /// Resolves a path value relative to the file, so that the directory can be moved as a whole.
-    fn anchored(&self, kind: &Kind, value: Value) -> Value {
+    fn resolve_path(&self, kind: &Kind, value: Value) -> Value {
         match (kind, value) {
-            (Kind::Path, Value::Text(path)) => Value::Text(anchor(&self.path, &path)),
+            (Kind::Path, Value::Text(path)) => Value::Text(resolve_relative(&self.path, &path)),
             (_, other) => other,
         }
     }
@@ -186,14 +186,14 @@ impl Walk<'_> {
             || self.catalogue.settings.iter().any(|setting| setting.key.starts_with(&prefix))
     }
 
-    fn unknown(&mut self, key: &str, found: &DeValue<'_>, source: &Source) {
-        let (what, fix) = if self.is_table(key) {
+    fn report_unknown_key(&mut self, key: &str, value: &DeValue<'_>, source: &Source) {
+        let (message, fix) = if self.is_table(key) {
             let fix = format!("write [{key}] with its keys below it");
-            (format!("is a table, not a value; it is {}", found.type_str()), fix)
+            (format!("must be a table, not a value of type {}", value.type_str()), fix)
         } else {
-            ("is not a setting".to_owned(), self.suggestion(key, matches!(found, DeValue::Table(_))))
+            ("is not a setting".to_owned(), self.suggestion(key, matches!(value, DeValue::Table(_))))
         };
-        self.document.problems.push(Problem::new(source, key, what, fix));
+        self.document.problems.push(Problem::new(source, key, message, fix));
     }
 
     fn suggestion(&self, key: &str, is_table: bool) -> String {
@@ -211,9 +211,9 @@ impl Walk<'_> {
         };
 
         let last = |key: &str| key.rsplit('.').next().map(str::to_owned);
-        let near = closest(key, known.iter().map(String::as_str))
-            .or_else(|| known.iter().map(String::as_str).find(|word| last(word) == last(key)));
-        near.map_or_else(|| list.to_owned(), |word| format!("did you mean {word}?"))
+        let closest_key = closest(key, known.iter().map(String::as_str))
+            .or_else(|| known.iter().map(String::as_str).find(|candidate| last(candidate) == last(key)));
+        closest_key.map_or_else(|| list.to_owned(), |candidate| format!("did you mean {candidate}?"))
     }
 
     fn tables(&self) -> Vec<String> {
@@ -232,7 +232,7 @@ impl Walk<'_> {
 }
 
 /// Resolves `path` relative to the directory that contains `file`.
-pub(crate) fn anchor(file: &Path, path: &str) -> String {
-    let folder = file.parent().unwrap_or_else(|| Path::new(""));
-    folder.join(path).to_string_lossy().into_owned()
+pub(crate) fn resolve_relative(file: &Path, path: &str) -> String {
+    let dir = file.parent().unwrap_or_else(|| Path::new(""));
+    dir.join(path).to_string_lossy().into_owned()
 }

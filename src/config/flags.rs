@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::config::settings::{CLIENT, Catalogue, Fallback, NODE, Setting};
+use crate::config::settings::{CLIENT, Catalogue, DefaultValue, NODE, Setting};
 
 /// The parsed configuration flags of a node.
 #[derive(Debug, Clone, Default)]
@@ -36,9 +36,9 @@ fn setting_flags(catalogue: &'static Catalogue, mut command: Command) -> Command
 }
 
 fn setting_flag(catalogue: &Catalogue, setting: &'static Setting) -> Arg {
-    let default = match setting.fallback {
-        Fallback::Value(text) => format!(" [default: {text}]"),
-        Fallback::Absent | Fallback::Required => String::new(),
+    let default = match setting.default {
+        DefaultValue::Value(text) => format!(" [default: {text}]"),
+        DefaultValue::Absent | DefaultValue::Required => String::new(),
     };
 
     let env = catalogue.env_name(setting.key);
@@ -56,7 +56,7 @@ fn setting_flag(catalogue: &Catalogue, setting: &'static Setting) -> Arg {
     }
 }
 
-fn given(catalogue: &'static Catalogue, matches: &ArgMatches) -> Vec<(String, String)> {
+fn provided_flags(catalogue: &'static Catalogue, matches: &ArgMatches) -> Vec<(String, String)> {
     let keys = catalogue.settings.iter().map(|setting| setting.key);
     keys.filter_map(|key| Some((key.to_owned(), matches.get_one::<String>(key)?.clone()))).collect()
 }
@@ -65,21 +65,22 @@ fn config_flag(help: &'static str) -> Arg {
     Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(help)
 }
 
-fn texts(matches: &ArgMatches, id: &str) -> Vec<String> {
+fn values_of(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_many::<String>(id).into_iter().flatten().cloned().collect()
 }
 
 impl Args for NodeFlags {
     fn augment_args(command: Command) -> Command {
         let command = command
-            .arg(config_flag("The node's configuration; by default ./dynamomini.toml if it is there [env: DYNAMOMINI_CONFIG]"))
+            .arg(config_flag("Node configuration file [default: ./dynamomini.toml, if it exists] [env: DYNAMOMINI_CONFIG]"))
             .arg(
                 Arg::new("set").long("set").value_name("KEY=VALUE").action(ArgAction::Append).help(
-                    "Any setting by its key, such as namespaces.orders.w=3; --help lists a flag for each, too",
+                    "Set any setting by key, such as namespaces.orders.w=3. --help also lists a flag for each setting",
                 ),
             )
             .arg(Arg::new("member").long("member").value_name("name=NAME,quic=HOST:PORT").action(ArgAction::Append).help(
-                "A member of the cluster; repeat it for all: replaces [[members]] of the file [env: DYNAMOMINI_MEMBERS, ';' between members]",
+                "A cluster member; repeat for each member. Replaces [[members]] in the file [env: \
+                 DYNAMOMINI_MEMBERS, separated by ';']",
             ));
         setting_flags(&NODE, command)
     }
@@ -93,9 +94,9 @@ impl FromArgMatches for NodeFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self {
             config: matches.get_one("config").cloned(),
-            flags: given(&NODE, matches),
-            sets: texts(matches, "set"),
-            members: texts(matches, "member"),
+            flags: provided_flags(&NODE, matches),
+            sets: values_of(matches, "set"),
+            members: values_of(matches, "member"),
         })
     }
 
@@ -107,7 +108,8 @@ impl FromArgMatches for NodeFlags {
 
 impl Args for ClientFlags {
     fn augment_args(command: Command) -> Command {
-        let help = "The client's configuration; by default ./.dynamomini/client.toml, then the user's dynamomini/client.toml [env: DYNAMOMINI_CLIENT_CONFIG]";
+        let help = "Client configuration file [default: ./.dynamomini/client.toml, then ~/.config/dynamomini/client.toml] \
+         [env: DYNAMOMINI_CLIENT_CONFIG]";
         setting_flags(&CLIENT, command.arg(config_flag(help)))
     }
 
@@ -118,7 +120,7 @@ impl Args for ClientFlags {
 
 impl FromArgMatches for ClientFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self { config: matches.get_one("config").cloned(), flags: given(&CLIENT, matches) })
+        Ok(Self { config: matches.get_one("config").cloned(), flags: provided_flags(&CLIENT, matches) })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::config::settings::{databases, prefixes};
-use crate::config::settle::Settled;
+use crate::config::settle::MergedSettings;
 use crate::config::value::Value;
 use crate::model::types::Namespace;
 
@@ -24,21 +24,21 @@ pub struct RedisListener {
 }
 
 /// Builds the listener configuration if `listen.redis` is set. Reports references to unknown namespaces.
-pub(super) fn build(settled: &mut Settled) -> Option<RedisListener> {
-    let address: SocketAddr = settled.parsed("listen.redis")?;
-    let databases = databases(settled.text("redis.databases")?).ok()?;
-    let prefixes = settled.text("redis.prefixes").map(prefixes).transpose().ok()?.unwrap_or_default();
+pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
+    let address: SocketAddr = merged.parsed("listen.redis")?;
+    let databases = databases(merged.text("redis.databases")?).ok()?;
+    let prefixes = merged.text("redis.prefixes").map(prefixes).transpose().ok()?.unwrap_or_default();
 
     let named = databases.iter().map(|name| ("redis.databases", name));
     let named = named.chain(prefixes.iter().map(|(_, name)| ("redis.prefixes", name)));
     let unknown: Vec<_> =
-        named.filter(|(_, name)| !settled.namespaces.iter().any(|known| known == name.as_str())).collect();
+        named.filter(|(_, name)| !merged.namespaces.iter().any(|known| known == name.as_str())).collect();
     for (key, name) in unknown {
-        let fix = format!("add a table [namespaces.{name}], or name one that is there");
-        settled.report(key, format!("there is no namespace {name}"), fix);
+        let fix = format!("add a [namespaces.{name}] table, or use an existing namespace");
+        merged.report(key, format!("namespace {name} is not declared"), fix);
     }
 
-    let wants_tls = settled.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
+    let wants_tls = merged.get("redis.tls").is_some_and(|found| found.value == Value::Bool(true));
     let tls = wants_tls || !address.ip().is_loopback();
-    Some(RedisListener { address, databases, prefixes, users: settled.path("redis.users"), tls })
+    Some(RedisListener { address, databases, prefixes, users: merged.path("redis.users"), tls })
 }

@@ -39,7 +39,7 @@ pub use flags::{ClientFlags, NodeFlags};
 pub use node::NodeConfig;
 pub use problem::{ConfigError, Problem};
 use settings::{CLIENT, NODE};
-use settle::{ENV_CONFIG, Inputs, Settled};
+use settle::{ENV_CONFIG, Inputs, MergedSettings};
 
 /// The host checks to run in addition to validating the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,21 +54,21 @@ pub enum HostChecks {
 
 /// The outcome of validation: the values with their sources, and the configuration if one could be built.
 #[derive(Debug)]
-pub struct Judged<T> {
+pub struct Validated<T> {
     /// All values, problems and warnings.
-    pub settled: Settled,
+    pub merged: MergedSettings,
     config: Option<T>,
 }
 
-impl<T> Judged<T> {
+impl<T> Validated<T> {
     /// Returns the configuration if it is usable right now.
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] with all problems, including transient ones.
     pub fn into_result(self) -> Result<T, ConfigError> {
-        let title = self.settled.catalogue.title;
-        match self.into_patient()? {
-            (config, not_yet) if not_yet.is_empty() => Ok(config),
+        let title = self.merged.catalogue.title;
+        match self.into_config_and_transient_problems()? {
+            (config, transient) if transient.is_empty() => Ok(config),
             (_, problems) => Err(ConfigError::Invalid { title, problems }),
         }
     }
@@ -77,8 +77,8 @@ impl<T> Judged<T> {
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] with all problems, if any of them is not transient.
-    pub fn into_patient(self) -> Result<(T, Vec<Problem>), ConfigError> {
-        let Settled { catalogue, problems, .. } = self.settled;
+    pub fn into_config_and_transient_problems(self) -> Result<(T, Vec<Problem>), ConfigError> {
+        let MergedSettings { catalogue, problems, .. } = self.merged;
         match self.config {
             Some(config) if problems.iter().all(|problem| problem.transient) => Ok((config, problems)),
             _ => Err(ConfigError::Invalid { title: catalogue.title, problems }),
@@ -87,31 +87,31 @@ impl<T> Judged<T> {
 }
 
 /// Loads and validates a node's configuration. `now_ms` is the wall-clock time, used to check certificate validity.
-pub fn judge_node(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<NodeConfig> {
-    let mut settled = Settled::new(&NODE, inputs);
-    if settled.broken {
-        return Judged { settled, config: None };
+pub fn load_node(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Validated<NodeConfig> {
+    let mut merged = MergedSettings::new(&NODE, inputs);
+    if merged.unparsable {
+        return Validated { merged, config: None };
     }
 
-    let config = node::build(&mut settled);
+    let config = node::build(&mut merged);
     if checks != HostChecks::None {
-        check::node(&mut settled, checks == HostChecks::All, now_ms);
+        check::node(&mut merged, checks == HostChecks::All, now_ms);
     }
-    Judged { settled, config }
+    Validated { merged, config }
 }
 
 /// Loads and validates a client's configuration. `now_ms` is the wall-clock time, used to check certificate validity.
-pub fn judge_client(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Judged<ClientConfig> {
-    let mut settled = Settled::new(&CLIENT, inputs);
-    if settled.broken {
-        return Judged { settled, config: None };
+pub fn load_client(inputs: &Inputs, checks: HostChecks, now_ms: u64) -> Validated<ClientConfig> {
+    let mut merged = MergedSettings::new(&CLIENT, inputs);
+    if merged.unparsable {
+        return Validated { merged, config: None };
     }
 
-    let config = client::build(&settled);
+    let config = client::build(&merged);
     if checks != HostChecks::None {
-        check::client(&mut settled, now_ms);
+        check::client(&mut merged, now_ms);
     }
-    Judged { settled, config }
+    Validated { merged, config }
 }
 
 impl NodeFlags {
@@ -119,8 +119,8 @@ impl NodeFlags {
     /// else `./dynamomini.toml` if it exists.
     pub fn inputs(self) -> Inputs {
         let mut inputs = Inputs::from_process();
-        let named = self.config.or_else(|| inputs.env.get(ENV_CONFIG).map(PathBuf::from));
-        inputs.file = named.or_else(|| Some(PathBuf::from("dynamomini.toml")).filter(|path| path.exists()));
+        let explicit = self.config.or_else(|| inputs.env.get(ENV_CONFIG).map(PathBuf::from));
+        inputs.file = explicit.or_else(|| Some(PathBuf::from("dynamomini.toml")).filter(|path| path.exists()));
         inputs.flags = self.flags;
         inputs.sets = self.sets;
         inputs.members = self.members;

@@ -11,7 +11,7 @@ use crate::common::limits;
 use crate::config::listener::RedisListener;
 use crate::config::problem::Source;
 use crate::config::redis::RedisConfig;
-use crate::config::settle::{Settled, Sourced};
+use crate::config::settle::{MergedSettings, SourcedValue};
 use crate::config::value::{HostPort, Value};
 use crate::config::{Problem, listener, redis};
 use crate::model::types::{
@@ -62,7 +62,7 @@ pub struct NodeConfig {
     /// The QUIC addresses of other nodes, used to discover the cluster.
     pub seeds: Vec<HostPort>,
     /// Whether a new node requests its share of the data automatically, without operator approval.
-    pub joins_by_itself: bool,
+    pub auto_join: bool,
     /// The founding members of the cluster, including this node, sorted by name. Empty if the node learns the members
     /// from its seeds, or if it is a single node whose port is assigned by the operating system.
     pub members: Vec<MemberConfig>,
@@ -135,7 +135,7 @@ pub struct Timeouts {
     /// The keepalive interval on a quiet connection.
     pub keepalive: Duration,
     /// The age at which tombstones and expired records may be dropped. `None` keeps them forever.
-    pub reap_after: Option<Duration>,
+    pub tombstone_gc_after: Option<Duration>,
     /// The p99 request latency above which background work slows down.
     pub background: Duration,
     /// The time allowed for in-flight work to finish at shutdown.
@@ -172,14 +172,14 @@ pub enum Preset {
     Wan,
 }
 
-/// What is logged.
+/// Logging options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
     /// A level, or filters by module.
     pub level: String,
     /// JSON lines instead of text.
     pub json: bool,
-    /// Requests that take longer are logged; `None` logs none.
+    /// The latency above which a request is logged. `None` disables the slow request log.
     pub slow: Option<Duration>,
 }
 
@@ -199,28 +199,28 @@ pub struct MemberConfig {
 
 /// Builds the configuration. Returns `None` if a required value is missing, which is recorded as a problem. The caller
 /// must also check `settled.problems` before using the result.
-pub(crate) fn build(settled: &mut Settled) -> Option<NodeConfig> {
-    let members = members(settled);
-    let own = settled.parsed::<NodeName>("node.name");
-    if let Some(own) = &own {
-        adopt_from_members(settled, own, &members);
+pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
+    let members = members(merged);
+    let own_name = merged.parsed::<NodeName>("node.name");
+    if let Some(own_name) = &own_name {
+        adopt_from_members(merged, own_name, &members);
     }
-    warn_of_few_partitions(settled, members.len());
-    warn_of_few_members(settled, members.len());
+    warn_if_few_partitions(merged, members.len());
+    warn_if_few_members(merged, members.len());
 
-    let timeouts = timeouts(settled);
-    let gossip = gossip(settled);
-    let namespaces = namespaces(settled);
-    let storage = storage(settled);
-    let listen = listen(settled);
-    let redis = listener::build(settled);
-    let advertise = advertise(settled);
-    let tls = tls(settled);
+    let timeouts = timeouts(merged);
+    let gossip = gossip(merged);
+    let namespaces = namespaces(merged);
+    let storage = storage(merged);
+    let listen = listen(merged);
+    let redis = listener::build(merged);
+    let advertise = advertise(merged);
+    let tls = tls(merged);
 
-    let name = own?;
-    let zone: Zone = settled.parsed("node.zone")?;
-    let weight = narrow(settled.number("node.weight"));
-    let seeds = match settled.get("cluster.seeds").map(|found| &found.value) {
+    let name = own_name?;
+    let zone: Zone = merged.parsed("node.zone")?;
+    let weight = to_u32(merged.number("node.weight"));
+    let seeds = match merged.get("cluster.seeds").map(|sourced| &sourced.value) {
         Some(Value::List(texts)) => texts.iter().filter_map(|text| text.parse().ok()).collect(),
         _ => Vec::new(),
     };
@@ -234,14 +234,14 @@ pub(crate) fn build(settled: &mut Settled) -> Option<NodeConfig> {
         _ => members.into_iter().map(|(_, member)| member).collect(),
     };
 
-    let threads = usize::try_from(settled.number("runtime.threads")).ok().filter(|threads| *threads > 0);
+    let threads = usize::try_from(merged.number("runtime.threads")).ok().filter(|threads| *threads > 0);
     Some(NodeConfig {
-        cluster: settled.parsed("cluster.name")?,
-        partitions: Partitions::new(settled.parsed("cluster.partitions")?).ok()?,
+        cluster: merged.parsed("cluster.name")?,
+        partitions: Partitions::new(merged.parsed("cluster.partitions")?).ok()?,
         name,
         zone,
         weight,
-        data_dir: settled.path("node.data_dir")?,
+        data_dir: merged.path("node.data_dir")?,
         listen: listen?,
         advertise,
         storage: storage?,
@@ -249,158 +249,158 @@ pub(crate) fn build(settled: &mut Settled) -> Option<NodeConfig> {
         redis,
         tls: tls?,
         timeouts,
-        lanes: narrow(settled.number("net.lanes")),
-        hints_max: settled.number("storage.hints_max"),
-        mtu_max: u16::try_from(settled.number("net.mtu_max")).ok()?,
+        lanes: to_u32(merged.number("net.lanes")),
+        hints_max: merged.number("storage.hints_max"),
+        mtu_max: u16::try_from(merged.number("net.mtu_max")).ok()?,
         gossip,
         log: LogConfig {
-            level: settled.text("log.level")?.to_owned(),
-            json: settled.text("log.format") == Some("json"),
-            slow: Some(millis(settled, "log.slow_ms")).filter(|slow| !slow.is_zero()),
+            level: merged.text("log.level")?.to_owned(),
+            json: merged.text("log.format") == Some("json"),
+            slow: Some(millis(merged, "log.slow_ms")).filter(|slow| !slow.is_zero()),
         },
         threads,
         seeds,
-        joins_by_itself: settled.text("cluster.join") != Some("approve"),
+        auto_join: merged.text("cluster.join") != Some("approve"),
         members,
     })
 }
 
 /// Warns if there are too few partitions for the members. Every join then moves extra data, until partitions are split.
-fn warn_of_few_partitions(settled: &mut Settled, members: usize) {
+fn warn_if_few_partitions(merged: &mut MergedSettings, members: usize) {
     const KEY: &str = "cluster.partitions";
-    let Some(partitions) = settled.parsed(KEY).and_then(|count| Partitions::new(count).ok()) else { return };
+    let Some(partitions) = merged.parsed(KEY).and_then(|count| Partitions::new(count).ok()) else { return };
     if members > partitions.suits_nodes() {
         let count = partitions.count();
         let suits = partitions.suits_nodes();
-        let what = format!(
-            "{count} partitions suit up to {suits} nodes, and there are {members}: joins and leaves will move more data than they must"
+        let message = format!(
+            "{count} partitions suit up to {suits} nodes, but there are {members}, so joins and leaves will move \
+             more data than necessary"
         );
         let enough = Partitions::for_nodes(members).count();
         let fix = format!(
-            "choose {enough} for a new cluster of this size; one that runs, and has fewer, is helped by `dynamomini cluster split`"
+            "use {enough} for a new cluster of this size, or run `dynamomini cluster split` on an existing cluster"
         );
-        settled.warnings.push(Problem::new(&settled.source(KEY), KEY, what, fix));
+        merged.warnings.push(Problem::new(&merged.source(KEY), KEY, message, fix));
     }
 }
 
 /// Warns about a single-node cluster or one with fewer nodes than replicas, since neither is usually intended.
-fn warn_of_few_members(settled: &mut Settled, members: usize) {
-    let copies = settled.number("namespaces.default.n");
-    let learns = settled.get("cluster.seeds").is_some();
+fn warn_if_few_members(merged: &mut MergedSettings, members: usize) {
+    let replicas = merged.number("namespaces.default.n");
+    let has_seeds = merged.get("cluster.seeds").is_some();
     // A replication factor of 1 indicates that a single node is intended.
-    if members == 0 && !learns && copies > 1 {
-        let what = "neither [[members]] nor cluster.seeds is given: this node is a cluster of its own";
-        let fix = "list the members, or name a node of the cluster that it is to join; one that is to stay alone needs \
-                   namespaces.default.n = 1";
-        settled.warnings.push(Problem::new(&Source::Default, "cluster.seeds", what, fix));
-    } else if members > 0 && !learns && usize::try_from(copies).is_ok_and(|copies| copies > members) {
+    if members == 0 && !has_seeds && replicas > 1 {
+        let message = "neither [[members]] nor cluster.seeds is set, so this node forms a single-node cluster";
+        let fix = "list the members or set a seed; if a single node is intended, set namespaces.default.n = 1";
+        merged.warnings.push(Problem::new(&Source::Default, "cluster.seeds", message, fix));
+    } else if members > 0 && !has_seeds && usize::try_from(replicas).is_ok_and(|replicas| replicas > members) {
         const KEY: &str = "namespaces.default.n";
-        let what = format!("{copies} copies of each key are asked for, and the members are {members}");
-        let fix = "lower it, or add nodes: until then writes that need more copies fail";
-        settled.warnings.push(Problem::new(&settled.source(KEY), KEY, what, fix));
+        let message = format!("the replication factor is {replicas}, but the member count is {members}");
+        let fix = "lower it or add nodes; until then, writes that need more replicas fail";
+        merged.warnings.push(Problem::new(&merged.source(KEY), KEY, message, fix));
     }
 }
 
 /// Converts to `u32`. The bounds in the settings table keep these numbers far below `u32::MAX`.
-fn narrow(number: u64) -> u32 {
+fn to_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-fn millis(settled: &Settled, key: &str) -> Duration {
-    Duration::from_millis(settled.number(key))
+fn millis(merged: &MergedSettings, key: &str) -> Duration {
+    Duration::from_millis(merged.number(key))
 }
 
 /// Returns the members with their indexes in the configuration, sorted by name. Duplicates are reported and skipped.
-fn members(settled: &mut Settled) -> Vec<(usize, MemberConfig)> {
-    let mut found: Vec<(usize, MemberConfig)> = Vec::new();
-    if settled.members.len() > limits::MEMBERS_MAX {
-        let what = format!("lists {} members, more than {}", settled.members.len(), limits::MEMBERS_MAX);
-        settled.report("members", what, "split the cluster");
-        return found;
+fn members(merged: &mut MergedSettings) -> Vec<(usize, MemberConfig)> {
+    let mut members: Vec<(usize, MemberConfig)> = Vec::new();
+    if merged.members.len() > limits::MEMBERS_MAX {
+        let message = format!("lists {} members, more than {}", merged.members.len(), limits::MEMBERS_MAX);
+        merged.report("members", message, "split the cluster");
+        return members;
     }
 
-    for index in 0..settled.members.len() {
+    for index in 0..merged.members.len() {
         let key = |field: &str| format!("members[{index}].{field}");
         let (Some(name), Some(quic), Some(zone)) =
-            (settled.parsed::<NodeName>(&key("name")), settled.parsed(&key("quic")), settled.parsed(&key("zone")))
+            (merged.parsed::<NodeName>(&key("name")), merged.parsed(&key("quic")), merged.parsed(&key("zone")))
         else {
             continue;
         };
 
-        let weight = narrow(settled.number(&key("weight")));
-        let member = MemberConfig { name, quic, gossip: settled.parsed(&key("gossip")), zone, weight };
-        let clash = found.iter().find_map(|(other, one)| {
-            let same_name = (one.name == member.name).then_some(("name", member.name.to_string()));
-            let same_quic = (one.quic == member.quic).then_some(("quic", member.quic.to_string()));
+        let weight = to_u32(merged.number(&key("weight")));
+        let member = MemberConfig { name, quic, gossip: merged.parsed(&key("gossip")), zone, weight };
+        let clash = members.iter().find_map(|(other, existing)| {
+            let same_name = (existing.name == member.name).then_some(("name", member.name.to_string()));
+            let same_quic = (existing.quic == member.quic).then_some(("quic", member.quic.to_string()));
             same_name.or(same_quic).map(|(field, value)| (*other, field, value))
         });
 
         match clash {
             Some((other, field, value)) => {
-                let what = format!("{value} is also the {field} of members[{other}]");
-                settled.report(&key(field), what, "give every member a name and an address of its own");
+                let message = format!("{value} is also the {field} of members[{other}]");
+                merged.report(&key(field), message, "every member needs a unique name and address");
             }
-            None => found.push((index, member)),
+            None => members.push((index, member)),
         }
     }
-    found.sort_by(|a, b| a.1.cmp(&b.1));
-    found
+    members.sort_by(|a, b| a.1.cmp(&b.1));
+    members
 }
 
 /// Fills unset settings from this node's entry in the member list, and reports settings that contradict the entry. All
 /// nodes must agree on a node's zone, weight and address, or they would compute different rings.
-fn adopt_from_members(settled: &mut Settled, own: &NodeName, members: &[(usize, MemberConfig)]) {
+fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members: &[(usize, MemberConfig)]) {
     if members.is_empty() {
         return;
     }
 
-    let Some((index, _)) = members.iter().find(|(_, member)| member.name == *own) else {
+    let Some((index, _)) = members.iter().find(|(_, member)| member.name == *own_name) else {
         let names: Vec<&str> = members.iter().map(|(_, member)| member.name.as_str()).collect();
-        let what = format!("{own} is not among the members ({})", names.join(", "));
-        settled.report("node.name", what, "add a [[members]] table for it, or correct the name");
+        let message = format!("{own_name} is not among the members ({})", names.join(", "));
+        merged.report("node.name", message, "add a [[members]] table for it, or correct the name");
         return;
     };
 
     for (field, key) in
         [("zone", "node.zone"), ("weight", "node.weight"), ("quic", "advertise.quic"), ("gossip", "advertise.gossip")]
     {
-        let theirs = format!("members[{index}].{field}");
-        let Some(told) = settled.get(&theirs).cloned() else { continue };
-        match settled.get(key).filter(|found| found.source != Source::Default) {
-            Some(mine) if mine.value != told.value => {
-                let what = format!("{} differs from {} in {theirs}", mine.value, told.value);
-                settled.report(key, what, "make them equal on every node, or leave this key out");
+        let member_key = format!("members[{index}].{field}");
+        let Some(member_value) = merged.get(&member_key).cloned() else { continue };
+        match merged.get(key).filter(|sourced| sourced.source != Source::Default) {
+            Some(explicit) if explicit.value != member_value.value => {
+                let message = format!("{} differs from {} in {member_key}", explicit.value, member_value.value);
+                merged.report(key, message, "use the same value on every node, or remove this key");
             }
             Some(_) => {}
             None => {
-                let source = Source::Derived(theirs);
-                settled.values.insert(key.to_owned(), Sourced { value: told.value, source });
+                let source = Source::Derived(member_key);
+                merged.values.insert(key.to_owned(), SourcedValue { value: member_value.value, source });
             }
         }
     }
-    warn_of_another_port(settled, *index);
+    warn_if_port_differs(merged, *index);
 }
 
 /// Warns if the node listens on a different port than its member entry gives, which would make it unreachable. Setting
 /// `advertise.quic` explicitly, as behind a NAT, suppresses the warning.
-fn warn_of_another_port(settled: &mut Settled, index: usize) {
+fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let key = format!("members[{index}].quic");
-    let told = settled.parsed::<HostPort>(&key).map(|told| told.port());
-    let listens = settled.parsed::<SocketAddr>("listen.quic").map(|listens| listens.port());
-    let (Some(told), Some(listens)) = (told, listens) else { return };
+    let member_value = merged.parsed::<HostPort>(&key).map(|member_value| member_value.port());
+    let listen_port = merged.parsed::<SocketAddr>("listen.quic").map(|listen_port| listen_port.port());
+    let (Some(member_value), Some(listen_port)) = (member_value, listen_port) else { return };
 
-    if told != listens && listens != 0 && matches!(settled.source("advertise.quic"), Source::Derived(_)) {
-        let what = format!("others look for this node at port {told}, and listen.quic is at port {listens}");
-        let fix = "make them equal, or set advertise.quic, too, if something between translates the port";
-        settled.warnings.push(Problem::new(&settled.source(&key), &key, what, fix));
+    if member_value != listen_port && listen_port != 0 && matches!(merged.source("advertise.quic"), Source::Derived(_)) {
+        let message = format!("other nodes connect to this node on port {advertised_port}, but listen.quic uses port {listen_port}");
+        let fix = "use the same port, or set advertise.quic explicitly if a NAT translates the port";
+        merged.warnings.push(Problem::new(&merged.source(&key), &key, message, fix));
     }
 }
 
-fn listen(settled: &mut Settled) -> Option<Listen> {
+fn listen(merged: &mut MergedSettings) -> Option<Listen> {
     let listen = Listen {
-        quic: settled.parsed("listen.quic")?,
-        gossip: settled.parsed("listen.gossip")?,
-        admin: settled.parsed("listen.admin")?,
+        quic: merged.parsed("listen.quic")?,
+        gossip: merged.parsed("listen.gossip")?,
+        admin: merged.parsed("listen.admin")?,
     };
 
     let overlap = listen.quic.port() == listen.gossip.port()
@@ -409,177 +409,177 @@ fn listen(settled: &mut Settled) -> Option<Listen> {
             || listen.quic.ip().is_unspecified()
             || listen.gossip.ip().is_unspecified());
     if overlap {
-        let what = format!("{} is the UDP port of listen.quic, too", listen.gossip);
-        settled.report("listen.gossip", what, "give gossip a port of its own");
+        let message = format!("{} uses the same UDP port as listen.quic", listen.gossip);
+        merged.report("listen.gossip", message, "choose a different port for gossip");
     }
     Some(listen)
 }
 
-fn advertise(settled: &mut Settled) -> Advertise {
+fn advertise(merged: &mut MergedSettings) -> Advertise {
     let [quic, gossip] = ["quic", "gossip"].map(|name| {
         let key = format!("advertise.{name}");
         let listen_key = format!("listen.{name}");
-        if let Some(given) = settled.parsed::<HostPort>(&key) {
+        if let Some(given) = merged.parsed::<HostPort>(&key) {
             return Some(given);
         }
 
-        let listen: SocketAddr = settled.parsed(&listen_key)?;
-        if listen.port() == 0 || settled.refused.contains(&listen_key) {
+        let listen: SocketAddr = merged.parsed(&listen_key)?;
+        if listen.port() == 0 || merged.rejected.contains(&listen_key) {
             return None;
         }
 
         if listen.ip().is_unspecified() {
             if name == "quic" {
-                let what = format!("is missing, and {listen_key} {listen} is not an address that others can reach");
-                let fix = "set it to the host and port that others use, or list this node in [[members]]";
-                settled.report(&key, what, fix);
+                let message = format!("is missing, and {listen_key} {listen} is a wildcard address that other nodes cannot connect to");
+                let fix = "set it to this node's externally reachable host and port, or list this node in [[members]]";
+                merged.report(&key, message, fix);
                 return None;
             }
 
             // Gossip listens on a wildcard address, so reuse the host that is advertised for QUIC.
-            let quic = settled.parsed::<HostPort>("advertise.quic")?;
+            let quic = merged.parsed::<HostPort>("advertise.quic")?;
             let value = quic.with_port(listen.port());
             let sourced =
-                Sourced { value: Value::Text(value.to_string()), source: Source::Derived("advertise.quic".to_owned()) };
-            settled.values.insert(key, sourced);
+                SourcedValue { value: Value::Text(value.to_string()), source: Source::Derived("advertise.quic".to_owned()) };
+            merged.values.insert(key, sourced);
             return Some(value);
         }
 
         let value = HostPort::from(listen);
-        let sourced = Sourced { value: Value::Text(value.to_string()), source: Source::Derived(listen_key) };
-        settled.values.insert(key, sourced);
+        let sourced = SourcedValue { value: Value::Text(value.to_string()), source: Source::Derived(listen_key) };
+        merged.values.insert(key, sourced);
         Some(value)
     });
     Advertise { quic, gossip }
 }
 
-fn storage(settled: &mut Settled) -> Option<StorageConfig> {
-    let redis = redis::build(settled);
-    let engine = match settled.text("storage.engine")? {
+fn storage(merged: &mut MergedSettings) -> Option<StorageConfig> {
+    let redis = redis::build(merged);
+    let engine = match merged.text("storage.engine")? {
         "redis" => EngineConfig::Redis(Box::new(redis?)),
         "memory" => EngineConfig::Memory,
         _ => EngineConfig::Embedded,
     };
 
-    let durability = match settled.text("storage.durability")? {
+    let durability = match merged.text("storage.durability")? {
         "off" => Durability::Off,
-        "interval" => Durability::Interval(millis(settled, "storage.interval_ms")),
+        "interval" => Durability::Interval(millis(merged, "storage.interval_ms")),
         _ => Durability::EveryBatch,
     };
-    let cache_bytes = usize::try_from(settled.number("storage.cache_mib")).ok()?.checked_mul(1 << 20);
+    let cache_bytes = usize::try_from(merged.number("storage.cache_mib")).ok()?.checked_mul(1 << 20);
     Some(StorageConfig { engine, durability, cache_bytes: cache_bytes? })
 }
 
-fn namespaces(settled: &mut Settled) -> BTreeMap<Namespace, NamespacePolicy> {
+fn namespaces(merged: &mut MergedSettings) -> BTreeMap<Namespace, NamespacePolicy> {
     let mut policies = BTreeMap::new();
-    if settled.namespaces.len() > limits::NAMESPACES_MAX {
-        let what = format!("lists {} namespaces, more than {}", settled.namespaces.len(), limits::NAMESPACES_MAX);
-        settled.report("namespaces", what, "put some of them together under prefixes of their keys");
+    if merged.namespaces.len() > limits::NAMESPACES_MAX {
+        let message = format!("lists {} namespaces, more than {}", merged.namespaces.len(), limits::NAMESPACES_MAX);
+        merged.report("namespaces", message, "merge some namespaces and distinguish them by key prefix");
         return policies;
     }
 
-    for text in settled.namespaces.clone() {
+    for text in merged.namespaces.clone() {
         let Ok(name) = Namespace::new(&text) else { continue };
         let key = |field: &str| format!("namespaces.{text}.{field}");
-        let (Some(r), Some(w)) = (consistency(settled, &key("r")), consistency(settled, &key("w"))) else { continue };
-        let ttl = settled.text(&key("ttl")).and_then(|text| parse_duration(text).ok());
+        let (Some(r), Some(w)) = (consistency(merged, &key("r")), consistency(merged, &key("w"))) else { continue };
+        let ttl = merged.text(&key("ttl")).and_then(|text| parse_duration(text).ok());
 
         let policy = NamespacePolicy {
-            n: u8::try_from(settled.number(&key("n"))).unwrap_or(u8::MAX),
+            n: u8::try_from(merged.number(&key("n"))).unwrap_or(u8::MAX),
             r,
             w,
-            conflict: settled.parsed::<ConflictPolicy>(&key("conflict")).unwrap_or_default(),
+            conflict: merged.parsed::<ConflictPolicy>(&key("conflict")).unwrap_or_default(),
             ttl,
-            sloppy: settled.get(&key("sloppy")).is_none_or(|found| found.value == Value::Bool(true)),
+            sloppy: merged.get(&key("sloppy")).is_none_or(|sourced| sourced.value == Value::Bool(true)),
         };
 
         let mut report = |field: &str, level: crate::model::types::Consistency| {
-            let given_here = !matches!(settled.source(&key(field)), Source::Derived(_))
-                || !matches!(settled.source(&key("n")), Source::Derived(_));
-            if level.needed(policy.n).is_err() && given_here {
-                let what = format!("{level} is above N = {} of this namespace", policy.n);
-                settled.report(&key(field), what, format!("use 1 to {}, one, quorum or all, or raise n", policy.n));
+            let is_explicit = !matches!(merged.source(&key(field)), Source::Derived(_))
+                || !matches!(merged.source(&key("n")), Source::Derived(_));
+            if level.needed(policy.n).is_err() && is_explicit {
+                let message = format!("{level} exceeds N = {} of this namespace", policy.n);
+                merged.report(&key(field), message, format!("use 1 to {}, one, quorum or all, or raise n", policy.n));
             }
         };
 
         report("r", r);
         report("w", w);
         if policy.ttl.is_some_and(|ttl| ttl.is_zero()) {
-            settled.report(&key("ttl"), "0 would expire every key at once", "use \"never\", or a longer span");
+            merged.report(&key("ttl"), "a TTL of 0 would expire every key immediately", "use \"never\", or a longer duration");
         }
         policies.insert(name, policy);
     }
     policies
 }
 
-fn consistency(settled: &Settled, key: &str) -> Option<crate::model::types::Consistency> {
-    settled.parsed(key)
+fn consistency(merged: &MergedSettings, key: &str) -> Option<crate::model::types::Consistency> {
+    merged.parsed(key)
 }
 
 /// Returns the TLS file paths. A missing setting has already been reported.
-pub(crate) fn tls(settled: &Settled) -> Option<TlsFiles> {
-    Some(TlsFiles { ca: settled.path("tls.ca")?, cert: settled.path("tls.cert")?, key: settled.path("tls.key")? })
+pub(crate) fn tls(merged: &MergedSettings) -> Option<TlsFiles> {
+    Some(TlsFiles { ca: merged.path("tls.ca")?, cert: merged.path("tls.cert")?, key: merged.path("tls.key")? })
 }
 
-fn timeouts(settled: &mut Settled) -> Timeouts {
+fn timeouts(merged: &mut MergedSettings) -> Timeouts {
     let timeouts = Timeouts {
-        request: millis(settled, "timeouts.request_ms"),
-        replica: millis(settled, "timeouts.replica_ms"),
-        hedge: millis(settled, "timeouts.hedge_ms"),
-        idle: millis(settled, "timeouts.idle_ms"),
-        keepalive: millis(settled, "timeouts.keepalive_ms"),
-        background: millis(settled, "timeouts.background_p99_ms"),
-        reap_after: Some(millis(settled, "storage.reap_after_ms")).filter(|after| !after.is_zero()),
-        shutdown: millis(settled, "timeouts.shutdown_ms"),
+        request: millis(merged, "timeouts.request_ms"),
+        replica: millis(merged, "timeouts.replica_ms"),
+        hedge: millis(merged, "timeouts.hedge_ms"),
+        idle: millis(merged, "timeouts.idle_ms"),
+        keepalive: millis(merged, "timeouts.keepalive_ms"),
+        background: millis(merged, "timeouts.background_p99_ms"),
+        tombstone_gc_after: Some(millis(merged, "storage.reap_after_ms")).filter(|after| !after.is_zero()),
+        shutdown: millis(merged, "timeouts.shutdown_ms"),
     };
 
-    if let Some(after) = timeouts.reap_after.filter(|after| *after < limits::REAP_AFTER_MIN) {
-        let least = limits::REAP_AFTER_MIN.as_millis();
+    if let Some(after) = timeouts.tombstone_gc_after.filter(|after| *after < limits::REAP_AFTER_MIN) {
+        let minimum = limits::REAP_AFTER_MIN.as_millis();
         let key = "storage.reap_after_ms";
-        let what = format!("{key} = {} is less than {least}, by which every request has ended", after.as_millis());
-        settled.report(key, what, format!("write at least {least}, or 0 to keep what is deleted"));
+        let message = format!("{key} = {} is below the minimum of {minimum}, which lets all in-flight requests finish first", after.as_millis());
+        merged.report(key, message, format!("use at least {minimum}, or 0 to keep tombstones forever"));
     }
 
-    at_most(settled, "timeouts.replica_ms", "timeouts.request_ms", 1);
-    at_most(settled, "timeouts.hedge_ms", "timeouts.replica_ms", 1);
-    at_most(settled, "timeouts.keepalive_ms", "timeouts.idle_ms", 2);
+    check_at_most(merged, "timeouts.replica_ms", "timeouts.request_ms", 1);
+    check_at_most(merged, "timeouts.hedge_ms", "timeouts.replica_ms", 1);
+    check_at_most(merged, "timeouts.keepalive_ms", "timeouts.idle_ms", 2);
     timeouts
 }
 
 /// Reports a problem if the duration `shorter` exceeds `longer` divided by `divisor`.
-fn at_most(settled: &mut Settled, shorter: &str, longer: &str, divisor: u64) {
-    let (given, bound) = (settled.number(shorter), settled.number(longer) / divisor);
+fn check_at_most(merged: &mut MergedSettings, shorter: &str, longer: &str, divisor: u64) {
+    let (given, bound) = (merged.number(shorter), merged.number(longer) / divisor);
     // Attribute the problem to a setting that the user actually set.
-    let key = if settled.source(shorter) == Source::Default { longer } else { shorter };
+    let key = if merged.source(shorter) == Source::Default { longer } else { shorter };
     if given > bound {
         let half = if divisor == 2 { "half of " } else { "" };
-        let what = format!("{shorter} = {given} is more than {half}{longer} = {}", settled.number(longer));
-        settled.report(key, what, format!("lower {shorter} or raise {longer}"));
+        let message = format!("{shorter} = {given} is more than {half}{longer} = {}", merged.number(longer));
+        merged.report(key, message, format!("lower {shorter} or raise {longer}"));
     }
 }
 
-fn gossip(settled: &mut Settled) -> GossipConfig {
-    let number = |settled: &Settled, key: &str| settled.get(key).map(|_| settled.number(key));
-    let span = |settled: &Settled, key: &str| number(settled, key).map(Duration::from_millis);
+fn gossip(merged: &mut MergedSettings) -> GossipConfig {
+    let number = |merged: &MergedSettings, key: &str| merged.get(key).map(|_| merged.number(key));
+    let duration = |merged: &MergedSettings, key: &str| number(merged, key).map(Duration::from_millis);
     for (shorter, longer) in
         [("gossip.probe_timeout_ms", "gossip.interval_ms"), ("gossip.suspicion_min_ms", "gossip.suspicion_max_ms")]
     {
-        if settled.get(shorter).is_some() && settled.get(longer).is_some() {
-            at_most(settled, shorter, longer, 1);
+        if merged.get(shorter).is_some() && merged.get(longer).is_some() {
+            check_at_most(merged, shorter, longer, 1);
         }
     }
 
     GossipConfig {
-        preset: match settled.text("gossip.preset") {
+        preset: match merged.text("gossip.preset") {
             Some("local") => Preset::Local,
             Some("wan") => Preset::Wan,
             _ => Preset::Lan,
         },
-        interval: span(settled, "gossip.interval_ms"),
-        probe_timeout: span(settled, "gossip.probe_timeout_ms"),
-        indirect_probes: number(settled, "gossip.indirect_probes").map(narrow),
-        suspicion_min: span(settled, "gossip.suspicion_min_ms"),
-        suspicion_max: span(settled, "gossip.suspicion_max_ms"),
-        push_pull: span(settled, "gossip.push_pull_ms"),
+        interval: duration(merged, "gossip.interval_ms"),
+        probe_timeout: duration(merged, "gossip.probe_timeout_ms"),
+        indirect_probes: number(merged, "gossip.indirect_probes").map(to_u32),
+        suspicion_min: duration(merged, "gossip.suspicion_min_ms"),
+        suspicion_max: duration(merged, "gossip.suspicion_max_ms"),
+        push_pull: duration(merged, "gossip.push_pull_ms"),
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::config::value::Refusal;
+use crate::config::value::ValueError;
 
 /// The origin of a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,12 +36,12 @@ impl fmt::Display for Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// The location: `file:line`, `file:line:column`, an environment variable or a flag. Empty if there is none.
-    pub place: String,
+    pub location: String,
     /// The setting's key. Empty if the problem does not concern one setting.
     pub key: String,
     /// A description of the problem.
-    pub what: String,
-    /// The suggested fix. Empty if `what` already includes it.
+    pub message: String,
+    /// The suggested fix. Empty if `message` already includes it.
     pub fix: String,
     /// Whether the problem lies with the host and may clear without a configuration change.
     pub transient: bool,
@@ -49,30 +49,30 @@ pub struct Problem {
 
 impl Problem {
     /// Creates a problem that concerns one key.
-    pub fn new(source: &Source, key: &str, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        let place = match source {
+    pub fn new(source: &Source, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        let location = match source {
             Source::Default | Source::Derived(_) => String::new(),
             set => set.to_string(),
         };
-        Self { place, key: key.to_owned(), what: what.into(), fix: fix.into(), transient: false }
+        Self { location, key: key.to_owned(), message: message.into(), fix: fix.into(), transient: false }
     }
 
     /// Creates a problem that concerns a whole location, such as a file.
-    pub fn at(place: impl Into<String>, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { place: place.into(), key: String::new(), what: what.into(), fix: fix.into(), transient: false }
+    pub fn at(location: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { location: location.into(), key: String::new(), message: message.into(), fix: fix.into(), transient: false }
     }
 
-    pub(crate) fn refused(source: &Source, key: &str, refusal: Refusal) -> Self {
-        Self::new(source, key, refusal.what, refusal.fix)
+    pub(crate) fn invalid_value(source: &Source, key: &str, error: ValueError) -> Self {
+        Self::new(source, key, error.message, error.fix)
     }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for part in [&self.place, &self.key].into_iter().filter(|part| !part.is_empty()) {
+        for part in [&self.location, &self.key].into_iter().filter(|part| !part.is_empty()) {
             write!(f, "{part}: ")?;
         }
-        f.write_str(&self.what)?;
+        f.write_str(&self.message)?;
         if self.fix.is_empty() { Ok(()) } else { write!(f, "; {}", self.fix) }
     }
 }
@@ -81,7 +81,7 @@ impl fmt::Display for Problem {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The configuration is invalid. Nothing was started.
-    #[error("{}", list(title, problems))]
+    #[error("{}", format_problems(title, problems))]
     Invalid {
         /// The kind of configuration, such as `node`.
         title: &'static str,
@@ -90,15 +90,16 @@ pub enum ConfigError {
     },
     /// No client configuration file exists in the default locations.
     #[error(
-        "no client configuration found: looked for {looked}; start a cluster with `dynamomini dev`, or name one with --config FILE or DYNAMOMINI_CLIENT_CONFIG"
+        "no client configuration found: searched {searched}; start a cluster with `dynamomini dev`, or specify a \
+         file with --config FILE or DYNAMOMINI_CLIENT_CONFIG"
     )]
     NotFound {
         /// The paths that were searched.
-        looked: String,
+        searched: String,
     },
 }
 
-fn list(title: &str, problems: &[Problem]) -> String {
+fn format_problems(title: &str, problems: &[Problem]) -> String {
     let count = match problems.len() {
         1 => "1 problem".to_owned(),
         more => format!("{more} problems"),

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::settle::Settled;
+use crate::config::settle::MergedSettings;
 use crate::config::value::HostPort;
 use crate::model::types::Invalid;
 use crate::net::certs::files;
@@ -23,7 +23,7 @@ impl Secret {
     }
 
     /// Creates a secret from the contents of a file, stripping trailing line breaks.
-    pub fn of_file(text: &str) -> Self {
+    pub fn from_file_contents(text: &str) -> Self {
         Self::new(text.trim_end_matches(['\r', '\n']))
     }
 
@@ -111,35 +111,35 @@ impl std::str::FromStr for RedisUrl {
 
     fn from_str(url: &str) -> Result<Self, Invalid> {
         // The error message must not reveal the password.
-        let refused = || {
-            let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], the same with rediss://, or unix:///PATH";
+        let invalid = || {
+            let allowed = "redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH";
             Invalid::new("Redis address", mask_url(url), allowed)
         };
 
         if let Some(path) = url.strip_prefix("unix://") {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
             if !path.starts_with('/') || !query.is_empty() {
-                return Err(refused());
+                return Err(invalid());
             }
-            let endpoint = RedisEndpoint::Unix(PathBuf::from(percent_decode(path).ok_or_else(refused)?));
+            let endpoint = RedisEndpoint::Unix(PathBuf::from(percent_decode(path).ok_or_else(invalid)?));
             return Ok(Self { endpoint, username: None, password: None, database: None });
         }
 
-        let (scheme, rest) = url.split_once("://").ok_or_else(refused)?;
+        let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
         let database = match path {
             "" => None,
-            number => Some(number.parse().map_err(|_| refused())?),
+            number => Some(number.parse().map_err(|_| invalid())?),
         };
 
         let has_port = host.rsplit_once(':').is_some_and(|(before, _)| !before.contains(':') || before.ends_with(']'));
         let with_port = if has_port { host.to_owned() } else { format!("{host}:6379") };
-        let host: HostPort = with_port.parse().map_err(|_| refused())?;
+        let host: HostPort = with_port.parse().map_err(|_| invalid())?;
         let endpoint = match scheme {
             "redis" => RedisEndpoint::Tcp(host),
             "rediss" => RedisEndpoint::Tls(host),
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
 
         let (username, password) = user.map_or((None, None), |user| match user.split_once(':') {
@@ -148,7 +148,7 @@ impl std::str::FromStr for RedisUrl {
         });
         let decoded = |text: Option<&str>| {
             let text = text.filter(|text| !text.is_empty());
-            text.map(|text| percent_decode(text).ok_or_else(refused)).transpose()
+            text.map(|text| percent_decode(text).ok_or_else(invalid)).transpose()
         };
         Ok(Self { endpoint, username: decoded(username)?, password: decoded(password)?.map(Secret::new), database })
     }
@@ -184,89 +184,89 @@ fn percent_decode(text: &str) -> Option<String> {
 const KEY: &str = "storage.redis.";
 
 /// Builds the Redis configuration if Redis is the storage engine, and reports invalid or conflicting settings.
-pub(crate) fn build(settled: &mut Settled) -> Option<RedisConfig> {
-    if settled.text("storage.engine") != Some("redis") {
+pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
+    if merged.text("storage.engine") != Some("redis") {
         return None;
     }
 
     let key = |field: &str| format!("{KEY}{field}");
-    let url = match settled.text(&key("url"))?.parse::<RedisUrl>() {
+    let url = match merged.text(&key("url"))?.parse::<RedisUrl>() {
         Ok(url) => url,
         Err(invalid) => {
-            settled.report(&key("url"), invalid.to_string(), "");
+            merged.report(&key("url"), invalid.to_string(), "");
             return None;
         }
     };
 
-    let username = settled.text(&key("username")).map(str::to_owned);
-    let database = settled.get(&key("database")).map(|_| settled.number(&key("database")));
+    let username = merged.text(&key("username")).map(str::to_owned);
+    let database = merged.get(&key("database")).map(|_| merged.number(&key("database")));
     let database = database.and_then(|number| u32::try_from(number).ok());
 
-    for (field, twice) in [
+    for (field, is_duplicate) in [
         ("username", username.is_some() && url.username.is_some()),
         ("database", database.is_some() && url.database.is_some()),
     ] {
-        if twice {
-            settled.report(&key(field), "is given here and in storage.redis.url", "give it in one place");
+        if is_duplicate {
+            merged.report(&key(field), "is also set in storage.redis.url", "remove one of the two");
         }
     }
 
-    tls_files(settled, &url);
-    let identity = settled.path(&key("cert")).zip(settled.path(&key("key")));
+    check_tls_files(merged, &url);
+    let identity = merged.path(&key("cert")).zip(merged.path(&key("key")));
     Some(RedisConfig {
-        password: password(settled, url.password),
-        password_file: settled.path(&key("password_file")),
+        password: password(merged, url.password),
+        password_file: merged.path(&key("password_file")),
         endpoint: url.endpoint,
         username: username.or(url.username),
         database: database.or(url.database).unwrap_or(0),
-        ca: settled.path(&key("ca")),
+        ca: merged.path(&key("ca")),
         identity,
-        connect_timeout: Duration::from_millis(settled.number(&key("connect_timeout_ms"))),
-        response_timeout: Duration::from_millis(settled.number(&key("response_timeout_ms"))),
-        prefix: settled.text(&key("prefix")).unwrap_or_default().to_owned(),
+        connect_timeout: Duration::from_millis(merged.number(&key("connect_timeout_ms"))),
+        response_timeout: Duration::from_millis(merged.number(&key("response_timeout_ms"))),
+        prefix: merged.text(&key("prefix")).unwrap_or_default().to_owned(),
     })
 }
 
-fn tls_files(settled: &mut Settled, url: &RedisUrl) {
+fn check_tls_files(merged: &mut MergedSettings, url: &RedisUrl) {
     let is_tls = matches!(url.endpoint, RedisEndpoint::Tls(_));
     for field in ["ca", "cert", "key"] {
         let key = format!("{KEY}{field}");
-        let Some(path) = settled.path(&key) else { continue };
+        let Some(path) = merged.path(&key) else { continue };
         if !is_tls {
-            let fix = "use a rediss:// url, or leave the key out";
-            settled.report(&key, "is used with TLS only, and storage.redis.url is not rediss://", fix);
+            let fix = "use a rediss:// URL, or remove the key";
+            merged.report(&key, "requires TLS, but storage.redis.url does not start with rediss://", fix);
             continue;
         }
 
         let checked = if field == "key" { files::private(&path) } else { files::readable(&path) };
         if let Err(unusable) = checked {
-            settled.report_file(&key, unusable);
+            merged.report_file(&key, unusable);
         }
     }
 
-    for (one, other) in [("cert", "key"), ("key", "cert")] {
-        let (one, other) = (format!("{KEY}{one}"), format!("{KEY}{other}"));
-        if settled.get(&one).is_some() && settled.get(&other).is_none() {
-            settled.report(&one, format!("is set without {other}"), "set both, or neither");
+    for (present, other) in [("cert", "key"), ("key", "cert")] {
+        let (present, other) = (format!("{KEY}{present}"), format!("{KEY}{other}"));
+        if merged.get(&present).is_some() && merged.get(&other).is_none() {
+            merged.report(&present, format!("is set without {other}"), "set both, or neither");
         }
     }
 }
 
-fn password(settled: &mut Settled, from_url: Option<Secret>) -> Option<Secret> {
-    let given = settled.text("storage.redis.password").map(Secret::new);
-    let file = settled.path("storage.redis.password_file");
-    let ways = [given.is_some(), file.is_some(), from_url.is_some()].into_iter().filter(|way| *way).count();
-    if ways > 1 {
+fn password(merged: &mut MergedSettings, from_url: Option<Secret>) -> Option<Secret> {
+    let given = merged.text("storage.redis.password").map(Secret::new);
+    let file = merged.path("storage.redis.password_file");
+    let sources = [given.is_some(), file.is_some(), from_url.is_some()].into_iter().filter(|is_set| *is_set).count();
+    if sources > 1 {
         let key = if file.is_some() { "storage.redis.password_file" } else { "storage.redis.password" };
-        let fix = "give the password in one place: password_file, password, or url";
-        settled.report(key, "is not the only place that gives a Redis password", fix);
+        let fix = "set only one of password_file, password and the password in url";
+        merged.report(key, "conflicts with another Redis password setting", fix);
     }
 
     let Some(file) = file else { return given.or(from_url) };
     match files::private(&file) {
-        Ok(text) => Some(Secret::of_file(&text)),
+        Ok(text) => Some(Secret::from_file_contents(&text)),
         Err(unusable) => {
-            settled.report_file("storage.redis.password_file", unusable);
+            merged.report_file("storage.redis.password_file", unusable);
             None
         }
     }
@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_taken_apart() {
+    fn parses_urls() {
         let url: RedisUrl = "rediss://app:p%40ss@cache.example.org/3".parse().unwrap();
         assert_eq!(url.endpoint, RedisEndpoint::Tls("cache.example.org:6379".parse().unwrap()));
         assert_eq!(url.username.as_deref(), Some("app"));
@@ -293,9 +293,9 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_url_is_refused_without_showing_its_password() {
+    fn malformed_url_error_masks_password() {
         for bad in ["localhost:6379", "http://h", "redis://h:x", "redis://h/db", "unix://relative", "redis://"] {
-            assert!(bad.parse::<RedisUrl>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<RedisUrl>().is_err(), "{bad:?} was accepted");
         }
         let message = "redis://u:hunter2@h:port".parse::<RedisUrl>().unwrap_err().to_string();
         assert!(!message.contains("hunter2"), "{message}");

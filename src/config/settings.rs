@@ -45,7 +45,7 @@ impl Kind {
     pub fn shape(&self) -> String {
         match self {
             Self::Text(_, shape) | Self::Number(_, shape) => (*shape).to_owned(),
-            Self::Choice(words) => words.join(" \\| "),
+            Self::Choice(choices) => choices.join(" \\| "),
             Self::Integer(min, max) => format!("{min} to {max}"),
             Self::Millis(min, max) => format!("{min} to {max} ms"),
             Self::Bool => "true \\| false".to_owned(),
@@ -63,11 +63,11 @@ impl Kind {
     pub fn placeholder(&self) -> &'static str {
         match self {
             Self::Text(..) => "NAME",
-            Self::Choice(_) => "WORD",
+            Self::Choice(_) => "CHOICE",
             Self::Integer(..) | Self::Number(..) => "NUMBER",
-            Self::Millis(..) => "MS|SPAN",
+            Self::Millis(..) => "MS|DURATION",
             Self::Bool => "BOOL",
-            Self::Span => "SPAN",
+            Self::Span => "DURATION",
             Self::Path => "PATH",
             Self::Secret => "SECRET",
             Self::Consistency => "LEVEL",
@@ -77,9 +77,9 @@ impl Kind {
     }
 }
 
-/// The behavior when a setting is not given.
+/// The behavior when a setting is omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fallback {
+pub enum DefaultValue {
     /// Use this default, given as unparsed text.
     Value(&'static str),
     /// The setting has no value, or a computed default that its help text describes.
@@ -96,7 +96,7 @@ pub struct Setting {
     /// The type and allowed values.
     pub kind: Kind,
     /// The behavior when the setting is not given.
-    pub fallback: Fallback,
+    pub default: DefaultValue,
     /// The help text, one or two sentences long.
     pub help: &'static str,
     /// The flag name, if it is not derived from the key.
@@ -104,8 +104,8 @@ pub struct Setting {
 }
 
 impl Setting {
-    const fn new(key: &'static str, kind: Kind, fallback: Fallback, help: &'static str) -> Self {
-        Self { key, kind, fallback, help, flag: None }
+    const fn new(key: &'static str, kind: Kind, default: DefaultValue, help: &'static str) -> Self {
+        Self { key, kind, default, help, flag: None }
     }
 
     const fn with_flag(mut self, flag: &'static str) -> Self {
@@ -157,17 +157,17 @@ pub const NAMESPACE_DEFAULT: &str = "namespaces.default.";
 /// The prefix of all DynamoMini environment variables.
 pub const ENV_PREFIX: &str = "DYNAMOMINI_";
 
-fn told<T, E: ToString>(read: Result<T, E>) -> Result<(), String> {
-    read.map(drop).map_err(|invalid| invalid.to_string())
+fn validation_result<T, E: ToString>(parsed: Result<T, E>) -> Result<(), String> {
+    parsed.map(drop).map_err(|invalid| invalid.to_string())
 }
 
-fn checked<T: FromStr<Err = E>, E: ToString>(text: &str) -> Result<(), String> {
-    told(text.parse::<T>())
+fn validate<T: FromStr<Err = E>, E: ToString>(text: &str) -> Result<(), String> {
+    validation_result(text.parse::<T>())
 }
 
 fn partitions(text: &str) -> Result<(), String> {
-    let count = text.parse::<u32>().map_err(|_| format!("{text:?} is not a whole number"))?;
-    told(crate::model::types::Partitions::new(count))
+    let count = text.parse::<u32>().map_err(|_| format!("{text:?} is not an integer"))?;
+    validation_result(crate::model::types::Partitions::new(count))
 }
 
 /// Parses a comma-separated list of namespace names.
@@ -203,20 +203,20 @@ fn any_text(_: &str) -> Result<(), String> {
 pub fn log_level(text: &str) -> Result<(), String> {
     let allowed = "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug";
     let levels = ["off", "error", "warn", "info", "debug", "trace"];
-    let shaped = text.split(',').all(|part| part.contains('=') || levels.contains(&part));
+    let is_well_formed = text.split(',').all(|part| part.contains('=') || levels.contains(&part));
     match tracing_subscriber::EnvFilter::builder().parse(text) {
-        Ok(_) if shaped => Ok(()),
+        Ok(_) if is_well_formed => Ok(()),
         _ => Err(format!("log level {text:?} is not valid: {allowed}")),
     }
 }
 
-const CLUSTER: Kind = Kind::Text(checked::<ClusterName, _>, "cluster name");
-const NODE_NAME: Kind = Kind::Text(checked::<NodeName, _>, "node name");
-const ZONE: Kind = Kind::Text(checked::<Zone, _>, "zone name");
-const NAMESPACE: Kind = Kind::Text(checked::<Namespace, _>, "namespace");
+const CLUSTER: Kind = Kind::Text(validate::<ClusterName, _>, "cluster name");
+const NODE_NAME: Kind = Kind::Text(validate::<NodeName, _>, "node name");
+const ZONE: Kind = Kind::Text(validate::<Zone, _>, "zone name");
+const NAMESPACE: Kind = Kind::Text(validate::<Namespace, _>, "namespace");
 const WEIGHT: Kind = Kind::Integer(1, limits::WEIGHT_MAX as u64);
 
-use Fallback::{Absent, Required, Value};
+use DefaultValue::{Absent, Required, Value};
 
 #[rustfmt::skip]
 const NODE_SETTINGS: &[Setting] = &[
@@ -257,8 +257,8 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("namespaces.default.conflict", Kind::Choice(&["siblings", "last-write-wins"]), Value("siblings"), "Whether concurrent writes are all kept as siblings, or only the latest is kept."),
     Setting::new("namespaces.default.ttl", Kind::Span, Value("never"), "TTL of writes that do not specify one."),
     Setting::new("namespaces.default.sloppy", Kind::Bool, Value("true"), "Whether a fallback node takes the place of an owner that does not respond (sloppy quorum)."),
-    Setting::new("redis.databases", Kind::Text(|text| told(databases(text)), "namespaces, separated by commas"), Value("default"), "Namespaces that Redis clients select with SELECT 0, SELECT 1 and so on."),
-    Setting::new("redis.prefixes", Kind::Text(|text| told(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
+    Setting::new("redis.databases", Kind::Text(|text| validation_result(databases(text)), "namespaces, separated by commas"), Value("default"), "Namespaces that Redis clients select with SELECT 0, SELECT 1 and so on."),
+    Setting::new("redis.prefixes", Kind::Text(|text| validation_result(prefixes(text)), "PREFIX=NAMESPACE, separated by commas"), Absent, "Routes Redis keys with these prefixes to fixed namespaces, regardless of the selected database."),
     Setting::new("redis.users", Kind::Path, Absent, "File of Redis users, each with a name, the SHA-256 of a password, and grants. Without it, anyone who can connect to a listener without TLS has full access."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("tls.ca", Kind::Path, Required, "Certificate (PEM) of the CA whose nodes and clients are trusted."),
@@ -319,8 +319,8 @@ pub static CLIENT: Catalogue =
 
 /// Returns the known word closest to a misspelled one, if it is close enough to be a plausible suggestion.
 pub fn closest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let distance = |word: &str| strsim::damerau_levenshtein(given, word);
-    let nearest = known.into_iter().map(|word| (distance(word), word)).min()?;
+    let distance = |candidate: &str| strsim::damerau_levenshtein(given, candidate);
+    let nearest = known.into_iter().map(|candidate| (distance(candidate), candidate)).min()?;
     (nearest.0 <= (given.len() / 4).clamp(1, 4)).then_some(nearest.1)
 }
 
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespaces_are_told_by_number_and_by_prefix() {
+    fn parses_databases_and_prefixes() {
         assert_eq!(databases("default, carts").unwrap()[1].as_str(), "carts");
         let prefixes = prefixes("cart:=carts,a=b=c").unwrap();
         assert_eq!(prefixes[1], ("a=b".to_owned(), Namespace::new("c").unwrap()));
@@ -339,9 +339,9 @@ mod tests {
     }
 
     #[test]
-    fn every_default_is_a_value_its_own_setting_takes() {
+    fn defaults_are_valid() {
         for setting in NODE.settings.iter().chain(NODE.members).chain(CLIENT.settings) {
-            if let Value(text) = setting.fallback {
+            if let Value(text) = setting.default {
                 assert!(crate::config::value::from_text(&setting.kind, text).is_ok(), "{}", setting.key);
             }
         }
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_tables_with_a_name_or_number_are_found() {
+    fn finds_namespace_and_member_keys() {
         assert_eq!(NODE.find("namespaces.orders.n").map(|found| found.key), Some("namespaces.default.n"));
         assert_eq!(NODE.find("members[3].quic").map(|found| found.key), Some("quic"));
         assert!(NODE.find("namespaces.orders.m").is_none());
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_typo_is_near_its_word_and_nonsense_is_near_none() {
+    fn closest_matches_only_plausible_typos() {
         assert_eq!(closest("storge.engine", ["storage.engine", "node.name"]), Some("storage.engine"));
         assert_eq!(closest("frobnicate", ["storage.engine", "node.name"]), None);
     }

@@ -10,9 +10,9 @@ use crate::config::document;
 use crate::config::document::Document;
 use crate::config::problem::{Problem, Source};
 use crate::config::settings::{
-    CLIENT, Catalogue, ENV_PREFIX, Fallback, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
+    CLIENT, Catalogue, ENV_PREFIX, DefaultValue, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
 };
-use crate::config::value::{Refusal, Value, from_text};
+use crate::config::value::{ValueError, Value, from_text};
 use crate::model::types::Namespace;
 use crate::net::certs::files::Unusable;
 
@@ -44,7 +44,7 @@ impl Inputs {
 
 /// A value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sourced {
+pub struct SourcedValue {
     pub value: Value,
     /// The origin of the value.
     pub source: Source,
@@ -52,13 +52,13 @@ pub struct Sourced {
 
 /// The merged settings. Each value is valid on its own, but constraints between values are not checked on creation.
 #[derive(Debug)]
-pub struct Settled {
+pub struct MergedSettings {
     /// The definitions of these settings.
     pub catalogue: &'static Catalogue,
     /// The configuration file, if any.
     pub file: Option<PathBuf>,
     /// Values by full key.
-    pub values: BTreeMap<String, Sourced>,
+    pub values: BTreeMap<String, SourcedValue>,
     /// The namespaces that have a table.
     pub namespaces: BTreeSet<String>,
     /// The source of each member entry.
@@ -68,52 +68,52 @@ pub struct Settled {
     /// Likely mistakes that may nevertheless be intentional.
     pub warnings: Vec<Problem>,
     /// The keys whose values were rejected. They are not also reported as missing.
-    pub refused: BTreeSet<String>,
+    pub rejected: BTreeSet<String>,
     /// Whether the file could not be read or parsed, in which case missing keys are not reported.
-    pub broken: bool,
+    pub unparsable: bool,
 }
 
-impl Settled {
+impl MergedSettings {
     /// Merges all layers.
     pub fn new(catalogue: &'static Catalogue, inputs: &Inputs) -> Self {
-        let read = inputs.file.as_deref().map(|path| document::read(catalogue, path));
-        let mut settled = Self::from_document(catalogue, inputs.file.clone(), read.unwrap_or_default());
+        let parsed = inputs.file.as_deref().map(|path| document::read(catalogue, path));
+        let mut merged = Self::from_document(catalogue, inputs.file.clone(), parsed.unwrap_or_default());
 
-        settled.take_env(&inputs.env);
+        merged.apply_env(&inputs.env);
         for (key, text) in &inputs.flags {
-            let flag = catalogue.find(key).map(flag_shown).unwrap_or_default();
-            settled.take_text(key, text, Source::Flag(flag));
+            let flag = catalogue.find(key).map(flag_with_dashes).unwrap_or_default();
+            merged.apply_text(key, text, Source::Flag(flag));
         }
         for set in &inputs.sets {
-            settled.take_set(set);
+            merged.apply_set_flag(set);
         }
         if !inputs.members.is_empty() {
-            settled.take_members(inputs.members.iter().map(String::as_str), &Source::Flag("--member".to_owned()));
+            merged.apply_members(inputs.members.iter().map(String::as_str), &Source::Flag("--member".to_owned()));
         }
 
-        settled.take_defaults();
-        settled
+        merged.apply_defaults();
+        merged
     }
 
-    fn from_document(catalogue: &'static Catalogue, file: Option<PathBuf>, read: Document) -> Self {
-        let values = read.values.into_iter().map(|(key, value, source)| (key, Sourced { value, source })).collect();
+    fn from_document(catalogue: &'static Catalogue, file: Option<PathBuf>, parsed: Document) -> Self {
+        let values = parsed.values.into_iter().map(|(key, value, source)| (key, SourcedValue { value, source })).collect();
         Self {
             catalogue,
             file,
             values,
-            namespaces: read.namespaces.into_iter().chain([Namespace::DEFAULT.to_owned()]).collect(),
-            members: read.members,
-            problems: read.problems,
+            namespaces: parsed.namespaces.into_iter().chain([Namespace::DEFAULT.to_owned()]).collect(),
+            members: parsed.members,
+            problems: parsed.problems,
             warnings: Vec::new(),
-            refused: read.refused.into_iter().collect(),
-            broken: read.broken,
+            rejected: parsed.rejected.into_iter().collect(),
+            unparsable: parsed.unparsable,
         }
     }
 
-    fn take_text(&mut self, key: &str, text: &str, source: Source) {
+    fn apply_text(&mut self, key: &str, text: &str, source: Source) {
         let Some(setting) = self.catalogue.find(key) else {
             let known = self.catalogue.settings.iter().map(|setting| setting.key);
-            let fix = closest(key, known).map(|word| format!("did you mean {word}?"));
+            let fix = closest(key, known).map(|candidate| format!("did you mean {candidate}?"));
             let fix = fix.unwrap_or_else(|| "see `dynamomini config keys`".to_owned());
             self.problems.push(Problem::new(&source, key, "is not a setting", fix));
             return;
@@ -121,17 +121,17 @@ impl Settled {
 
         match from_text(&setting.kind, text) {
             Ok(value) => {
-                self.refused.remove(key);
-                self.values.insert(key.to_owned(), Sourced { value, source });
+                self.rejected.remove(key);
+                self.values.insert(key.to_owned(), SourcedValue { value, source });
             }
-            Err(refusal) => {
-                self.problems.push(Problem::refused(&source, key, refusal));
-                self.refused.insert(key.to_owned());
+            Err(error) => {
+                self.problems.push(Problem::invalid_value(&source, key, error));
+                self.rejected.insert(key.to_owned());
             }
         }
     }
 
-    fn take_env(&mut self, env: &BTreeMap<String, String>) {
+    fn apply_env(&mut self, env: &BTreeMap<String, String>) {
         let catalogue = self.catalogue;
         let mut keys: Vec<String> = catalogue.settings.iter().map(|setting| setting.key.to_owned()).collect();
         for name in self.namespaces.iter().filter(|name| *name != Namespace::DEFAULT) {
@@ -142,20 +142,20 @@ impl Settled {
         for key in &keys {
             let name = catalogue.env_name(key);
             if let Some(text) = env.get(&name) {
-                self.take_text(key, text, Source::Env(name));
+                self.apply_text(key, text, Source::Env(name));
             }
         }
 
         if let Some(text) = env.get(ENV_MEMBERS).filter(|_| !catalogue.members.is_empty()) {
             let parts = text.split(';').map(str::trim).filter(|part| !part.is_empty());
-            self.take_members(parts, &Source::Env(ENV_MEMBERS.to_owned()));
+            self.apply_members(parts, &Source::Env(ENV_MEMBERS.to_owned()));
         }
-        self.warn_of_typos(env, &keys);
+        self.warn_about_typos(env, &keys);
     }
 
     /// Warns about unknown variables that resemble known ones. This is not an error, because orchestrators such as
     /// Kubernetes inject variables with the same prefix.
-    fn warn_of_typos(&mut self, env: &BTreeMap<String, String>, keys: &[String]) {
+    fn warn_about_typos(&mut self, env: &BTreeMap<String, String>, keys: &[String]) {
         let mut known: BTreeSet<String> = [ENV_CONFIG, ENV_CLIENT_CONFIG, ENV_MEMBERS].map(str::to_owned).into();
         known.extend(keys.iter().map(|key| self.catalogue.env_name(key)));
         for other in [&NODE, &CLIENT] {
@@ -163,14 +163,14 @@ impl Settled {
         }
 
         for name in env.keys().filter(|name| !known.contains(*name)) {
-            if let Some(word) = closest(name, known.iter().map(String::as_str)) {
+            if let Some(candidate) = closest(name, known.iter().map(String::as_str)) {
                 let source = Source::Env(name.clone());
-                self.warnings.push(Problem::new(&source, "", "is not a setting", format!("did you mean {word}?")));
+                self.warnings.push(Problem::new(&source, "", "is not a setting", format!("did you mean {candidate}?")));
             }
         }
     }
 
-    fn take_set(&mut self, set: &str) {
+    fn apply_set_flag(&mut self, set: &str) {
         let source = Source::Flag("--set".to_owned());
         let Some((key, text)) = set.split_once('=') else {
             let fix = "write --set KEY=VALUE, such as --set namespaces.orders.w=3";
@@ -184,12 +184,12 @@ impl Settled {
                 Err(invalid) => return self.problems.push(Problem::new(&source, key, invalid.to_string(), "")),
             }
         }
-        self.take_text(key, text, source);
+        self.apply_text(key, text, source);
     }
 
-    fn take_members<'a>(&mut self, members: impl Iterator<Item = &'a str>, source: &Source) {
+    fn apply_members<'a>(&mut self, members: impl Iterator<Item = &'a str>, source: &Source) {
         self.values.retain(|key, _| !key.starts_with("members["));
-        self.refused.retain(|key| !key.starts_with("members["));
+        self.rejected.retain(|key| !key.starts_with("members["));
         self.members.clear();
 
         for (index, text) in members.enumerate() {
@@ -197,10 +197,10 @@ impl Settled {
             for part in text.split(',') {
                 match part.split_once('=') {
                     Some((field, value)) => {
-                        self.take_text(&format!("members[{index}].{}", field.trim()), value.trim(), source.clone());
+                        self.apply_text(&format!("members[{index}].{}", field.trim()), value.trim(), source.clone());
                     }
                     None => {
-                        let fix = "write name=n1,quic=host:port and, if wanted, gossip=, zone=, weight=";
+                        let fix = "write name=n1,quic=host:port, optionally followed by gossip=, zone= and weight=";
                         self.problems.push(Problem::new(source, "", format!("{part:?} has no '='"), fix));
                     }
                 }
@@ -208,86 +208,86 @@ impl Settled {
         }
     }
 
-    fn take_defaults(&mut self) {
+    fn apply_defaults(&mut self) {
         let catalogue = self.catalogue;
         for setting in catalogue.settings {
-            self.take_default(setting, setting.key.to_owned());
+            self.apply_default(setting, setting.key.to_owned());
         }
 
         for index in 0..self.members.len() {
             for setting in catalogue.members {
-                self.take_default(setting, format!("members[{index}].{}", setting.key));
+                self.apply_default(setting, format!("members[{index}].{}", setting.key));
             }
         }
 
         for name in self.namespaces.clone().into_iter().filter(|name| name != Namespace::DEFAULT) {
             for setting in catalogue.settings {
                 let Some(field) = setting.key.strip_prefix(NAMESPACE_DEFAULT) else { continue };
-                let inherited = self.values.get(setting.key).map(|found| found.value.clone());
+                let inherited = self.values.get(setting.key).map(|sourced| sourced.value.clone());
                 let source = Source::Derived(setting.key.to_owned());
                 if let Some(value) = inherited {
                     let key = format!("namespaces.{name}.{field}");
-                    self.values.entry(key).or_insert(Sourced { value, source });
+                    self.values.entry(key).or_insert(SourcedValue { value, source });
                 }
             }
         }
     }
 
-    fn take_default(&mut self, setting: &Setting, key: String) {
+    fn apply_default(&mut self, setting: &Setting, key: String) {
         if self.values.contains_key(&key) {
             return;
         }
 
-        match setting.fallback {
-            Fallback::Value(text) => match default_value(setting, text, self.file.as_deref()) {
-                Ok(value) => drop(self.values.insert(key, Sourced { value, source: Source::Default })),
+        match setting.default {
+            DefaultValue::Value(text) => match default_value(setting, text, self.file.as_deref()) {
+                Ok(value) => drop(self.values.insert(key, SourcedValue { value, source: Source::Default })),
                 // A test checks that every default is valid. An invalid one is reported like any other value.
-                Err(refusal) => self.problems.push(Problem::refused(&Source::Default, &key, refusal)),
+                Err(error) => self.problems.push(Problem::invalid_value(&Source::Default, &key, error)),
             },
-            Fallback::Required if !self.broken && !self.refused.contains(&key) => {
-                let (source, fix) = self.missing(setting, &key);
+            DefaultValue::Required if !self.unparsable && !self.rejected.contains(&key) => {
+                let (source, fix) = self.describe_missing(setting, &key);
                 self.problems.push(Problem::new(&source, &key, "is missing", fix));
             }
-            Fallback::Required | Fallback::Absent => {}
+            DefaultValue::Required | DefaultValue::Absent => {}
         }
     }
 
-    fn missing(&self, setting: &Setting, key: &str) -> (Source, String) {
+    fn describe_missing(&self, setting: &Setting, key: &str) -> (Source, String) {
         let index = key.strip_prefix("members[").and_then(|rest| rest.split_once(']')?.0.parse::<usize>().ok());
         if let Some(source) = index.and_then(|index| self.members.get(index)) {
-            return (source.clone(), format!("give each member a {}", setting.key));
+            return (source.clone(), format!("set {} for every member", setting.key));
         }
 
-        let flag = flag_shown(setting);
+        let flag = flag_with_dashes(setting);
         let env = self.catalogue.env_name(key);
-        let place = match &self.file {
+        let hint = match &self.file {
             Some(file) => format!("set it in {}, by {flag}, or by {env}", file.display()),
             None => format!("set it in a file named by --config, by {flag}, or by {env}"),
         };
-        (Source::Default, place)
+        (Source::Default, hint)
     }
 
     /// Returns the value of a key, if it has one.
-    pub fn get(&self, key: &str) -> Option<&Sourced> {
+    pub fn get(&self, key: &str) -> Option<&SourcedValue> {
         self.values.get(key)
     }
 
     /// Returns the source of a key's value.
     pub fn source(&self, key: &str) -> Source {
-        self.values.get(key).map_or(Source::Default, |found| found.source.clone())
+        self.values.get(key).map_or(Source::Default, |sourced| sourced.source.clone())
     }
 
     /// Records a problem with a key, unless the key's value has already been rejected.
-    pub fn report(&mut self, key: &str, what: impl Into<String>, fix: impl Into<String>) {
-        if !self.refused.contains(key) {
+    pub fn report(&mut self, key: &str, message: impl Into<String>, fix: impl Into<String>) {
+        if !self.rejected.contains(key) {
             let source = self.source(key);
-            self.problems.push(Problem::new(&source, key, what, fix));
+            self.problems.push(Problem::new(&source, key, message, fix));
         }
     }
 
     /// Records a problem with a key that may clear without a configuration change.
-    pub fn report_transient(&mut self, key: &str, what: impl Into<String>, fix: impl Into<String>) {
-        let problem = Problem::new(&self.source(key), key, what, fix);
+    pub fn report_transient(&mut self, key: &str, message: impl Into<String>, fix: impl Into<String>) {
+        let problem = Problem::new(&self.source(key), key, message, fix);
         self.problems.push(Problem { transient: true, ..problem });
     }
 
@@ -301,7 +301,7 @@ impl Settled {
     }
 
     pub fn text(&self, key: &str) -> Option<&str> {
-        match self.values.get(key).map(|found| &found.value) {
+        match self.values.get(key).map(|sourced| &sourced.value) {
             Some(Value::Text(text)) => Some(text),
             _ => None,
         }
@@ -318,7 +318,7 @@ impl Settled {
 
     /// Returns the integer value of a key, or 0 if it has none.
     pub fn number(&self, key: &str) -> u64 {
-        match self.values.get(key).map(|found| &found.value) {
+        match self.values.get(key).map(|sourced| &sourced.value) {
             Some(Value::Integer(number)) => *number,
             _ => 0,
         }
@@ -332,14 +332,14 @@ pub const ENV_CLIENT_CONFIG: &str = "DYNAMOMINI_CLIENT_CONFIG";
 /// The environment variable that lists the members.
 pub const ENV_MEMBERS: &str = "DYNAMOMINI_MEMBERS";
 
-fn flag_shown(setting: &Setting) -> String {
+fn flag_with_dashes(setting: &Setting) -> String {
     let name = setting.flag();
     if name.len() == 1 { format!("-{name}") } else { format!("--{name}") }
 }
 
-fn default_value(setting: &Setting, text: &str, file: Option<&Path>) -> Result<Value, Refusal> {
+fn default_value(setting: &Setting, text: &str, file: Option<&Path>) -> Result<Value, ValueError> {
     match (&setting.kind, file) {
-        (Kind::Path, Some(file)) => Ok(Value::Text(document::anchor(file, text))),
+        (Kind::Path, Some(file)) => Ok(Value::Text(document::resolve_relative(file, text))),
         (kind, _) => from_text(kind, text),
     }
 }

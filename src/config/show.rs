@@ -5,12 +5,12 @@ use std::fmt::Write;
 use serde_json::json;
 
 use crate::config::redis::mask_url;
-use crate::config::settings::{Catalogue, Fallback, Kind, Setting};
-use crate::config::settle::{Settled, Sourced};
+use crate::config::settings::{Catalogue, DefaultValue, Kind, Setting};
+use crate::config::settle::{MergedSettings, SourcedValue};
 
 /// Formats a value for display, masking secrets.
-fn shown(settled: &Settled, key: &str, sourced: &Sourced) -> String {
-    match settled.catalogue.find(key) {
+fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> String {
+    match merged.catalogue.find(key) {
         Some(Setting { kind: Kind::Secret, key, .. }) if key.ends_with(".url") => mask_url(&sourced.value.to_string()),
         Some(Setting { kind: Kind::Secret, .. }) => "***".to_owned(),
         _ => sourced.value.to_string(),
@@ -18,22 +18,22 @@ fn shown(settled: &Settled, key: &str, sourced: &Sourced) -> String {
 }
 
 /// Returns the catalogue's keys in documentation order, followed by those of members and other namespaces.
-fn ordered(settled: &Settled) -> Vec<(String, Option<&Sourced>)> {
-    let own = settled.catalogue.settings.iter().map(|setting| setting.key.to_owned());
-    let mut keys: Vec<String> = own.collect();
-    for key in settled.values.keys().filter(|key| !settled.catalogue.settings.iter().any(|own| own.key == *key)) {
+fn ordered_keys(merged: &MergedSettings) -> Vec<(String, Option<&SourcedValue>)> {
+    let top_level = merged.catalogue.settings.iter().map(|setting| setting.key.to_owned());
+    let mut keys: Vec<String> = top_level.collect();
+    for key in merged.values.keys().filter(|key| !merged.catalogue.settings.iter().any(|top_level| top_level.key == *key)) {
         keys.push(key.clone());
     }
-    keys.into_iter().map(|key| (key.clone(), settled.get(&key))).collect()
+    keys.into_iter().map(|key| (key.clone(), merged.get(&key))).collect()
 }
 
 /// Renders every effective value with its source, one per line.
-pub fn text(settled: &Settled) -> String {
-    let rows: Vec<[String; 3]> = ordered(settled)
+pub fn text(merged: &MergedSettings) -> String {
+    let rows: Vec<[String; 3]> = ordered_keys(merged)
         .into_iter()
         .map(|(key, sourced)| match sourced {
             Some(sourced) => {
-                let value = shown(settled, &key, sourced);
+                let value = display_value(merged, &key, sourced);
                 [key, if value.is_empty() { "\"\"".to_owned() } else { value }, sourced.source.to_string()]
             }
             None => [key, "-".to_owned(), "not set".to_owned()],
@@ -50,22 +50,22 @@ pub fn text(settled: &Settled) -> String {
 }
 
 /// Renders the effective values as JSON: `{"settings": [{"key", "value", "source"}], "problems": [...]}`.
-pub fn json(settled: &Settled) -> serde_json::Value {
-    let settings = ordered(settled).into_iter().map(|(key, sourced)| match sourced {
+pub fn json(merged: &MergedSettings) -> serde_json::Value {
+    let settings = ordered_keys(merged).into_iter().map(|(key, sourced)| match sourced {
         Some(sourced) => {
-            let secret = matches!(settled.catalogue.find(&key), Some(Setting { kind: Kind::Secret, .. }));
-            let value = if secret { shown(settled, &key, sourced).into() } else { sourced.value.to_json() };
+            let secret = matches!(merged.catalogue.find(&key), Some(Setting { kind: Kind::Secret, .. }));
+            let value = if secret { display_value(merged, &key, sourced).into() } else { sourced.value.to_json() };
             json!({"key": key, "value": value, "source": sourced.source.to_string()})
         }
         None => json!({"key": key, "value": null, "source": "not set"}),
     });
 
-    let problems: Vec<String> = settled.problems.iter().map(ToString::to_string).collect();
+    let problems: Vec<String> = merged.problems.iter().map(ToString::to_string).collect();
     json!({"settings": settings.collect::<Vec<_>>(), "problems": problems})
 }
 
 /// One row of the settings reference.
-struct Row {
+struct ReferenceRow {
     key: String,
     default: String,
     shape: String,
@@ -74,31 +74,31 @@ struct Row {
     help: &'static str,
 }
 
-fn rows(catalogue: &Catalogue) -> Vec<Row> {
+fn rows(catalogue: &Catalogue) -> Vec<ReferenceRow> {
     let default = |fallback| match fallback {
-        Fallback::Value(text) => text.to_owned(),
-        Fallback::Absent => "-".to_owned(),
-        Fallback::Required => "required".to_owned(),
+        DefaultValue::Value(text) => text.to_owned(),
+        DefaultValue::Absent => "-".to_owned(),
+        DefaultValue::Required => "required".to_owned(),
     };
 
-    let own = catalogue.settings.iter().map(|setting| Row {
+    let top_level = catalogue.settings.iter().map(|setting| ReferenceRow {
         key: setting.key.to_owned(),
-        default: default(setting.fallback),
+        default: default(setting.default),
         shape: setting.kind.shape(),
         env: catalogue.env_name(setting.key),
         flag: if setting.flag().len() == 1 { format!("-{}", setting.flag()) } else { format!("--{}", setting.flag()) },
         help: setting.help,
     });
 
-    let members = catalogue.members.iter().map(|setting| Row {
+    let members = catalogue.members.iter().map(|setting| ReferenceRow {
         key: format!("members[].{}", setting.key),
-        default: default(setting.fallback),
+        default: default(setting.default),
         shape: setting.kind.shape(),
         env: "DYNAMOMINI_MEMBERS".to_owned(),
         flag: "--member".to_owned(),
         help: setting.help,
     });
-    own.chain(members).collect()
+    top_level.chain(members).collect()
 }
 
 /// Renders the settings reference as plain text.

@@ -30,7 +30,7 @@ impl fmt::Display for Value {
         match self {
             Self::Text(text) => f.write_str(text),
             Self::Integer(number) => write!(f, "{number}"),
-            Self::Bool(yes) => write!(f, "{yes}"),
+            Self::Bool(flag) => write!(f, "{flag}"),
             Self::List(texts) => f.write_str(&texts.join(", ")),
         }
     }
@@ -41,7 +41,7 @@ impl Value {
         match self {
             Self::Text(text) => text.as_str().into(),
             Self::Integer(number) => (*number).into(),
-            Self::Bool(yes) => (*yes).into(),
+            Self::Bool(flag) => (*flag).into(),
             Self::List(texts) => texts.clone().into(),
         }
     }
@@ -49,16 +49,16 @@ impl Value {
 
 /// The reason why a value was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ValueError {
     /// A description of the problem.
-    pub what: String,
-    /// The suggested fix. Empty if `what` already includes it.
+    pub message: String,
+    /// The suggested fix. Empty if `message` already includes it.
     pub fix: String,
 }
 
-impl Refusal {
-    fn new(what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { what: what.into(), fix: fix.into() }
+impl ValueError {
+    fn new(message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { message: message.into(), fix: fix.into() }
     }
 }
 
@@ -66,7 +66,7 @@ impl Refusal {
 ///
 /// # Errors
 /// Fails if the value has the wrong type or is not allowed.
-pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, Refusal> {
+pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, ValueError> {
     match (kind, value) {
         (Kind::Integer(..) | Kind::Millis(..), DeValue::Integer(number)) => {
             match u64::from_str_radix(number.as_str(), number.radix()) {
@@ -75,14 +75,14 @@ pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, Refusal> {
             }
         }
         (Kind::Consistency | Kind::Number(..), DeValue::Integer(number)) => from_text(kind, &number.to_string()),
-        (Kind::Bool, DeValue::Boolean(yes)) => Ok(Value::Bool(*yes)),
+        (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
         (Kind::Integer(..) | Kind::Number(..) | Kind::Bool | Kind::HostPorts, DeValue::String(_)) => {
             Err(wrong_type(kind, value))
         }
         (_, DeValue::String(text)) => from_text(kind, text),
         (Kind::HostPorts, DeValue::Array(items)) => {
             let texts: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
-            let mixed = || Refusal::new("holds something that is not a string", "write it as [\"host:7400\"]");
+            let mixed = || ValueError::new("contains an element that is not a string", "write it as [\"host:7400\"]");
             texts.map_or_else(|| Err(mixed()), |texts| host_ports(&texts))
         }
         _ => Err(wrong_type(kind, value)),
@@ -93,14 +93,14 @@ pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, Refusal> {
 ///
 /// # Errors
 /// Fails if the value is not allowed.
-pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
+pub fn from_text(kind: &Kind, text: &str) -> Result<Value, ValueError> {
     let value = Value::Text(text.to_owned());
     match kind {
         Kind::Text(check, _) | Kind::Number(check, _) => {
-            check(text).map(|()| value).map_err(|what| Refusal::new(what, ""))
+            check(text).map(|()| value).map_err(|message| ValueError::new(message, ""))
         }
-        Kind::Choice(words) if words.contains(&text) => Ok(value),
-        Kind::Choice(words) => Err(not_a_choice(text, words)),
+        Kind::Choice(choices) if choices.contains(&text) => Ok(value),
+        Kind::Choice(choices) => Err(not_a_choice(text, choices)),
         Kind::Integer(..) => match text.parse() {
             Ok(number) => bounded(kind, number),
             Err(_) => Err(out_of_bounds(kind, text)),
@@ -116,24 +116,24 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
             _ => Err(not_a_choice(text, &["true", "false"])),
         },
         Kind::Span if text == "never" => Ok(value),
-        Kind::Span => parse_duration(text).map(|_| value).map_err(|invalid| Refusal::new(invalid.to_string(), "")),
+        Kind::Span => parse_duration(text).map(|_| value).map_err(|invalid| ValueError::new(invalid.to_string(), "")),
         Kind::Path | Kind::Secret if text.is_empty() => {
-            Err(Refusal::new("is empty", "give it a value, or leave the key out"))
+            Err(ValueError::new("is empty", "set a value, or remove the key"))
         }
         // A lossy conversion replaced bytes that were not UTF-8, so the path would name a different file.
         Kind::Path if text.contains(char::REPLACEMENT_CHARACTER) => {
-            Err(Refusal::new("is not UTF-8", "name another file or folder"))
+            Err(ValueError::new("is not UTF-8", "choose another path"))
         }
         Kind::Path | Kind::Secret => Ok(value),
         Kind::Consistency => {
-            text.parse::<Consistency>().map(|_| value).map_err(|invalid| Refusal::new(invalid.to_string(), ""))
+            text.parse::<Consistency>().map(|_| value).map_err(|invalid| ValueError::new(invalid.to_string(), ""))
         }
         Kind::Listen => text.parse::<SocketAddr>().map(|_| value).map_err(|_| {
             let fix = "write an IP address and a port, such as 0.0.0.0:7400, 10.0.0.5:7400 or [::]:7400";
-            Refusal::new(format!("{text:?} is not an address to listen on"), fix)
+            ValueError::new(format!("{text:?} is not a valid listen address"), fix)
         }),
         Kind::HostPort => {
-            text.parse::<HostPort>().map(|_| value).map_err(|invalid| Refusal::new(invalid.to_string(), ""))
+            text.parse::<HostPort>().map(|_| value).map_err(|invalid| ValueError::new(invalid.to_string(), ""))
         }
         Kind::HostPorts => {
             host_ports(&text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect::<Vec<_>>())
@@ -141,17 +141,17 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, Refusal> {
     }
 }
 
-fn host_ports(texts: &[&str]) -> Result<Value, Refusal> {
+fn host_ports(texts: &[&str]) -> Result<Value, ValueError> {
     if texts.is_empty() {
-        return Err(Refusal::new("names no node", "list at least one host:port"));
+        return Err(ValueError::new("is empty", "list at least one host:port"));
     }
     for text in texts {
-        text.parse::<HostPort>().map_err(|invalid| Refusal::new(invalid.to_string(), ""))?;
+        text.parse::<HostPort>().map_err(|invalid| ValueError::new(invalid.to_string(), ""))?;
     }
     Ok(Value::List(texts.iter().map(|text| (*text).to_owned()).collect()))
 }
 
-fn bounded(kind: &Kind, number: u64) -> Result<Value, Refusal> {
+fn bounded(kind: &Kind, number: u64) -> Result<Value, ValueError> {
     match kind {
         Kind::Integer(min, max) | Kind::Millis(min, max) if !(*min..=*max).contains(&number) => {
             Err(out_of_bounds(kind, &number.to_string()))
@@ -160,21 +160,21 @@ fn bounded(kind: &Kind, number: u64) -> Result<Value, Refusal> {
     }
 }
 
-fn out_of_bounds(kind: &Kind, given: &str) -> Refusal {
+fn out_of_bounds(kind: &Kind, given: &str) -> ValueError {
     let fix = match kind {
-        Kind::Millis(min, max) => format!("write milliseconds from {min} to {max}, or a span such as \"5s\""),
-        Kind::Integer(min, max) => format!("write a whole number from {min} to {max}"),
+        Kind::Millis(min, max) => format!("use milliseconds from {min} to {max}, or a duration such as \"5s\""),
+        Kind::Integer(min, max) => format!("use an integer from {min} to {max}"),
         _ => String::new(),
     };
-    Refusal::new(format!("{given} is not allowed"), fix)
+    ValueError::new(format!("{given} is not allowed"), fix)
 }
 
-fn not_a_choice(given: &str, words: &[&str]) -> Refusal {
-    let meant = closest(given, words.iter().copied()).map(|word| format!("; did you mean {word}?"));
-    Refusal::new(format!("{given:?} is not allowed"), format!("use {}{}", words.join(", "), meant.unwrap_or_default()))
+fn not_a_choice(given: &str, choices: &[&str]) -> ValueError {
+    let suggestion = closest(given, choices.iter().copied()).map(|candidate| format!("; did you mean {candidate}?"));
+    ValueError::new(format!("{given:?} is not allowed"), format!("use {}{}", choices.join(", "), suggestion.unwrap_or_default()))
 }
 
-fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> Refusal {
+fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> ValueError {
     let (expected, example) = match kind {
         Kind::Integer(min, _) => ("an integer", min.to_string()),
         Kind::Number(_, shape) => ("an integer", format!("a {shape}")),
@@ -183,14 +183,14 @@ fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> Refusal {
         Kind::HostPorts => ("an array of strings", "[\"host:7400\"]".to_owned()),
         Kind::Span => ("a string", "\"30s\"".to_owned()),
         Kind::Consistency => ("a string or an integer", "\"quorum\", or 2".to_owned()),
-        Kind::Choice(words) => ("a string", format!("{:?}", words.first().unwrap_or(&""))),
+        Kind::Choice(choices) => ("a string", format!("{:?}", choices.first().unwrap_or(&""))),
         Kind::Listen => ("a string", "\"0.0.0.0:7400\"".to_owned()),
         Kind::HostPort => ("a string", "\"host:7400\"".to_owned()),
         Kind::Text(..) | Kind::Path | Kind::Secret => ("a string", "\"...\"".to_owned()),
     };
 
     let fix = format!("write it as {example}");
-    Refusal::new(format!("must be {expected}, not {}", describe(value)), fix)
+    ValueError::new(format!("must be {expected}, not {}", describe(value)), fix)
 }
 
 fn describe(value: &DeValue<'_>) -> String {
@@ -230,18 +230,18 @@ impl From<SocketAddr> for HostPort {
 impl FromStr for HostPort {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let refused = || Invalid::new("address", text, "host:port, such as db1.example.org:7400 or [2001:db8::5]:7400");
-        let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
-        let port = port.parse::<u16>().ok().filter(|port| *port != 0).ok_or_else(refused)?;
+        let invalid = || Invalid::new("address", text, "host:port, such as db1.example.org:7400 or [2001:db8::5]:7400");
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
+        let port = port.parse::<u16>().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
 
         if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-            let address: IpAddr = inner.parse().map_err(|_| refused())?;
+            let address: IpAddr = inner.parse().map_err(|_| invalid())?;
             return Ok(Self { host: address.to_string(), port });
         }
 
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-        let fits = !host.is_empty() && host.len() <= 253 && host.bytes().all(allowed) && !host.starts_with(['.', '-']);
-        if fits { Ok(Self { host: host.to_owned(), port }) } else { Err(refused()) }
+        let is_valid = !host.is_empty() && host.len() <= 253 && host.bytes().all(allowed) && !host.starts_with(['.', '-']);
+        if is_valid { Ok(Self { host: host.to_owned(), port }) } else { Err(invalid()) }
     }
 }
 
@@ -260,17 +260,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_and_port_survive_a_round_trip() {
+    fn host_port_round_trips() {
         for good in ["db1.example.org:7400", "10.0.0.1:1", "[2001:db8::5]:7400", "node_1:80"] {
             assert_eq!(good.parse::<HostPort>().unwrap().to_string(), good);
         }
         for bad in ["db1", "db1:", "db1:0", ":7400", "2001:db8::5:7400", "a b:1", "[x]:1", "db1:70000"] {
-            assert!(bad.parse::<HostPort>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<HostPort>().is_err(), "{bad:?} was accepted");
         }
     }
 
     #[test]
-    fn milliseconds_are_taken_as_number_or_span() {
+    fn millis_accept_number_or_duration() {
         let kind = Kind::Millis(10, 60_000);
         assert_eq!(from_text(&kind, "5s"), Ok(Value::Integer(5_000)));
         assert_eq!(from_text(&kind, "5"), Err(out_of_bounds(&kind, "5")));

@@ -26,7 +26,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::config::settle::Inputs;
-use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, judge_node};
+use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::Renewal;
 use crate::daemon::signals::Signals;
@@ -175,7 +175,7 @@ fn fitting(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
     // Files of certificates that are just being written may be wrong in any way.
     let may_pass = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
 
-    match judge_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_result() {
+    match load_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_result() {
         Err(ConfigError::Invalid { problems, .. }) if problems.iter().all(may_pass) => {
             let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
             Err(NotYet(all.join("; ")).into())

@@ -26,7 +26,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
     Timeouts {
         replica: given.replica,
         hedge: given.hedge,
-        reap_after: given.reap_after,
+        reap_after: given.tombstone_gc_after,
         background: given.background,
         shutdown: given.shutdown,
     }
@@ -36,7 +36,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
 pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipParts {
     let GossipParts { quic, zone, weight, .. } = gossip;
     let joining = Joining { quic: quic.clone(), zone: zone.clone(), weight: *weight };
-    let joining = (config.joins_by_itself && *weight > 0).then_some(joining);
+    let joining = (config.auto_join && *weight > 0).then_some(joining);
     OwnershipParts { data_dir: Some(config.data_dir.clone()), joining }
 }
 
@@ -154,7 +154,7 @@ fn redis_secrets(redis: &config::redis::RedisConfig) -> io::Result<(Option<Strin
         fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     };
     let password = match &redis.password_file {
-        Some(path) => Some(Secret::of_file(&String::from_utf8_lossy(&read(path)?))),
+        Some(path) => Some(Secret::from_file_contents(&String::from_utf8_lossy(&read(path)?))),
         None => redis.password.clone(),
     };
     let identity = match &redis.identity {

@@ -95,7 +95,7 @@ async fn a_malformed_configuration_is_refused_with_its_line() {
     says(&home.refusal(2, "[net]\nlane = 1\n").await, &["node.toml:2", "net.lane", "did you mean"]);
     let missing = run(&["node", "--config", home.path("none.toml").to_str().unwrap()]).await;
     assert_eq!(missing.status.code(), Some(2));
-    says(&complaint(&missing), &["none.toml", "there is no such file"]);
+    says(&complaint(&missing), &["none.toml", "file not found"]);
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use crate::cli::dev::ports::Ports;
 use crate::cli::dev::{directory, files};
 use crate::common::limits;
 use crate::config::settle::Inputs;
-use crate::config::{HostChecks, judge_node};
+use crate::config::{HostChecks, load_node};
 
 /// The polling interval for requests and responses.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -96,7 +96,7 @@ impl NodeAdder<'_> {
         files::write_node_config(paths, &spec, &self.ports, index)?;
         let entry = NodeEntry::new(paths, &self.ports, index);
         let inputs = Inputs { file: Some(entry.config.clone()), ..Inputs::default() };
-        judge_node(&inputs, HostChecks::WithoutPorts, self.context.env.wall_ms()).into_result()?;
+        load_node(&inputs, HostChecks::WithoutPorts, self.context.env.wall_ms()).into_result()?;
         Ok((spec, entry))
     }
 

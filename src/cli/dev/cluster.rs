@@ -25,7 +25,7 @@ use crate::cli::dev::{
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::config::settle::Inputs;
-use crate::config::{HostChecks, judge_node};
+use crate::config::{HostChecks, load_node};
 use crate::daemon;
 use crate::model::types::NodeName;
 use crate::storage::lock::{Lock, Locked};
@@ -148,7 +148,7 @@ fn check(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result
     for index in 0..spec.total() {
         let file = Some(paths.node_config(&node_name(index)));
         let inputs = Inputs { file, env: env.clone(), ..Inputs::default() };
-        let config = judge_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
+        let config = load_node(&inputs, HostChecks::WithoutPorts, context.env.wall_ms()).into_result()?;
         merged.shutdown_timeout = merged.shutdown_timeout.max(config.timeouts.shutdown);
         merged.redis_tls |= config.redis.is_some_and(|redis| redis.tls);
     }

@@ -7,7 +7,7 @@ use clap::{Args as _, Command, FromArgMatches};
 use crate::cli::Usage;
 use crate::config::problem::Source;
 use crate::config::settings::NODE;
-use crate::config::settle::{ENV_MEMBERS, Inputs, Settled};
+use crate::config::settle::{ENV_MEMBERS, Inputs, MergedSettings};
 use crate::config::value::Value;
 use crate::config::{ConfigError, NodeFlags, Problem};
 
@@ -42,9 +42,9 @@ pub(super) fn values(settings: &[String]) -> anyhow::Result<BTreeMap<String, Val
         return Err(Usage(format!("{managed}: this setting is managed by dev; omit it")).into());
     }
     let inputs = Inputs { sets: settings.to_vec(), ..Inputs::default() };
-    let settled = Settled::new(&NODE, &inputs);
+    let settled = MergedSettings::new(&NODE, &inputs);
     // Ignore missing required settings, which `dev` supplies.
-    let problems: Vec<Problem> = settled.problems.into_iter().filter(|problem| !problem.place.is_empty()).collect();
+    let problems: Vec<Problem> = settled.problems.into_iter().filter(|problem| !problem.location.is_empty()).collect();
     if !problems.is_empty() {
         return Err(ConfigError::Invalid { title: NODE.title, problems }.into());
     }

@@ -3,23 +3,23 @@
 use std::net::{TcpListener, UdpSocket};
 
 use crate::config::settle::Inputs;
-use crate::config::tests::{NODE, NOW_MS, file, folder, without_folder};
-use crate::config::{HostChecks, judge_client, judge_node};
+use crate::config::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
+use crate::config::{HostChecks, load_client, load_node};
 
 fn problems(inputs: &Inputs, checks: HostChecks) -> Vec<String> {
-    let judged = judge_node(inputs, checks, NOW_MS);
-    judged.settled.problems.iter().map(|problem| without_folder(&problem.to_string())).collect()
+    let validated = load_node(inputs, checks, NOW_MS);
+    validated.merged.problems.iter().map(|problem| mask_fixture_dir(&problem.to_string())).collect()
 }
 
 /// Checks the problems reported for [`NODE`] with `from` replaced by `to`. If `from` is empty, `to` is appended.
 fn check(name: &str, from: &str, to: &str, expected: &[&str]) {
-    assert!(from.is_empty() || NODE.contains(from), "{from:?} is not in the configuration that is changed");
+    assert!(from.is_empty() || NODE.contains(from), "{from:?} is not in the base configuration");
     let text = if from.is_empty() { format!("{NODE}{to}") } else { NODE.replacen(from, to, 1) };
     assert_eq!(problems(&file(name, &text), HostChecks::WithoutPorts), expected, "in\n{text}");
 }
 
 #[test]
-fn the_unchanged_configuration_is_good() {
+fn base_config_is_valid() {
     assert_eq!(problems(&file("unchanged", NODE), HostChecks::All), [""; 0]);
 }
 
@@ -30,13 +30,13 @@ fn syntax_errors_name_line_and_column() {
         "name = \"n1\"",
         "name = n1",
         &[
-            "D/syntax.toml:4:8: is not valid TOML: invalid float, expected `nan`; correct the line; values that are text need quotes",
+            "D/syntax.toml:4:8: is not valid TOML: invalid float, expected `nan`; check the syntax; string values must be quoted",
         ],
     );
-    let missing = Inputs { file: Some(folder().join("none.toml")), ..Inputs::default() };
+    let missing = Inputs { file: Some(fixture_dir().join("none.toml")), ..Inputs::default() };
     assert_eq!(
         problems(&missing, HostChecks::All),
-        ["D/none.toml: there is no such file; correct the path given by --config, or make the file"]
+        ["D/none.toml: file not found; correct the --config path, or create the file"]
     );
 }
 
@@ -70,19 +70,19 @@ fn unknown_keys_get_a_suggestion() {
         "u7",
         "[cluster]\n",
         "storage = 3\n[cluster]\n",
-        &["D/u7.toml:1: storage: is a table, not a value; it is integer; write [storage] with its keys below it"],
+        &["D/u7.toml:1: storage: must be a table, not a value of type integer; write [storage] with its keys below it"],
     );
 }
 
 #[test]
-fn wrong_types_and_values_say_what_is_allowed() {
+fn invalid_values_report_allowed_range() {
     let cases = [
         ("t1", "[net]\nlanes = \"4\"\n", "D/t1.toml:14: net.lanes: must be an integer, not a string; write it as 0"),
-        ("t2", "[net]\nlanes = 99\n", "D/t2.toml:14: net.lanes: 99 is not allowed; write a whole number from 0 to 16"),
+        ("t2", "[net]\nlanes = 99\n", "D/t2.toml:14: net.lanes: 99 is not allowed; use an integer from 0 to 16"),
         (
             "t3",
             "[timeouts]\nrequest_ms = -1\n",
-            "D/t3.toml:14: timeouts.request_ms: -1 is not allowed; write milliseconds from 10 to 300000, or a span such as \"5s\"",
+            "D/t3.toml:14: timeouts.request_ms: -1 is not allowed; use milliseconds from 10 to 300000, or a duration such as \"5s\"",
         ),
         (
             "t4",
@@ -107,7 +107,7 @@ fn wrong_types_and_values_say_what_is_allowed() {
         (
             "t8",
             "[namespaces.default]\nttl = \"0s\"\n",
-            "D/t8.toml:14: namespaces.default.ttl: 0 would expire every key at once; use \"never\", or a longer span",
+            "D/t8.toml:14: namespaces.default.ttl: a TTL of 0 would expire every key immediately; use \"never\", or a longer duration",
         ),
         (
             "t9",
@@ -126,7 +126,7 @@ fn wrong_types_and_values_say_what_is_allowed() {
 }
 
 #[test]
-fn names_counts_and_addresses_say_what_is_allowed() {
+fn invalid_names_and_addresses_report_format() {
     check(
         "t11",
         "\"n1\"",
@@ -146,7 +146,7 @@ fn names_counts_and_addresses_say_what_is_allowed() {
         "\"127.0.0.1:0\"",
         "\"localhost:0\"",
         &[
-            "D/t13.toml:6: listen.quic: \"localhost:0\" is not an address to listen on; write an IP address and a port, such as 0.0.0.0:7400, 10.0.0.5:7400 or [::]:7400",
+            "D/t13.toml:6: listen.quic: \"localhost:0\" is not a valid listen address; write an IP address and a port, such as 0.0.0.0:7400, 10.0.0.5:7400 or [::]:7400",
         ],
     );
     check(
@@ -158,17 +158,17 @@ fn names_counts_and_addresses_say_what_is_allowed() {
 }
 
 #[test]
-fn values_must_fit_each_other() {
+fn conflicting_values_are_reported() {
     let cases = [
         (
             "f1",
             "[namespaces.default]\nn = 2\nw = 3\n",
-            "D/f1.toml:15: namespaces.default.w: 3 is above N = 2 of this namespace; use 1 to 2, one, quorum or all, or raise n",
+            "D/f1.toml:15: namespaces.default.w: 3 exceeds N = 2 of this namespace; use 1 to 2, one, quorum or all, or raise n",
         ),
         (
             "f2",
             "[namespaces.orders]\nr = 4\n",
-            "D/f2.toml:14: namespaces.orders.r: 4 is above N = 3 of this namespace; use 1 to 3, one, quorum or all, or raise n",
+            "D/f2.toml:14: namespaces.orders.r: 4 exceeds N = 3 of this namespace; use 1 to 3, one, quorum or all, or raise n",
         ),
         (
             "f3",
@@ -178,7 +178,7 @@ fn values_must_fit_each_other() {
         (
             "f3a",
             "[storage]\nreap_after_ms = 599999\n",
-            "D/f3a.toml:14: storage.reap_after_ms: storage.reap_after_ms = 599999 is less than 600000, by which every request has ended; write at least 600000, or 0 to keep what is deleted",
+            "D/f3a.toml:14: storage.reap_after_ms: storage.reap_after_ms = 599999 is below the minimum of 600000, which lets all in-flight requests finish first; use at least 600000, or 0 to keep tombstones forever",
         ),
         (
             "f4",
@@ -193,18 +193,18 @@ fn values_must_fit_each_other() {
         (
             "f6",
             "[[members]]\nname = \"n1\"\nquic = \"h:1\"\n[[members]]\nname = \"n1\"\nquic = \"h:2\"\n",
-            "D/f6.toml:17: members[1].name: n1 is also the name of members[0]; give every member a name and an address of its own",
+            "D/f6.toml:17: members[1].name: n1 is also the name of members[0]; every member needs a unique name and address",
         ),
         (
             "f7",
             "[[members]]\nname = \"n1\"\nquic = \"h:1\"\n[[members]]\nname = \"n2\"\nquic = \"h:1\"\n",
-            "D/f7.toml:18: members[1].quic: h:1 is also the quic of members[0]; give every member a name and an address of its own",
+            "D/f7.toml:18: members[1].quic: h:1 is also the quic of members[0]; every member needs a unique name and address",
         ),
-        ("f8", "[[members]]\nname = \"n1\"\n", "D/f8.toml:13: members[0].quic: is missing; give each member a quic"),
+        ("f8", "[[members]]\nname = \"n1\"\n", "D/f8.toml:13: members[0].quic: is missing; set quic for every member"),
         (
             "f9",
             "[advertise]\nquic = \"a:1\"\n[[members]]\nname = \"n1\"\nquic = \"h:1\"\n",
-            "D/f9.toml:14: advertise.quic: a:1 differs from h:1 in members[0].quic; make them equal on every node, or leave this key out",
+            "D/f9.toml:14: advertise.quic: a:1 differs from h:1 in members[0].quic; use the same value on every node, or remove this key",
         ),
     ];
     for (name, added, expected) in cases {
@@ -215,20 +215,20 @@ fn values_must_fit_each_other() {
         "quic = \"127.0.0.1:0\"\ngossip = \"127.0.0.1:0\"",
         "quic = \"127.0.0.1:61\"\ngossip = \"127.0.0.1:61\"",
         &[
-            "D/f10.toml:7: listen.gossip: 127.0.0.1:61 is the UDP port of listen.quic, too; give gossip a port of its own",
+            "D/f10.toml:7: listen.gossip: 127.0.0.1:61 uses the same UDP port as listen.quic; choose a different port for gossip",
         ],
     );
 }
 
 #[test]
-fn an_address_that_nobody_can_reach_must_not_be_advertised() {
+fn wildcard_address_is_not_advertised() {
     let text = NODE.replacen("127.0.0.1:0", "0.0.0.0:7400", 1);
-    let judged = judge_node(&file("unspecified", &text), HostChecks::None, NOW_MS);
-    let problems: Vec<String> = judged.settled.problems.iter().map(ToString::to_string).collect();
+    let validated = load_node(&file("unspecified", &text), HostChecks::None, NOW_MS);
+    let problems: Vec<String> = validated.merged.problems.iter().map(ToString::to_string).collect();
     assert_eq!(
         problems,
         [
-            "advertise.quic: is missing, and listen.quic 0.0.0.0:7400 is not an address that others can reach; set it to the host and port that others use, or list this node in [[members]]",
+            "advertise.quic: is missing, and listen.quic 0.0.0.0:7400 is a wildcard address that other nodes cannot connect to; set it to this node's externally reachable host and port, or list this node in [[members]]",
         ]
     );
 }
@@ -241,7 +241,7 @@ fn ports_in_use_are_found() {
     let tcp = tcp.local_addr().map(|at| (tcp, at)).unwrap();
     let text = NODE.replacen("127.0.0.1:0", &udp.1.to_string(), 1);
     let text = text.replace("admin = \"127.0.0.1:0\"", &format!("admin = \"{}\"", tcp.1));
-    let fix = "is in use; stop the program that holds it (a node that runs already? `config check --skip-ports` is for that), or choose another port";
+    let fix = "is in use; stop the process that uses it or choose another port; if the node is already running, use `config check --skip-ports`";
     assert_eq!(
         problems(&file("ports", &text), HostChecks::All),
         [
@@ -249,12 +249,12 @@ fn ports_in_use_are_found() {
             format!("D/ports.toml:8: listen.admin: TCP port {} {fix}", tcp.1),
         ]
     );
-    let judged = judge_node(&file("ports", &text), HostChecks::WithoutPorts, NOW_MS);
-    assert!(judged.into_result().is_ok(), "the ports were tried");
+    let validated = load_node(&file("ports", &text), HostChecks::WithoutPorts, NOW_MS);
+    assert!(validated.into_result().is_ok(), "the port check was not skipped");
 }
 
 #[test]
-fn certificates_are_judged_before_anything_starts() {
+fn invalid_certificates_are_reported() {
     let files = |ca: &str, cert: &str, key: &str| format!("ca = \"{ca}\"\ncert = \"{cert}\"\nkey = \"{key}\"\n");
     let cases = [
         (
@@ -324,7 +324,7 @@ fn certificates_are_judged_before_anything_starts() {
 }
 
 #[test]
-fn a_key_that_needs_a_password_is_refused_as_such() {
+fn encrypted_key_is_rejected() {
     check(
         "c12",
         "key = \"n1.key\"",
@@ -336,29 +336,29 @@ fn a_key_that_needs_a_password_is_refused_as_such() {
 }
 
 #[test]
-fn a_data_folder_that_cannot_be_written_is_found() {
+fn unwritable_data_dir_is_reported() {
     check(
         "d1",
         "name = \"n1\"",
         "name = \"n1\"\ndata_dir = \"ca.crt\"",
         &[
-            "D/d1.toml:5: node.data_dir: D/ca.crt cannot be written: D/ca.crt is not a folder; let the user that runs the node write there, or name another folder",
+            "D/d1.toml:5: node.data_dir: D/ca.crt is not writable: D/ca.crt is not a directory; give the node's user write access, or choose another directory",
         ],
     );
 }
 
 #[test]
-fn redis_settings_are_judged_when_redis_is_the_engine() {
+fn redis_engine_settings_are_validated() {
     let cases = [
         (
             "r1",
             "url = \"redis://u:hunter2@h:port\"",
-            "D/r1.toml:16: storage.redis.url: Redis address \"redis://u:***@h:port\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], the same with rediss://, or unix:///PATH",
+            "D/r1.toml:16: storage.redis.url: Redis address \"redis://u:***@h:port\" is not valid: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss://... for TLS, or unix:///PATH",
         ),
         (
             "r2",
             "ca = \"ca.crt\"",
-            "D/r2.toml:16: storage.redis.ca: is used with TLS only, and storage.redis.url is not rediss://; use a rediss:// url, or leave the key out",
+            "D/r2.toml:16: storage.redis.ca: requires TLS, but storage.redis.url does not start with rediss://; use a rediss:// URL, or remove the key",
         ),
         (
             "r3",
@@ -368,7 +368,7 @@ fn redis_settings_are_judged_when_redis_is_the_engine() {
         (
             "r4",
             "password = \"a\"\npassword_file = \"password\"",
-            "D/r4.toml:17: storage.redis.password_file: is not the only place that gives a Redis password; give the password in one place: password_file, password, or url",
+            "D/r4.toml:17: storage.redis.password_file: conflicts with another Redis password setting; set only one of password_file, password and the password in url",
         ),
         (
             "r5",
@@ -378,7 +378,7 @@ fn redis_settings_are_judged_when_redis_is_the_engine() {
         (
             "r6",
             "url = \"redis://h/2\"\ndatabase = 3",
-            "D/r6.toml:17: storage.redis.database: is given here and in storage.redis.url; give it in one place",
+            "D/r6.toml:17: storage.redis.database: is also set in storage.redis.url; remove one of the two",
         ),
     ];
     for (name, added, expected) in cases {
@@ -387,7 +387,7 @@ fn redis_settings_are_judged_when_redis_is_the_engine() {
 }
 
 #[test]
-fn flags_and_environment_are_named_as_the_place() {
+fn problems_name_flag_or_variable() {
     let mut inputs = file("places", NODE);
     inputs.env.insert("DYNAMOMINI_NET_LANES".to_owned(), "17".to_owned());
     inputs.flags.push(("net.mtu_max".to_owned(), "12".to_owned()));
@@ -396,20 +396,20 @@ fn flags_and_environment_are_named_as_the_place() {
     assert_eq!(
         problems(&inputs, HostChecks::All),
         [
-            "environment DYNAMOMINI_NET_LANES: net.lanes: 17 is not allowed; write a whole number from 0 to 16",
-            "flag --net-mtu-max: net.mtu_max: 12 is not allowed; write a whole number from 1200 to 65527",
+            "environment DYNAMOMINI_NET_LANES: net.lanes: 17 is not allowed; use an integer from 0 to 16",
+            "flag --net-mtu-max: net.mtu_max: 12 is not allowed; use an integer from 1200 to 65527",
             "flag --set: net.lane: is not a setting; did you mean net.lanes?",
-            "flag --set: namespaces.orders.w: 9 is above N = 3 of this namespace; use 1 to 3, one, quorum or all, or raise n",
+            "flag --set: namespaces.orders.w: 9 exceeds N = 3 of this namespace; use 1 to 3, one, quorum or all, or raise n",
         ]
     );
 }
 
 #[test]
-fn everything_that_is_wrong_is_said_at_once() {
+fn all_problems_are_reported_together() {
     let text =
         NODE.replace("name = \"shop\"", "nam = \"shop\"").replace("n1.key", "open.key").replace("n1.crt", "old.crt");
-    let judged = judge_node(&file("all", &text), HostChecks::All, NOW_MS);
-    let error = without_folder(&judged.into_result().unwrap_err().to_string());
+    let validated = load_node(&file("all", &text), HostChecks::All, NOW_MS);
+    let error = mask_fixture_dir(&validated.into_result().unwrap_err().to_string());
     assert_eq!(
         error,
         "the node configuration has 4 problems:\n  \
@@ -421,19 +421,19 @@ fn everything_that_is_wrong_is_said_at_once() {
 }
 
 #[test]
-fn a_client_is_judged_too() {
+fn client_config_is_validated() {
     let text = "nodes = [\"n1\", 3]\n[cluster]\nname = \"shop\"\n[tls]\nca = \"ca.crt\"\ncert = \"web.crt\"\nkey = \"web.key\"\n";
-    let judge = |name: &str, text: &str| {
-        let judged = judge_client(&file(name, text), HostChecks::All, NOW_MS);
-        let problems = judged.settled.problems.iter();
-        problems.map(|problem| without_folder(&problem.to_string())).collect::<Vec<_>>()
+    let problems_of = |name: &str, text: &str| {
+        let validated = load_client(&file(name, text), HostChecks::All, NOW_MS);
+        let problems = validated.merged.problems.iter();
+        problems.map(|problem| mask_fixture_dir(&problem.to_string())).collect::<Vec<_>>()
     };
     assert_eq!(
-        judge("k1", text),
-        ["D/k1.toml:1: nodes: holds something that is not a string; write it as [\"host:7400\"]"]
+        problems_of("k1", text),
+        ["D/k1.toml:1: nodes: contains an element that is not a string; write it as [\"host:7400\"]"]
     );
     assert_eq!(
-        judge("k2", &text.replace("[\"n1\", 3]", "[\"n1:7400\"]").replace("web.", "n1.")),
+        problems_of("k2", &text.replace("[\"n1\", 3]", "[\"n1:7400\"]").replace("web.", "n1.")),
         [
             "D/k2.toml:6: tls.cert: D/n1.crt is the certificate of node n1, not of a client; run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that one",
         ]
@@ -441,17 +441,17 @@ fn a_client_is_judged_too() {
 }
 
 #[test]
-fn who_names_nodes_by_flags_is_told_which_flag_is_missing() {
+fn client_without_file_reports_missing_flag() {
     let flags = vec![("nodes".to_owned(), "db1:7400".to_owned())];
     let inputs = Inputs { flags, ..Inputs::default() };
     assert!(crate::config::client::find(None, &inputs).is_ok());
-    let said: Vec<String> =
-        judge_client(&inputs, HostChecks::None, NOW_MS).settled.problems.iter().map(ToString::to_string).collect();
-    assert!(said.iter().any(|text| text.contains("cluster.name") && text.contains("--cluster-name")), "{said:?}");
+    let messages: Vec<String> =
+        load_client(&inputs, HostChecks::None, NOW_MS).merged.problems.iter().map(ToString::to_string).collect();
+    assert!(messages.iter().any(|text| text.contains("cluster.name") && text.contains("--cluster-name")), "{messages:?}");
 }
 
 #[test]
-fn names_that_are_no_text_are_refused_instead_of_being_taken_for_others() {
+fn non_utf8_paths_are_rejected() {
     use std::os::unix::ffi::OsStrExt;
 
     let odd = std::path::Path::new(std::ffi::OsStr::from_bytes(b"a\xff/n1.toml"));

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::config::node::{Durability, EngineConfig, Preset};
 use crate::config::redis::{RedisEndpoint, Secret};
-use crate::config::tests::{NODE, NOW_MS, file, folder, without_folder};
-use crate::config::{ClientConfig, HostChecks, judge_client, judge_node, show};
+use crate::config::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
+use crate::config::{ClientConfig, HostChecks, load_client, load_node, show};
 use crate::model::types::{ConflictPolicy, Consistency, Namespace};
 
 const RICH: &str = r#"
@@ -34,21 +34,21 @@ weight = 250
 "#;
 
 #[test]
-fn flags_go_over_environment_over_file_over_defaults() {
+fn layer_precedence() {
     let mut inputs = file("layers", &format!("{NODE}[net]\nlanes = 2\nmtu_max = 1300\n[gossip]\ninterval_ms = 700\n"));
     inputs.env.insert("DYNAMOMINI_NET_LANES".to_owned(), "3".to_owned());
     inputs.env.insert("DYNAMOMINI_NET_MTU_MAX".to_owned(), "1400".to_owned());
     inputs.flags.push(("net.lanes".to_owned(), "5".to_owned()));
-    let config = judge_node(&inputs, HostChecks::All, NOW_MS).into_result().unwrap();
+    let config = load_node(&inputs, HostChecks::All, NOW_MS).into_result().unwrap();
     assert_eq!((config.lanes, config.mtu_max), (5, 1400));
     assert_eq!(config.gossip.interval, Some(Duration::from_millis(700)));
-    assert_eq!((config.gossip.preset, config.gossip.push_pull), (Preset::Lan, None), "the preset's");
-    assert_eq!(config.data_dir, folder().join("data"), "a path is relative to the file");
+    assert_eq!((config.gossip.preset, config.gossip.push_pull), (Preset::Lan, None), "defaults come from the preset");
+    assert_eq!(config.data_dir, fixture_dir().join("data"), "a path is relative to the file");
 }
 
 #[test]
-fn a_rich_configuration_becomes_plain_values() {
-    let config = judge_node(&file("rich", &format!("{NODE}{RICH}")), HostChecks::All, NOW_MS).into_result().unwrap();
+fn builds_full_node_config() {
+    let config = load_node(&file("rich", &format!("{NODE}{RICH}")), HostChecks::All, NOW_MS).into_result().unwrap();
     let EngineConfig::Redis(redis) = &config.storage.engine else { panic!("not Redis") };
     assert_eq!(redis.endpoint, RedisEndpoint::Tcp("10.0.0.9:6379".parse().unwrap()));
     assert_eq!(redis.password.as_ref().map(Secret::expose), Some("hunter2"));
@@ -65,18 +65,18 @@ fn a_rich_configuration_becomes_plain_values() {
 }
 
 #[test]
-fn a_node_without_members_is_alone() {
+fn no_members_means_single_node() {
     let text = NODE.replacen("127.0.0.1:0", "127.0.0.1:7400", 1);
-    let config = judge_node(&file("alone", &text), HostChecks::None, NOW_MS).into_result().unwrap();
+    let config = load_node(&file("alone", &text), HostChecks::None, NOW_MS).into_result().unwrap();
     assert_eq!(config.members.len(), 1);
     assert_eq!(config.members[0].quic.to_string(), "127.0.0.1:7400");
 }
 
 #[test]
-fn a_node_with_seeds_alone_learns_the_members_from_them() {
+fn seeds_leave_members_empty() {
     let text = NODE.replacen("127.0.0.1:0", "127.0.0.1:7400", 1);
     let text = text.replacen("[cluster]\n", "[cluster]\nseeds = [\"10.0.0.1:7400\", \"db.example.org:7400\"]\n", 1);
-    let config = judge_node(&file("seeds", &text), HostChecks::None, NOW_MS).into_result().unwrap();
+    let config = load_node(&file("seeds", &text), HostChecks::None, NOW_MS).into_result().unwrap();
     assert!(config.members.is_empty());
     assert_eq!(
         config.seeds.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -85,10 +85,10 @@ fn a_node_with_seeds_alone_learns_the_members_from_them() {
 }
 
 #[test]
-fn gossip_is_advertised_at_the_host_of_quic_when_it_listens_everywhere() {
+fn wildcard_gossip_advertises_quic_host() {
     let text = NODE.replacen("127.0.0.1:0", "0.0.0.0:7400", 1).replacen("127.0.0.1:0", "0.0.0.0:7401", 1);
     let text = format!("{text}[advertise]\nquic = \"db1.example.org:9000\"\n");
-    let config = judge_node(&file("everywhere", &text), HostChecks::None, NOW_MS).into_result().unwrap();
+    let config = load_node(&file("everywhere", &text), HostChecks::None, NOW_MS).into_result().unwrap();
     assert_eq!(config.advertise.gossip.map(|at| at.to_string()).as_deref(), Some("db1.example.org:7401"));
 }
 
@@ -96,20 +96,20 @@ fn gossip_is_advertised_at_the_host_of_quic_when_it_listens_everywhere() {
 fn members_can_come_from_flags_and_environment() {
     let mut inputs = file("members", &format!("{NODE}{RICH}"));
     inputs.env.insert("DYNAMOMINI_MEMBERS".to_owned(), "name=n1,quic=a:1; name=n3,quic=b:2,zone=west".to_owned());
-    let config = judge_node(&inputs, HostChecks::None, NOW_MS).into_result().unwrap();
+    let config = load_node(&inputs, HostChecks::None, NOW_MS).into_result().unwrap();
     assert_eq!(config.members.iter().map(|member| member.zone.as_str()).collect::<Vec<_>>(), ["default", "west"]);
     inputs.members.push("name=n1,quic=c:3".to_owned());
-    let config = judge_node(&inputs, HostChecks::None, NOW_MS).into_result().unwrap();
+    let config = load_node(&inputs, HostChecks::None, NOW_MS).into_result().unwrap();
     assert_eq!(config.members[0].quic.to_string(), "c:3");
 }
 
 #[test]
-fn a_mistyped_variable_is_warned_of_and_a_foreign_one_is_not() {
+fn warns_only_about_misspelled_variables() {
     let mut inputs = file("typo", NODE);
     inputs.env.insert("DYNAMOMINI_STORGE_ENGINE".to_owned(), "redis".to_owned());
     inputs.env.insert("DYNAMOMINI_SERVICE_HOST".to_owned(), "10.0.0.1".to_owned());
-    let judged = judge_node(&inputs, HostChecks::None, NOW_MS);
-    let warnings: Vec<String> = judged.settled.warnings.iter().map(ToString::to_string).collect();
+    let validated = load_node(&inputs, HostChecks::None, NOW_MS);
+    let warnings: Vec<String> = validated.merged.warnings.iter().map(ToString::to_string).collect();
     assert_eq!(
         warnings[0],
         "environment DYNAMOMINI_STORGE_ENGINE: is not a setting; did you mean DYNAMOMINI_STORAGE_ENGINE?"
@@ -118,36 +118,36 @@ fn a_mistyped_variable_is_warned_of_and_a_foreign_one_is_not() {
 }
 
 #[test]
-fn a_cluster_of_one_and_copies_that_have_no_node_are_warned_of() {
+fn warns_about_too_few_members() {
     let warnings = |more: &str| {
-        let judged = judge_node(&file("few", &format!("{NODE}{more}")), HostChecks::None, NOW_MS);
-        judged.settled.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let validated = load_node(&file("few", &format!("{NODE}{more}")), HostChecks::None, NOW_MS);
+        validated.merged.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    assert!(warnings("")[0].contains("this node is a cluster of its own"));
+    assert!(warnings("")[0].contains("this node forms a single-node cluster"));
     let member = |name: &str, port| format!("[[members]]\nname = \"{name}\"\nquic = \"h:{port}\"\n");
     let two = member("n1", 1) + &member("n2", 2);
-    assert!(warnings(&two)[0].contains("3 copies of each key are asked for, and the members are 2"));
+    assert!(warnings(&two)[0].contains("the replication factor is 3, but the member count is 2"));
     assert_eq!(warnings(&(two + &member("n3", 3))), [""; 0]);
 }
 
 #[test]
-fn a_node_that_others_look_for_at_another_port_is_warned_of() {
+fn warns_about_port_mismatch() {
     let warnings = |quic: &str, more: &str| {
         let text = NODE.replacen("127.0.0.1:0", "0.0.0.0:7400", 1);
         let text = format!("{text}[[members]]\nname = \"n1\"\nquic = \"{quic}\"\n[namespaces.default]\nn = 1\n{more}");
-        let judged = judge_node(&file("port", &text), HostChecks::None, NOW_MS);
-        judged.settled.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let validated = load_node(&file("port", &text), HostChecks::None, NOW_MS);
+        validated.merged.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    assert!(warnings("h:7600", "")[0].contains("look for this node at port 7600, and listen.quic is at port 7400"));
+    assert!(warnings("h:7600", "")[0].contains("on port 7600, but listen.quic uses port 7400"));
     assert_eq!(warnings("h:7400", ""), [""; 0]);
     assert_eq!(warnings("h:7600", "[advertise]\nquic = \"h:7600\"\n"), [""; 0], "a NAT");
 }
 
 #[test]
-fn few_partitions_for_many_members_are_warned_of() {
+fn warns_about_too_few_partitions() {
     let members: String = (1..=60).map(|n| format!("[[members]]\nname = \"n{n}\"\nquic = \"h{n}:1\"\n")).collect();
-    let judged = judge_node(&file("many", &format!("{NODE}{members}")), HostChecks::None, NOW_MS);
-    let warnings: Vec<String> = judged.settled.warnings.iter().map(ToString::to_string).collect();
+    let validated = load_node(&file("many", &format!("{NODE}{members}")), HostChecks::None, NOW_MS);
+    let warnings: Vec<String> = validated.merged.warnings.iter().map(ToString::to_string).collect();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
         warnings[0].contains("1024 partitions suit up to 40 nodes") && warnings[0].contains("choose 2048"),
@@ -156,28 +156,28 @@ fn few_partitions_for_many_members_are_warned_of() {
 }
 
 #[test]
-fn show_says_every_value_and_its_source_and_masks_secrets() {
+fn show_lists_sources_and_masks_secrets() {
     let mut inputs = file("show", &format!("{NODE}{RICH}"));
     inputs.env.insert("DYNAMOMINI_LOG_LEVEL".to_owned(), "debug".to_owned());
     inputs.flags.push(("net.lanes".to_owned(), "5".to_owned()));
     inputs.sets.push("namespaces.orders.ttl=never".to_owned());
-    let judged = judge_node(&inputs, HostChecks::None, NOW_MS);
-    let lines: Vec<String> = show::text(&judged.settled)
+    let validated = load_node(&inputs, HostChecks::None, NOW_MS);
+    let lines: Vec<String> = show::text(&validated.merged)
         .lines()
-        .map(|line| without_folder(line).split_whitespace().collect::<Vec<_>>().join(" "))
+        .map(|line| mask_fixture_dir(line).split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
     assert_eq!(lines.join("\n"), include_str!("show.txt").trim_end());
-    let json = show::json(&judged.settled).to_string();
+    let json = show::json(&validated.merged).to_string();
     assert!(!json.contains("hunter2"), "a secret was shown: {json}");
 }
 
 #[test]
-fn a_client_is_read_whole() {
+fn builds_client_config() {
     let text = "nodes = [\"n1:7400\", \"[::1]:7500\"]\nr = 2\ntimeout_ms = 700\n[cluster]\nname = \"shop\"\n[tls]\nca = \"ca.crt\"\ncert = \"web.crt\"\nkey = \"web.key\"\n";
     let mut inputs = file("client", text);
     inputs.flags.push(("w".to_owned(), "all".to_owned()));
     inputs.env.insert("DYNAMOMINI_CLIENT_NAMESPACE".to_owned(), "orders".to_owned());
-    let config: ClientConfig = judge_client(&inputs, HostChecks::All, NOW_MS).into_result().unwrap();
+    let config: ClientConfig = load_client(&inputs, HostChecks::All, NOW_MS).into_result().unwrap();
     assert_eq!(config.nodes.iter().map(ToString::to_string).collect::<Vec<_>>(), ["n1:7400", "[::1]:7500"]);
     assert_eq!((config.r, config.w), (Some(Consistency::Count(2)), Some(Consistency::All)));
     assert_eq!(config.timeout, Duration::from_millis(700));

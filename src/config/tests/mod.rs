@@ -21,32 +21,32 @@ const NOW_MS: u64 = 1_790_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
 /// Returns a directory of valid and invalid certificates. It is created once, and tests do not modify these files.
-fn folder() -> &'static Path {
-    static FOLDER: OnceLock<tempfile::TempDir> = OnceLock::new();
-    FOLDER.get_or_init(make_folder).path()
+fn fixture_dir() -> &'static Path {
+    static DIR: OnceLock<tempfile::TempDir> = OnceLock::new();
+    DIR.get_or_init(create_fixture_dir).path()
 }
 
-fn make_folder() -> tempfile::TempDir {
+fn create_fixture_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let now = at(NOW_MS);
     let cluster = ClusterName::new("shop").unwrap();
-    let authority = Authority::create(&at(NOW_MS - 100 * DAY_MS), &cluster, 1000).unwrap();
-    authority.save(dir.path(), false).unwrap();
+    let ca = Authority::create(&at(NOW_MS - 100 * DAY_MS), &cluster, 1000).unwrap();
+    ca.save(dir.path(), false).unwrap();
     let hosts: [&str; 0] = [];
     let node = |name: &str| Subject::node(name.parse().unwrap(), &hosts).unwrap();
-    let save = |authority: &Authority, env: &Env, subject: &Subject, name: &str, days: u32| {
-        let issued = authority.issue(env, subject, days).unwrap();
+    let save = |ca: &Authority, env: &Env, subject: &Subject, name: &str, days: u32| {
+        let issued = ca.issue(env, subject, days).unwrap();
         let (cert, key) = (dir.path().join(format!("{name}.crt")), dir.path().join(format!("{name}.key")));
         store::write_pair((&cert, &issued.cert_pem), (&key, &issued.key_pem), false).unwrap();
     };
-    save(&authority, &now, &node("n1"), "n1", 30);
-    save(&authority, &now, &node("n2"), "n2", 30);
-    save(&authority, &at(NOW_MS - 90 * DAY_MS), &node("n1"), "old", 30);
-    save(&authority, &at(NOW_MS + 90 * DAY_MS), &node("n1"), "early", 30);
+    save(&ca, &now, &node("n1"), "n1", 30);
+    save(&ca, &now, &node("n2"), "n2", 30);
+    save(&ca, &at(NOW_MS - 90 * DAY_MS), &node("n1"), "old", 30);
+    save(&ca, &at(NOW_MS + 90 * DAY_MS), &node("n1"), "early", 30);
     let web = Subject::client("web", vec![parse_grant("*:*").unwrap()]).unwrap();
-    save(&authority, &now, &web, "web", 30);
-    let stranger = Authority::create(&now, &cluster, 1000).unwrap();
-    save(&stranger, &now, &node("n1"), "stranger", 30);
+    save(&ca, &now, &web, "web", 30);
+    let other_ca = Authority::create(&now, &cluster, 1000).unwrap();
+    save(&other_ca, &now, &node("n1"), "stranger", 30);
     store::write_public(&dir.path().join("open.key"), &read(dir.path(), "n1.key"), false).unwrap();
     store::write_public(&dir.path().join("junk.crt"), "hello", false).unwrap();
     store::write_private(&dir.path().join("junk.key"), "hello", false).unwrap();
@@ -62,14 +62,14 @@ fn read(dir: &Path, name: &str) -> String {
 
 /// Writes `text` to a file in the shared directory and returns inputs for it. `name` must be unique among tests.
 fn file(name: &str, text: &str) -> Inputs {
-    let path = folder().join(format!("{name}.toml"));
+    let path = fixture_dir().join(format!("{name}.toml"));
     std::fs::write(&path, text).unwrap();
     Inputs { file: Some(path), ..Inputs::default() }
 }
 
 /// Replaces the path of the shared directory with `D`.
-fn without_folder(text: &str) -> String {
-    text.replace(&folder().display().to_string(), "D")
+fn mask_fixture_dir(text: &str) -> String {
+    text.replace(&fixture_dir().display().to_string(), "D")
 }
 
 /// A valid node configuration that tests modify.
