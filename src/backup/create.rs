@@ -81,7 +81,7 @@ impl<'a> BackupJob<'a> {
         };
 
         storage::create_directory(dir).with_context(|| format!("failed to create {}", dir.display()))?;
-        let lock = Lock::take(&dir.join("lock")).with_context(|| format!("failed to lock {}", dir.display()))?;
+        let lock = Lock::acquire(&dir.join("lock")).with_context(|| format!("failed to lock {}", dir.display()))?;
         let (number, manifest) = resume_or_create(dir, metadata, scope, full)?;
 
         let mut diff = None;

@@ -10,7 +10,7 @@ use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError};
 use crate::doctor;
-use crate::doctor::{Answer, Finding};
+use crate::doctor::{NodeReport, Finding};
 use crate::model::types::NodeName;
 use crate::node::admin;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
@@ -44,7 +44,7 @@ impl Args {
     }
 }
 
-async fn examine_all(context: &Context, client: &Client, node_timeout: Duration) -> Result<Vec<Answer>, ClientError> {
+async fn examine_all(context: &Context, client: &Client, node_timeout: Duration) -> Result<Vec<NodeReport>, ClientError> {
     // Discover new members. If that fails, query the last known ones.
     if let Ok(Err(error)) = timeout(node_timeout, client.refresh()).await {
         tracing::debug!(%error, "failed to refresh the cluster view");
@@ -60,7 +60,7 @@ async fn examine_all(context: &Context, client: &Client, node_timeout: Duration)
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        Ok(Answer { node: member.name.clone(), said: result, at_ms: sent_ms.saturating_add(within_ms), within_ms })
+        Ok(NodeReport { node: member.name.clone(), checkup: said: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms })
     });
     join_all(requests).await.into_iter().collect()
 }
@@ -72,8 +72,8 @@ async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, Cl
     }
 }
 
-fn object(reports: &[Answer], findings: &[Finding]) -> Value {
-    let node = |report: &Answer| json!({"id": report.node.as_str(), "error": report.said.as_ref().err()});
+fn object(reports: &[NodeReport], findings: &[Finding]) -> Value {
+    let node = |report: &NodeReport| json!({"id": report.node.as_str(), "error": report.checkup.as_ref().err()});
     json!({
         "healthy": findings.is_empty(),
         "findings": admin::findings(findings),
@@ -81,7 +81,7 @@ fn object(reports: &[Answer], findings: &[Finding]) -> Value {
     })
 }
 
-fn text(reports: &[Answer], findings: &[Finding]) -> String {
+fn text(reports: &[NodeReport], findings: &[Finding]) -> String {
     let checked = match reports.len() {
         1 => "1 node checked".to_owned(),
         count => format!("{count} nodes checked"),
@@ -90,8 +90,8 @@ fn text(reports: &[Answer], findings: &[Finding]) -> String {
         return format!("no problems found ({checked})\n");
     }
     findings.iter().fold(String::new(), |text, finding| {
-        let Finding { severity, what, evidence, remedy, .. } = finding;
+        let Finding { severity, summary, evidence, remedy, .. } = finding;
         let gap = if text.is_empty() { "" } else { "\n" };
-        format!("{text}{gap}{}: {what}\n  evidence: {evidence}\n  remedy: {remedy}\n", severity.as_str().to_uppercase())
+        format!("{text}{gap}{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n", severity.as_str().to_uppercase())
     })
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::config::ConfigError;
 use crate::daemon::journal;
 use crate::daemon::parent::NotAPipe;
-use crate::daemon::stderr::{Lines, Reader};
+use crate::daemon::stderr::{LossyWriter, ReaderState};
 use crate::net::certs::CertsError;
 
 /// A usage error that was detected after argument parsing.
@@ -45,8 +45,8 @@ impl Failure {
     pub fn print(&self) {
         if self.has_text() {
             let text = format!("{self}\n");
-            let text = if journal::reads_stderr() { journal::leveled(tracing::Level::ERROR, &text) } else { text };
-            let _ = Lines(&Reader::new(), std::io::stderr().lock()).write_all(text.as_bytes());
+            let text = if journal::reads_stderr() { journal::with_priority(tracing::Level::ERROR, &text) } else { text };
+            let _ = LossyWriter(&ReaderState::new(), std::io::stderr().lock()).write_all(text.as_bytes());
         }
     }
 

@@ -194,7 +194,7 @@ impl Context {
             2 => "debug",
             _ => "trace",
         };
-        logging::start_patiently(&LogConfig { level: level.to_owned(), json: false, slow: None })
+        logging::start_blocking(&LogConfig { level: level.to_owned(), json: false, slow: None })
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use anyhow::Context as _;
 use serde::Serialize;
 
-use crate::daemon::stderr::{Lines, Reader};
+use crate::daemon::stderr::{LossyWriter, ReaderState};
 
 /// Standard output, with the selected format.
 #[derive(Debug, Clone, Copy)]
@@ -34,9 +34,9 @@ impl Output {
 
     /// Like [`Output::print`], but drops the output if the reader is not consuming it, so that the caller never blocks.
     pub(crate) fn print_or_drop<T: Serialize + ToString>(&self, value: &T) -> anyhow::Result<()> {
-        static READER: Reader = Reader::new();
+        static READER: ReaderState = ReaderState::new();
         let text = if self.json { serde_json::to_string(value)? } else { value.to_string() };
-        match Lines(&READER, std::io::stdout().lock()).write_all(format!("{text}\n").as_bytes()) {
+        match LossyWriter(&READER, std::io::stdout().lock()).write_all(format!("{text}\n").as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
             other => other.context("failed to write to standard output"),
         }

@@ -385,11 +385,11 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
 /// `advertise.quic` explicitly, as behind a NAT, suppresses the warning.
 fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let key = format!("members[{index}].quic");
-    let member_value = merged.parsed::<HostPort>(&key).map(|member_value| member_value.port());
-    let listen_port = merged.parsed::<SocketAddr>("listen.quic").map(|listen_port| listen_port.port());
-    let (Some(member_value), Some(listen_port)) = (member_value, listen_port) else { return };
+    let advertised_port = merged.parsed::<HostPort>(&key).map(|address| address.port());
+    let listen_port = merged.parsed::<SocketAddr>("listen.quic").map(|address| address.port());
+    let (Some(advertised_port), Some(listen_port)) = (advertised_port, listen_port) else { return };
 
-    if member_value != listen_port && listen_port != 0 && matches!(merged.source("advertise.quic"), Source::Derived(_)) {
+    if advertised_port != listen_port && listen_port != 0 && matches!(merged.source("advertise.quic"), Source::Derived(_)) {
         let message = format!("other nodes connect to this node on port {advertised_port}, but listen.quic uses port {listen_port}");
         let fix = "use the same port, or set advertise.quic explicitly if a NAT translates the port";
         merged.warnings.push(Problem::new(&merged.source(&key), &key, message, fix));

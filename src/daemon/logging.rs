@@ -1,4 +1,4 @@
-//! Starting the log on standard error, once per process, and changing what it takes while it runs.
+//! Sets up logging to standard error, once per process, with a filter that can be changed at run time.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -13,43 +13,42 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 use crate::config::node::LogConfig;
 use crate::config::settings;
 use crate::daemon::journal;
-use crate::daemon::journal::Leveled;
-use crate::daemon::stderr::{Lines, Reader};
+use crate::daemon::journal::WithPriority;
+use crate::daemon::stderr::{LossyWriter, ReaderState};
 use crate::node::{Host, admin};
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
-/// The process as its node sees it: its log, and what it takes of its machine.
+/// Gives the node access to its process's log filter and resource usage.
 #[derive(Debug, Clone)]
 pub(crate) struct ThisProcess {
     filter: reload::Handle<EnvFilter, Registry>,
-    /// Where its node keeps data.
+    /// The data directory, for reporting free disk space.
     data_dir: Option<PathBuf>,
 }
 
 impl ThisProcess {
-    /// The same, with the folder in which its node keeps data.
-    pub(crate) fn keeping(self, data_dir: &Path) -> Self {
+    /// Sets the directory whose free disk space is reported.
+    pub(crate) fn with_data_dir(self, data_dir: &Path) -> Self {
         Self { data_dir: Some(data_dir.to_owned()), ..self }
     }
 }
 
-/// Starts logging as configured, for a process that goes on when nobody reads its log: lines are dropped then, and
-/// counted.
+/// Starts logging without ever blocking for long. If standard error is not being read, lines are dropped and counted.
 ///
 /// # Errors
-/// When the filters are malformed, or logging was started before.
+/// Fails if the filter is malformed or logging has already been started.
 pub(crate) fn start(log: &LogConfig) -> anyhow::Result<ThisProcess> {
-    static READER: Reader = Reader::new();
-    let (subscriber, process) = subscriber(log, || Lines(&READER, std::io::stderr().lock()))?;
-    subscriber.try_init().map_err(|error| anyhow!("logging cannot be started: {error}"))?;
+    static READER: ReaderState = ReaderState::new();
+    let (subscriber, process) = subscriber(log, || LossyWriter(&READER, std::io::stderr().lock()))?;
+    subscriber.try_init().map_err(|error| anyhow!("failed to start logging: {error}"))?;
     Ok(process)
 }
 
-/// Starts logging for a process that waits for whoever reads, and misses nothing.
-pub(crate) fn start_patiently(log: &LogConfig) -> anyhow::Result<()> {
+/// Starts logging that blocks until standard error accepts each line, so that no line is lost.
+pub(crate) fn start_blocking(log: &LogConfig) -> anyhow::Result<()> {
     let (subscriber, _) = subscriber(log, std::io::stderr)?;
-    subscriber.try_init().map_err(|error| anyhow!("logging cannot be started: {error}"))
+    subscriber.try_init().map_err(|error| anyhow!("failed to start logging: {error}"))
 }
 
 /// Log targets are module paths. These are the paths in earlier releases and the modules that they name now.
@@ -89,15 +88,15 @@ where
 {
     let filter = EnvFilter::builder().parse(with_moved_targets(&log.level)).context("log.level")?;
     let (filter, handle) = reload::Layer::new(filter);
-    // A log in a file is for grep: colours are for terminals.
-    let lines = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(writer);
-    let lines = match (journal::reads_stderr(), log.json) {
-        (false, false) => lines.boxed(),
-        (false, true) => lines.json().boxed(),
-        (true, false) => lines.without_time().map_event_format(Leveled).boxed(),
-        (true, true) => lines.json().map_event_format(Leveled).boxed(),
+    // Use colors only on a terminal, so that log files stay easy to grep.
+    let layer = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(writer);
+    let layer = match (journal::reads_stderr(), log.json) {
+        (false, false) => layer.boxed(),
+        (false, true) => layer.json().boxed(),
+        (true, false) => layer.without_time().map_event_format(WithPriority).boxed(),
+        (true, true) => layer.json().map_event_format(WithPriority).boxed(),
     };
-    Ok((tracing_subscriber::registry().with(filter).with(lines), ThisProcess { filter: handle, data_dir: None }))
+    Ok((tracing_subscriber::registry().with(filter).with(layer), ThisProcess { filter: handle, data_dir: None }))
 }
 
 impl Host for ThisProcess {
@@ -141,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_logged_costs_nothing_before_and_after_a_change() {
+    fn max_level_follows_filter_changes() {
         let log = LogConfig { level: "info".to_owned(), json: false, slow: None };
         let (subscriber, process) = subscriber(&log, std::io::stderr).unwrap();
-        let _only_here = tracing::subscriber::set_default(subscriber);
-        // Below the greatest level, events are not even looked at.
+        let _guard = tracing::subscriber::set_default(subscriber);
+        // `tracing` skips events above this global maximum level without evaluating them.
         assert_eq!(LevelFilter::current(), LevelFilter::INFO);
         process.set_log_filters("info,dynamomini::none=debug").unwrap();
         assert_eq!(LevelFilter::current(), LevelFilter::DEBUG);

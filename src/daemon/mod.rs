@@ -28,9 +28,9 @@ use crate::common::limits;
 use crate::config::settle::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use crate::daemon::logging::ThisProcess;
-use crate::daemon::renewal::Renewal;
+use crate::daemon::renewal::CertificateReloader;
 use crate::daemon::signals::Signals;
-use crate::daemon::startup::{Ended, NotYet, SERVES, Startup, keep_systemd_told, tell_systemd};
+use crate::daemon::startup::{ShutdownRequested, TransientError, STATUS_READY, Startup, update_systemd_status, notify_systemd};
 use crate::membership::members::gossip::{Founding, GossipParts};
 use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
@@ -41,172 +41,174 @@ use crate::storage::lock::Lock;
 use crate::storage::{self, Engine, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
-/// How far a stamp of another node may lead this one's wall clock before it is not followed.
-const CLOCK_DRIFT: Duration = Duration::from_secs(60);
+/// The furthest that another node's timestamp may be ahead of the local wall clock and still advance the local clock.
+const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 
-/// Time for closing the storage, beyond what `timeouts.shutdown_ms` allows.
-const CLOSING: Duration = Duration::from_secs(10);
+/// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.
+const STORAGE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The file in the data directory whose lock a running node holds.
 pub(crate) const LOCK: &str = "lock";
 
-/// The file in the data directory that keeps the hash trees while the node is down.
-const TREES: &str = "trees";
+/// The file in the data directory that stores the hash trees between runs.
+const TREES_FILE: &str = "trees";
 
-/// Takes as many open files as the system allows this process, which is often far more than it gives unasked. Returns
-/// how many there may be.
+/// Raises the soft open file limit towards the hard limit, which is often much higher. Returns the resulting limit.
 pub(crate) fn raise_open_files() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.unwrap_or(u64::MAX);
-    let wanted = maximum.map_or(limits::OPEN_FILES, |most| most.min(limits::OPEN_FILES));
-    let raised = current < wanted && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_ok();
-    if raised { wanted } else { current }
+    let target = maximum.map_or(limits::OPEN_FILES, |hard_limit| hard_limit.min(limits::OPEN_FILES));
+    let raised = current < target && setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum }).is_ok();
+    if raised { target } else { current }
 }
 
-/// Runs the node. `unfit` is what the configuration is made of, where something of the host does not fit it yet.
+/// Runs the node until it is told to shut down.
+///
+/// If the configuration has transient problems, such as a missing certificate file, `pending_inputs` holds its sources.
+/// The configuration is then reloaded until the problems clear.
 pub(crate) async fn serve(
     env: &Env,
     config: &NodeConfig,
-    unfit: Option<&Inputs>,
+    pending_inputs: Option<&Inputs>,
     host: ThisProcess,
     with_parent: bool,
 ) -> anyhow::Result<()> {
-    // From here on a signal ends the node in order, also while it starts.
+    // From here on, a signal shuts the node down gracefully, even during startup.
     let mut startup = Startup::new(Signals::new(with_parent)?, env);
     let mut hangup = signal(SignalKind::hangup())?;
-    // What looks at the node outlives it.
-    let watching = env.child();
-    let started = start(env, config, unfit, host, &mut startup, &watching).await;
-    let Started { config, node, renewal, clients, lock: _lock } = match started {
-        Err(error) if error.is::<Ended>() => {
+    // The admin listener has its own task group because it must outlive the node.
+    let admin_tasks = env.child();
+    let started = start(env, config, pending_inputs, host, &mut startup, &admin_tasks).await;
+    let Started { config, node, renewal, redis_tasks, lock: _lock } = match started {
+        Err(error) if error.is::<ShutdownRequested>() => {
             tracing::info!("{error}");
             return Ok(());
         }
         started => started?,
     };
-    tell_systemd(&[NotifyState::Ready, NotifyState::Status(SERVES)]);
+    notify_systemd(&[NotifyState::Ready, NotifyState::Status(STATUS_READY)]);
 
     let observer = node.observer();
     let mut conflict = false;
     tokio::select! {
         biased;
-        why = startup.signals.told_to_end() => tracing::info!("{why}"),
+        reason = startup.signals.shutdown_requested() => tracing::info!("{reason}"),
         () = node.yielded() => conflict = true,
-        () = renewal.keep_up(&node, &mut hangup, env) => {}
-        () = keep_systemd_told(&observer, env) => {}
+        () = renewal.run(&node, &mut hangup, env) => {}
+        () = update_systemd_status(&observer, env) => {}
     }
-    let patience = u32::try_from((config.timeouts.shutdown * 2 + CLOSING).as_micros()).unwrap_or(u32::MAX);
-    tell_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(patience)]);
-    clients.shutdown(config.timeouts.shutdown / 4).await;
+    let stop_timeout_us = u32::try_from((config.timeouts.shutdown * 2 + STORAGE_CLOSE_TIMEOUT).as_micros()).unwrap_or(u32::MAX);
+    notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(stop_timeout_us)]);
+    redis_tasks.shutdown(config.timeouts.shutdown / 4).await;
     let closed = node.shutdown().await;
-    // Until here it said that it is not ready.
-    watching.shutdown(Duration::ZERO).await;
-    closed.context("the storage was not closed cleanly")?;
+    // The admin listener reported "not ready" throughout the shutdown, and can now stop.
+    admin_tasks.shutdown(Duration::ZERO).await;
+    closed.context("failed to close the storage engine cleanly")?;
     tracing::info!("node stopped");
     if conflict {
         bail!(
-            "another process runs as node {} with the same certificate: give this one a name of its own",
+            "another process is running as node {} with the same certificate; give this node a unique name",
             config.name
         );
     }
     Ok(())
 }
 
-/// A node that serves, and what belongs to its process.
+/// A running node and the process resources that belong to it.
 struct Started {
-    /// As it was when nothing was left to wait for.
+    /// The configuration that was in effect when startup completed.
     config: NodeConfig,
     node: Node,
-    renewal: Renewal,
-    /// Of Redis clients.
-    clients: Env,
-    /// Two processes with one node's name and keys would be taken for one.
+    renewal: CertificateReloader,
+    /// The task group of the Redis listener and its connections.
+    redis_tasks: Env,
+    /// The lock on the data directory. Two processes that shared a node's name and keys would be mistaken for one node.
     lock: Lock,
 }
 
-/// Starts the node, and waits for what may still come.
+/// Starts the node, retrying each step that fails with a transient error.
 async fn start(
     env: &Env,
     config: &NodeConfig,
-    unfit: Option<&Inputs>,
+    pending_inputs: Option<&Inputs>,
     host: ThisProcess,
     startup: &mut Startup,
-    watching: &Env,
+    admin_tasks: &Env,
 ) -> anyhow::Result<Started> {
-    // Answers from the beginning on: a start that takes long is no reason to be started again.
+    // Start the admin listener first, so that a supervisor's liveness probe does not restart a node that starts slowly.
     let admin = startup.step(async || Ok(Admin::bind(config.listen.admin).await?)).await?;
     let address = admin.local_addr()?;
     if !address.ip().is_loopback() {
-        tracing::warn!(%address, "listen.admin can be reached from other hosts, and asks nobody who he is");
+        tracing::warn!(%address, "admin listener is reachable from other hosts and has no authentication");
     }
-    let desk = admin.serve(watching);
-    startup.desk = Some(desk.clone());
-    // A path may be corrected while the node waits for a file.
-    let config = &match unfit {
-        Some(inputs) => startup.step(async || fitting(inputs, env)).await?,
+    let admin_state = admin.serve(admin_tasks);
+    startup.admin_state = Some(admin_state.clone());
+    // Reload the configuration on every attempt, since the operator may fix a path while the node waits for a file.
+    let config = &match pending_inputs {
+        Some(inputs) => startup.step(async || reload_config(inputs, env)).await?,
         None => config.clone(),
     };
 
-    let lock = startup.step(async || take_data_dir(&config.data_dir)).await?;
-    let renewal = Renewal::new(&config.tls);
+    let lock = startup.step(async || lock_data_dir(&config.data_dir)).await?;
+    let renewal = CertificateReloader::new(&config.tls);
     let endpoint = startup.step(async || bind(env, config)).await?;
     let redis = startup.step(async || redis::bind(config).await).await?;
-    let cluster = cluster(env, config, &endpoint, startup).await?;
+    let cluster = discover_cluster(env, config, &endpoint, startup).await?;
     let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
-    let engine = open(env, config, &cluster, startup).await?;
-    let process = ProcessHost { host: Arc::new(host.keeping(&config.data_dir)), slow: config.log.slow };
+    let engine = open_storage(env, config, &cluster, startup).await?;
+    let process = ProcessHost { host: Arc::new(host.with_data_dir(&config.data_dir)), slow: config.log.slow };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
-    desk.open(node.observer());
-    let clients = env.child();
+    admin_state.open(node.observer());
+    let redis_tasks = env.child();
     match redis {
-        Some((listener, settings)) => listener.serve(node.local(), settings, &clients),
-        // The listeners of other nodes send commands to the owners of a key.
+        Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
+        // Even without its own listener, this node executes Redis commands that other nodes forward to a key's owner.
         None => node.local().set_interpreter(crate::resp::interpret),
     }
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
-        version = env!("CARGO_PKG_VERSION"), "node serves"
+        version = env!("CARGO_PKG_VERSION"), "node started"
     );
-    Ok(Started { config: config.clone(), node, renewal, clients, lock })
+    Ok(Started { config: config.clone(), node, renewal, redis_tasks, lock })
 }
 
-/// The configuration, if the host is by now as that needs it. The ports are this node's own meanwhile.
-fn fitting(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
-    // Files of certificates that are just being written may be wrong in any way.
-    let may_pass = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
+/// Reloads the configuration and checks it against the host. Ports are skipped, since this node already holds one.
+fn reload_config(inputs: &Inputs, env: &Env) -> anyhow::Result<NodeConfig> {
+    // Certificate files that are still being written can fail any check, so all TLS problems count as transient.
+    let is_transient = |problem: &Problem| problem.transient || problem.key.starts_with("tls.");
 
     match load_node(inputs, HostChecks::WithoutPorts, env.wall_ms()).into_result() {
-        Err(ConfigError::Invalid { problems, .. }) if problems.iter().all(may_pass) => {
-            let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            Err(NotYet(all.join("; ")).into())
+        Err(ConfigError::Invalid { problems, .. }) if problems.iter().all(is_transient) => {
+            let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            Err(TransientError(messages.join("; ")).into())
         }
-        judged => Ok(judged?),
+        result => Ok(result?),
     }
 }
 
-/// Makes the data directory for the node's own user, or takes the one that is there.
-fn take_data_dir(path: &Path) -> anyhow::Result<Lock> {
-    make_data_dir(path).with_context(|| format!("node.data_dir {}", path.display()))?;
-    Lock::take(&path.join(LOCK)).with_context(|| format!("node.data_dir {} cannot be used", path.display()))
+/// Creates the data directory if necessary, accessible only to the node's user, and locks it.
+fn lock_data_dir(path: &Path) -> anyhow::Result<Lock> {
+    create_data_dir(path).with_context(|| format!("node.data_dir {}", path.display()))?;
+    Lock::acquire(&path.join(LOCK)).with_context(|| format!("cannot use node.data_dir {}", path.display()))
 }
 
-fn make_data_dir(path: &Path) -> std::io::Result<()> {
+fn create_data_dir(path: &Path) -> std::io::Result<()> {
     storage::create_directory(path)?;
     if is_open_to_others(path)? {
         tracing::warn!(
             path = %path.display(),
-            "other users of this host may look into node.data_dir, which holds all values: run chmod 700 on it"
+            "node.data_dir is accessible to other users of this host; run chmod 700 on it"
         );
     }
     Ok(())
 }
 
-/// Whether users beyond this one and its group may look into a directory.
+/// Returns whether users other than the owner and group have any access to a directory.
 fn is_open_to_others(path: &Path) -> std::io::Result<bool> {
     Ok(fs::metadata(path)?.permissions().mode() & 0o007 != 0)
 }
 
-/// Opens the network.
+/// Binds the QUIC endpoint.
 fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     let settings = TransportSettings {
         keep_alive: config.timeouts.keepalive,
@@ -224,8 +226,8 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::bind(bind, env)?)
 }
 
-/// The cluster as the configuration lists it, or else as the seeds describe it, once one of them does.
-async fn cluster(
+/// Returns the cluster description from `[[members]]` if it is set. Otherwise waits until a seed provides it.
+async fn discover_cluster(
     env: &Env,
     config: &NodeConfig,
     endpoint: &Endpoint,
@@ -233,29 +235,29 @@ async fn cluster(
 ) -> anyhow::Result<ClusterInfo> {
     let founding = Founding::at(&config.data_dir, &config.cluster, &config.name);
     if !config.members.is_empty() {
-        let listed = parts::listed(config);
+        let listed = parts::configured_cluster(config);
         startup.step(async || Ok(founding.keep(&listed)?)).await?;
         return Ok(listed);
     }
     let seeds: Vec<String> = config.seeds.iter().map(ToString::to_string).collect();
-    let (reasons, mut heard) = tokio::sync::mpsc::channel(1);
-    let learning = founding.learn_and_tell(endpoint, &seeds, env, reasons);
-    tokio::pin!(learning);
+    let (reasons, mut wait_reasons) = tokio::sync::mpsc::channel(1);
+    let discovery = founding.learn_and_tell(endpoint, &seeds, env, reasons);
+    tokio::pin!(discovery);
     loop {
         tokio::select! {
             biased;
-            why = startup.signals.told_to_end() => return Err(Ended(why).into()),
-            learnt = &mut learning => {
-                startup.goes_on();
-                return Ok(learnt?);
+            reason = startup.signals.shutdown_requested() => return Err(ShutdownRequested(reason).into()),
+            discovered = &mut discovery => {
+                startup.clear_waiting();
+                return Ok(discovered?);
             }
-            Some(why) = heard.recv() => startup.waits_for(&why),
+            Some(reason) = wait_reasons.recv() => startup.report_waiting(&reason),
         }
     }
 }
 
-/// Opens the storage.
-async fn open(env: &Env, config: &NodeConfig, cluster: &ClusterInfo, startup: &mut Startup) -> anyhow::Result<Engine> {
+/// Opens the storage engine and logs its warnings.
+async fn open_storage(env: &Env, config: &NodeConfig, cluster: &ClusterInfo, startup: &mut Startup) -> anyhow::Result<Engine> {
     let identity =
         StoreIdentity { cluster: config.cluster.clone(), node: config.name.clone(), buckets: cluster.partitions };
     let opening = async || Ok(Engine::open(&parts::store_config(config)?, &identity, env).await?);
@@ -264,7 +266,7 @@ async fn open(env: &Env, config: &NodeConfig, cluster: &ClusterInfo, startup: &m
     Ok(engine)
 }
 
-/// All that the node is made of.
+/// Collects the components from which the node is started.
 fn assemble(
     config: &NodeConfig,
     endpoint: Endpoint,
@@ -282,11 +284,11 @@ fn assemble(
         timeouts: parts::timeouts(config),
         bounds: Bounds::CLIENTS,
         hints_max: config.hints_max,
-        clock_drift: CLOCK_DRIFT,
+        clock_drift: CLOCK_DRIFT_MAX,
         ownership: parts::ownership(config, &gossip),
         gossip,
         oversight: process,
-        trees: Some(config.data_dir.join(TREES)),
+        trees: Some(config.data_dir.join(TREES_FILE)),
     }
 }
 
@@ -295,13 +297,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_data_directory_is_made_for_this_user_and_one_that_exists_is_left_as_it_is() {
+    fn only_a_new_data_dir_is_made_private() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
-        make_data_dir(&data).unwrap();
+        create_data_dir(&data).unwrap();
         assert!(!is_open_to_others(&data).unwrap());
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).unwrap();
-        make_data_dir(&data).unwrap();
+        create_data_dir(&data).unwrap();
         assert!(is_open_to_others(&data).unwrap());
     }
 }

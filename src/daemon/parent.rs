@@ -1,5 +1,5 @@
-//! Knowing that the process that started this one is gone: it holds the other end of standard input, a pipe, which the
-//! kernel closes however it ends.
+//! Detects the exit of the parent process. The parent holds the write end of a pipe on standard input, and the kernel
+//! closes that end however the parent exits.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -10,31 +10,31 @@ use tokio::net::unix::pipe::Receiver;
 
 /// Standard input is not a pipe, so the exit of the parent process cannot be detected.
 #[derive(Debug, thiserror::Error)]
-#[error("standard input must be a pipe here: {0}")]
+#[error("standard input must be a pipe: {0}")]
 pub(crate) struct NotAPipe(std::io::Error);
 
 /// The process that holds the other end of standard input.
 pub(crate) struct Parent(Receiver);
 
 impl Parent {
-    /// Watches standard input, which must be a pipe. Needs a runtime.
+    /// Starts watching standard input, which must be a pipe. Requires a Tokio runtime.
     pub(crate) fn on_stdin() -> anyhow::Result<Self> {
         let pipe = std::io::stdin().as_fd().try_clone_to_owned().context("standard input")?;
-        // Tokio's own standard input would keep a thread that blocks the end of this process.
+        // `tokio::io::stdin` reads on a blocking thread, which would keep this process from exiting.
         let receiver = Receiver::from_file(File::from(pipe));
         let receiver = receiver.map_err(NotAPipe)?;
         Ok(Self(receiver))
     }
 
-    /// Completes when the parent has ended or has closed the pipe. What it writes is ignored.
-    pub(crate) async fn gone(&mut self) {
+    /// Completes when the parent exits or closes the pipe. Any input is discarded.
+    pub(crate) async fn exited(&mut self) {
         let mut ignored = [0; 64];
         loop {
             match self.0.read(&mut ignored).await {
                 Ok(0) => return,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "standard input cannot be read; taking the parent for gone");
+                    tracing::warn!(%error, "failed to read standard input; assuming that the parent process has exited");
                     return;
                 }
             }

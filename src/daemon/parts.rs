@@ -1,4 +1,4 @@
-//! What the parts of a node are told, from its configuration.
+//! Translates a [`NodeConfig`] into the settings of the node's components.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -20,19 +20,18 @@ use crate::replication::transfer::Joining;
 use crate::storage::{self, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
-/// How long the node waits for what.
 pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
-    let given = &config.timeouts;
+    let timeouts = &config.timeouts;
     Timeouts {
-        replica: given.replica,
-        hedge: given.hedge,
-        reap_after: given.tombstone_gc_after,
-        background: given.background,
-        shutdown: given.shutdown,
+        replica: timeouts.replica,
+        hedge: timeouts.hedge,
+        reap_after: timeouts.tombstone_gc_after,
+        background: timeouts.background,
+        shutdown: timeouts.shutdown,
     }
 }
 
-/// What the node's part in who owns data is made of.
+/// Builds the settings for ownership changes, including whether the node joins automatically.
 pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipParts {
     let GossipParts { quic, zone, weight, .. } = gossip;
     let joining = Joining { quic: quic.clone(), zone: zone.clone(), weight: *weight };
@@ -40,24 +39,24 @@ pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipP
     OwnershipParts { data_dir: Some(config.data_dir.clone()), joining }
 }
 
-/// What gossip is made of.
+/// Binds the gossip socket and builds the gossip settings.
 pub(super) fn gossip(config: &NodeConfig, endpoint: &Endpoint, admin: SocketAddr) -> anyhow::Result<GossipParts> {
     let socket = Udp::bind(config.listen.gossip)?;
     let quic = match &config.advertise.quic {
-        Some(told) => told.clone(),
+        Some(advertised) => advertised.clone(),
         None => endpoint.local_addr()?.into(),
     };
     let gossip = match &config.advertise.gossip {
-        Some(told) => told.clone(),
+        Some(advertised) => advertised.clone(),
         None => quic.with_port(socket.local_addr()?.port()),
     };
     Ok(GossipParts {
-        config: pace(&config.gossip),
+        config: swim_config(&config.gossip),
         seeds: config.seeds.iter().map(ToString::to_string).collect(),
         socket: Arc::new(socket),
         quic: quic.to_string(),
         gossip: gossip.to_string(),
-        admin: reachable(admin, &quic),
+        admin: advertised_admin_address(admin, &quic),
         zone: config.zone.clone(),
         weight: config.weight,
         material: TlsMaterial::load(&config.tls)?,
@@ -66,38 +65,38 @@ pub(super) fn gossip(config: &NodeConfig, endpoint: &Endpoint, admin: SocketAddr
     })
 }
 
-/// Where others reach the admin listener of a node whose data plane they reach at `quic`: nowhere, if it serves this
-/// host alone and they may be on another.
-fn reachable(admin: SocketAddr, quic: &HostPort) -> Option<String> {
-    let here = |host: &str| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+/// Returns the admin address to advertise for a node that is reached at `quic`. Returns `None` if the admin listener is
+/// on loopback but peers may be on other hosts.
+fn advertised_admin_address(admin: SocketAddr, quic: &HostPort) -> Option<String> {
+    let is_local = |host: &str| host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     match admin.ip() {
         ip if ip.is_unspecified() => Some(quic.with_port(admin.port()).to_string()),
-        ip if ip.is_loopback() && !here(quic.host()) => None,
+        ip if ip.is_loopback() && !is_local(quic.host()) => None,
         _ => Some(admin.to_string()),
     }
 }
 
-/// The preset, and what was told otherwise.
-fn pace(told: &GossipConfig) -> swim::Config {
-    let preset = match told.preset {
+/// Applies the configured overrides to the gossip preset.
+fn swim_config(config: &GossipConfig) -> swim::Config {
+    let preset = match config.preset {
         Preset::Local => swim::Config::local(),
         Preset::Lan => swim::Config::lan(),
         Preset::Wan => swim::Config::wan(),
     };
-    let relays = told.indirect_probes.and_then(|relays| usize::try_from(relays).ok());
+    let relays = config.indirect_probes.and_then(|relays| usize::try_from(relays).ok());
     swim::Config {
-        probe_interval: told.interval.unwrap_or(preset.probe_interval),
-        ping_timeout: told.probe_timeout.unwrap_or(preset.ping_timeout),
+        probe_interval: config.interval.unwrap_or(preset.probe_interval),
+        ping_timeout: config.probe_timeout.unwrap_or(preset.ping_timeout),
         relays: relays.unwrap_or(preset.relays),
-        suspicion_min: told.suspicion_min.unwrap_or(preset.suspicion_min),
-        suspicion_max: told.suspicion_max.unwrap_or(preset.suspicion_max),
-        sync_interval: told.push_pull.unwrap_or(preset.sync_interval),
+        suspicion_min: config.suspicion_min.unwrap_or(preset.suspicion_min),
+        suspicion_max: config.suspicion_max.unwrap_or(preset.suspicion_max),
+        sync_interval: config.push_pull.unwrap_or(preset.sync_interval),
         ..preset
     }
 }
 
-/// The cluster as the configuration lists it.
-pub(super) fn listed(config: &NodeConfig) -> ClusterInfo {
+/// Builds the initial cluster description from `[[members]]`.
+pub(super) fn configured_cluster(config: &NodeConfig) -> ClusterInfo {
     let members = config.members.iter().map(|member| MemberInfo {
         name: member.name.clone(),
         quic: member.quic.to_string(),
@@ -131,13 +130,13 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
         }
         EngineConfig::Redis(redis) => {
             let (password, tls) = redis_secrets(redis)?;
-            let later = redis.clone();
+            let redis_config = redis.clone();
             StoreConfig::Redis(storage::RedisConfig {
                 username: redis.username.clone(),
                 password,
                 database: Some(redis.database),
                 tls,
-                secrets: Some(RedisSecrets(Arc::new(move || redis_secrets(&later)))),
+                secrets: Some(RedisSecrets(Arc::new(move || redis_secrets(&redis_config)))),
                 connect_timeout: redis.connect_timeout,
                 response_timeout: redis.response_timeout,
                 cache_bytes: storage.cache_bytes,
@@ -148,7 +147,7 @@ pub(super) fn store_config(config: &NodeConfig) -> anyhow::Result<StoreConfig> {
     })
 }
 
-/// The password and certificates for Redis, as their files are now.
+/// Reads the Redis password and certificates from their files. Called again later, so that they can be rotated.
 fn redis_secrets(redis: &config::redis::RedisConfig) -> io::Result<(Option<String>, RedisTls)> {
     let read = |path: &Path| {
         fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
@@ -170,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_password_of_redis_is_the_one_that_its_file_has_now() {
+    fn redis_password_file_is_reread() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let redis = config::redis::RedisConfig {
             endpoint: config::redis::RedisEndpoint::Unix("redis.sock".into()),
@@ -191,11 +190,11 @@ mod tests {
     }
 
     #[test]
-    fn others_are_told_of_the_admin_listener_where_they_can_reach_it() {
-        let told = |admin: &str, quic: &str| reachable(admin.parse().unwrap(), &quic.parse().unwrap());
-        assert_eq!(told("127.0.0.1:7402", "10.0.0.1:7400"), None);
-        assert_eq!(told("127.0.0.1:7402", "localhost:7400").as_deref(), Some("127.0.0.1:7402"));
-        assert_eq!(told("10.9.0.1:7402", "db1:7400").as_deref(), Some("10.9.0.1:7402"));
-        assert_eq!(told("0.0.0.0:7402", "db1:7400").as_deref(), Some("db1:7402"));
+    fn admin_address_is_advertised_only_if_reachable() {
+        let advertised = |admin: &str, quic: &str| advertised_admin_address(admin.parse().unwrap(), &quic.parse().unwrap());
+        assert_eq!(advertised("127.0.0.1:7402", "10.0.0.1:7400"), None);
+        assert_eq!(advertised("127.0.0.1:7402", "localhost:7400").as_deref(), Some("127.0.0.1:7402"));
+        assert_eq!(advertised("10.9.0.1:7402", "db1:7400").as_deref(), Some("10.9.0.1:7402"));
+        assert_eq!(advertised("0.0.0.0:7402", "db1:7400").as_deref(), Some("db1:7402"));
     }
 }

@@ -3,17 +3,17 @@
 use crate::config::NodeConfig;
 use crate::resp::{Redis, Settings, Users};
 
-/// Takes the port, if one is configured, and reads the users. Before the node starts: once it has joined, nothing is
-/// left to fail.
+/// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
+/// nothing can fail after the node has joined the cluster.
 pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, Settings)>> {
-    let Some(told) = &config.redis else { return Ok(None) };
+    let Some(listener_config) = &config.redis else { return Ok(None) };
     let settings = Settings {
-        databases: told.databases.clone(),
-        prefixes: told.prefixes.clone(),
-        users: told.users.as_deref().map(Users::load).transpose()?,
+        databases: listener_config.databases.clone(),
+        prefixes: listener_config.prefixes.clone(),
+        users: listener_config.users.as_deref().map(Users::load).transpose()?,
         patience: config.timeouts.request,
     };
 
-    let listener = Redis::bind(told.address, told.tls.then(|| config.tls.clone())).await?;
+    let listener = Redis::bind(listener_config.address, listener_config.tls.then(|| config.tls.clone())).await?;
     Ok(Some((listener, settings)))
 }

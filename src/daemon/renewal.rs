@@ -1,7 +1,6 @@
-//! Takes up certificates that were replaced while the node runs: when it is told to by SIGHUP, and by looking now and
-//! then whether the files have changed.
+//! Reloads the node's certificates on SIGHUP, and when periodic polling finds that the files have changed.
 //!
-//! What cannot be used is said once, and the node goes on with what it has.
+//! If the new files are unusable, the error is logged once and the node keeps its current certificates.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,48 +14,47 @@ use crate::common::meter::quantity::span;
 use crate::net::{TlsFiles, TlsMaterial};
 use crate::node::{Node, RenewError};
 
-/// Pause between looks at the files.
-const PAUSE: Duration = Duration::from_secs(30);
+/// The interval between checks of the files.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How a file was when it was looked at: which it was, when it was written, and how long it was. `None` when it was not
-/// there. Some ways of installing files give all of them the same time, and certificates of one authority are often of
-/// one length.
-type Look = Option<(u64, SystemTime, u64)>;
+/// A file's inode, modification time and length, or `None` if it is missing. The inode is needed because some
+/// installers give all files the same time, and certificates from one CA often have the same length.
+type FileStamp = Option<(u64, SystemTime, u64)>;
 
-/// The files of one node, as they were last.
-pub(crate) struct Renewal {
+/// Watches a node's TLS files for changes.
+pub(crate) struct CertificateReloader {
     files: TlsFiles,
-    seen: [Look; 3],
+    seen: [FileStamp; 3],
 }
 
-impl Renewal {
-    /// The files as they are now; to be called before they are read.
+impl CertificateReloader {
+    /// Records the current state of the files. Call this before loading them, so that no change is missed.
     pub(crate) fn new(files: &TlsFiles) -> Self {
-        Self { files: files.clone(), seen: look(files) }
+        Self { files: files.clone(), seen: file_stamps(files) }
     }
 
-    /// Has the node take up what is new, for as long as it runs.
-    pub(crate) async fn keep_up(mut self, node: &Node, hangup: &mut Signal, env: &Env) {
+    /// Reloads the certificates whenever they change or SIGHUP arrives. Never returns.
+    pub(crate) async fn run(mut self, node: &Node, hangup: &mut Signal, env: &Env) {
         loop {
-            let told = tokio::select! {
+            let requested = tokio::select! {
                 biased;
                 _ = hangup.recv() => true,
-                () = env.tick(PAUSE) => false,
+                () = env.tick(POLL_INTERVAL) => false,
             };
-            if self.is_due(told, env).await {
-                self.take_up(node, env).await;
+            if self.is_due(requested, env).await {
+                self.reload(node, env).await;
             }
         }
     }
 
-    /// Whether somebody asks for it, or a file is not what it was.
-    async fn is_due(&mut self, told: bool, env: &Env) -> bool {
+    /// Returns whether a reload was requested or a file has changed since the last check.
+    async fn is_due(&mut self, requested: bool, env: &Env) -> bool {
         let files = self.files.clone();
-        let Some(seen) = env.blocking(move || look(&files)).await else { return false };
-        std::mem::replace(&mut self.seen, seen) != seen || told
+        let Some(seen) = env.blocking(move || file_stamps(&files)).await else { return false };
+        std::mem::replace(&mut self.seen, seen) != seen || requested
     }
 
-    async fn take_up(&mut self, node: &Node, env: &Env) {
+    async fn reload(&mut self, node: &Node, env: &Env) {
         let file = self.files.cert.display().to_string();
         let files = self.files.clone();
         let Some(loaded) = env.blocking(move || TlsMaterial::load(&files)).await else { return };
@@ -66,24 +64,24 @@ impl Renewal {
         };
         match outcome {
             Ok(material) => {
-                let ends = u64::try_from(material.certificate().not_after_ms).unwrap_or(0);
-                let left = span(Duration::from_millis(ends.saturating_sub(env.wall_ms())));
-                tracing::info!(file, expires_in = left, "certificates taken up");
+                let expires_ms = u64::try_from(material.certificate().not_after_ms).unwrap_or(0);
+                let remaining = span(Duration::from_millis(expires_ms.saturating_sub(env.wall_ms())));
+                tracing::info!(file, expires_in = remaining, "reloaded certificates");
             }
             Err(error) => {
                 if matches!(error, RenewError::Busy) {
-                    // So that the next look finds them changed.
+                    // Forget the recorded state, so that the next check retries the reload.
                     self.seen = [None; 3];
                 }
-                tracing::error!(file, %error, "the certificates on disk are not taken up; those in use stay in use");
+                tracing::error!(file, %error, "failed to reload certificates; keeping the current ones");
             }
         }
     }
 }
 
-fn look(files: &TlsFiles) -> [Look; 3] {
-    let one = |path: &Path| fs::metadata(path).and_then(|found| Ok((found.ino(), found.modified()?, found.len()))).ok();
-    [one(&files.ca), one(&files.cert), one(&files.key)]
+fn file_stamps(files: &TlsFiles) -> [FileStamp; 3] {
+    let stamp = |path: &Path| fs::metadata(path).and_then(|metadata| Ok((metadata.ino(), metadata.modified()?, metadata.len()))).ok();
+    [stamp(&files.ca), stamp(&files.cert), stamp(&files.key)]
 }
 
 #[cfg(test)]
@@ -92,33 +90,33 @@ mod tests {
 
     use super::*;
 
-    /// A folder as Kubernetes mounts secrets: links lead through `..data`, which is exchanged as a whole.
+    /// Mimics a Kubernetes secret mount: the files are symlinks through `..data`, which is swapped atomically.
     #[tokio::test]
-    async fn files_that_are_exchanged_behind_links_are_noticed_once() {
+    async fn symlink_swap_is_detected_once() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        let provide = |issue: &str| {
-            fs::create_dir(path(issue)).unwrap();
+        let install = |revision: &str| {
+            fs::create_dir(path(revision)).unwrap();
             for name in ["ca.crt", "tls.crt", "tls.key"] {
-                fs::write(path(issue).join(name), issue).unwrap();
-                // As if it came out of an image, in which all files have one time.
-                let file = fs::File::options().append(true).open(path(issue).join(name)).unwrap();
+                fs::write(path(revision).join(name), revision).unwrap();
+                // Container images often give all files the same modification time.
+                let file = fs::File::options().append(true).open(path(revision).join(name)).unwrap();
                 file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
             }
-            symlink(issue, path("..new")).unwrap();
+            symlink(revision, path("..new")).unwrap();
             fs::rename(path("..new"), path("..data")).unwrap();
         };
-        provide("..1");
+        install("..1");
         let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map(|name| {
             symlink(Path::new("..data").join(name), path(name)).unwrap();
             path(name)
         });
 
         let env = Env::real();
-        let mut renewal = Renewal::new(&TlsFiles { ca, cert, key });
+        let mut renewal = CertificateReloader::new(&TlsFiles { ca, cert, key });
         assert!(!renewal.is_due(false, &env).await);
-        assert!(renewal.is_due(true, &env).await, "somebody asks for it");
-        provide("..2");
+        assert!(renewal.is_due(true, &env).await, "an explicit request always reloads");
+        install("..2");
         assert!(renewal.is_due(false, &env).await);
         assert!(!renewal.is_due(false, &env).await);
     }

@@ -1,11 +1,10 @@
-//! What tells a node to end: signals, and the end of the process that started it. From the beginning on, also while it
-//! waits.
+//! Shutdown triggers: SIGTERM, SIGINT and the exit of the parent process. They are also honored during startup.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::daemon::parent::Parent;
 
-/// Ways to be told to end.
+/// The sources of a shutdown request.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -13,7 +12,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Listens from now on. Needs a runtime.
+    /// Installs the signal handlers. Requires a Tokio runtime.
     pub(super) fn new(with_parent: bool) -> anyhow::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -22,19 +21,19 @@ impl Signals {
         })
     }
 
-    /// Completes with the reason when the node is to end.
-    pub(super) async fn told_to_end(&mut self) -> &'static str {
+    /// Waits for a shutdown request and returns its reason.
+    pub(super) async fn shutdown_requested(&mut self) -> &'static str {
         let orphaned = async {
             match &mut self.parent {
-                Some(parent) => parent.gone().await,
+                Some(parent) => parent.exited().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            _ = self.terminate.recv() => "told to terminate",
-            _ = self.interrupt.recv() => "interrupted",
-            () = orphaned => "the process that started this node is gone",
+            _ = self.terminate.recv() => "received SIGTERM; shutting down",
+            _ = self.interrupt.recv() => "received SIGINT; shutting down",
+            () = orphaned => "parent process exited; shutting down",
         }
     }
 }

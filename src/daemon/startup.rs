@@ -1,7 +1,7 @@
-//! What a node waits for while it starts: it is told to the log, to `/health/ready` and to systemd.
+//! Retries startup steps, and reports the reason for waiting to the log, `/health/ready` and systemd.
 //!
-//! A server, a network, a clock or room on a disk may still come, as after a reboot, so none of them is a reason to
-//! end.
+//! After a reboot, a Redis server, the network, the clock or free disk space may become available late. The node waits
+//! for them instead of exiting.
 
 use std::io;
 use std::time::Duration;
@@ -17,135 +17,134 @@ use crate::node::Observer;
 use crate::node::admin::Desk;
 use crate::storage::OpenError;
 
-/// Longest pause after the first attempt, and after any.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// How often systemd's status is brought up to date.
-const STATUS_EVERY: Duration = Duration::from_secs(5);
+/// The initial and the maximum backoff between attempts.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// The interval between updates of the systemd status.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// The status of a node that is ready.
-pub(super) const SERVES: &str = "serves";
+pub(super) const STATUS_READY: &str = "ready";
 
-/// Something of the host is not as it must be, and may be later.
+/// A problem with the host that may clear without a configuration change.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct NotYet(pub(super) String);
+pub(super) struct TransientError(pub(super) String);
 
-/// The node was told to end while it waited.
+/// Shutdown was requested during startup.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Ended(pub(super) &'static str);
+pub(super) struct ShutdownRequested(pub(super) &'static str);
 
-/// A start under way.
+/// The state of a startup in progress.
 pub(super) struct Startup {
-    /// What ends it early.
+    /// The signals that abort startup.
     pub(super) signals: Signals,
-    /// Where `/health/ready` is answered from, once it is.
-    pub(super) desk: Option<Desk>,
-    waits_for: Option<String>,
-    /// Spreads the attempts of nodes that wait for the same server.
+    /// The state behind `/health/ready`, once the admin listener is running.
+    pub(super) admin_state: Option<Desk>,
+    wait_reason: Option<String>,
+    /// Adds jitter, so that nodes waiting for the same server do not retry in lockstep.
     rng: StdRng,
 }
 
 impl Startup {
-    /// A start that has just begun.
     pub(super) fn new(signals: Signals, env: &Env) -> Self {
-        Self { signals, desk: None, waits_for: None, rng: env.rng("startup") }
+        Self { signals, admin_state: None, wait_reason: None, rng: env.rng("startup") }
     }
 
-    /// Takes a step, again and again as long as it fails for a reason that may pass.
+    /// Runs a startup step, retrying for as long as it fails with a transient error.
     ///
     /// # Errors
-    /// The step's own when it will not pass, or [`Ended`].
+    /// Returns the step's first permanent error, or [`ShutdownRequested`] if shutdown is requested.
     pub(super) async fn step<T>(&mut self, mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
+        let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
         loop {
             match step().await {
-                Ok(done) => {
-                    self.goes_on();
-                    return Ok(done);
+                Ok(output) => {
+                    self.clear_waiting();
+                    return Ok(output);
                 }
-                Err(error) if may_pass(&error) => self.waits_for(&format!("{error:#}")),
+                Err(error) if is_transient(&error) => self.report_waiting(&format!("{error:#}")),
                 Err(error) => return Err(error),
             }
-            // Nothing is under way now that had better not be broken off.
+            // Signals are only handled between attempts, so that a step is never cancelled halfway.
             tokio::select! {
                 biased;
-                why = self.signals.told_to_end() => return Err(Ended(why).into()),
+                reason = self.signals.shutdown_requested() => return Err(ShutdownRequested(reason).into()),
                 () = sleep(backoff.next(&mut self.rng)) => {}
             }
         }
     }
 
-    /// Tells why the node does not serve yet. The same reason is told once.
-    pub(super) fn waits_for(&mut self, why: &str) {
-        if self.waits_for.as_deref() == Some(why) {
+    /// Reports why the node is not ready yet. Repeats of the same reason are not reported.
+    pub(super) fn report_waiting(&mut self, reason: &str) {
+        if self.wait_reason.as_deref() == Some(reason) {
             return;
         }
-        tracing::warn!("the node does not serve yet, and will by itself: {why}");
-        if let Some(desk) = &self.desk {
-            desk.waits_for(Some(why.to_owned()));
+        tracing::warn!("node is not ready yet; waiting: {reason}");
+        if let Some(admin_state) = &self.admin_state {
+            admin_state.waits_for(Some(reason.to_owned()));
         }
-        // It counts as started: whoever starts or upgrades the service is not to hang until others have done their
-        // part.
-        tell_systemd(&[NotifyState::Ready, NotifyState::Status(&waits(why))]);
-        self.waits_for = Some(why.to_owned());
+        // Report `Ready` anyway, so that `systemctl start` or a package upgrade does not block until other nodes are
+        // up.
+        notify_systemd(&[NotifyState::Ready, NotifyState::Status(&waiting_status(reason))]);
+        self.wait_reason = Some(reason.to_owned());
     }
 
-    /// What was waited for is there.
-    pub(super) fn goes_on(&mut self) {
-        if self.waits_for.take().is_some() {
-            if let Some(desk) = &self.desk {
-                desk.waits_for(None);
+    /// Clears the reported reason for waiting.
+    pub(super) fn clear_waiting(&mut self) {
+        if self.wait_reason.take().is_some() {
+            if let Some(admin_state) = &self.admin_state {
+                admin_state.waits_for(None);
             }
-            tell_systemd(&[NotifyState::Status("starts")]);
+            notify_systemd(&[NotifyState::Status("starting")]);
         }
     }
 }
 
-/// Whether what was tried may succeed later without anybody touching this node's configuration.
-fn may_pass(error: &anyhow::Error) -> bool {
-    // Room on a disk; an address of a network that comes up late, or that moves between hosts.
-    let of_host = |error: &io::Error| {
+/// Returns whether a failed step may succeed later without a change to this node's configuration.
+fn is_transient(error: &anyhow::Error) -> bool {
+    // Disk space may be freed, the network may come up late, and a floating address may move to this host.
+    let is_transient_io = |error: &io::Error| {
         matches!(
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::AddrNotAvailable
         )
     };
     match error.downcast_ref::<OpenError>() {
-        // Also a password that is not right yet: it may just be changed on both sides.
+        // This includes a rejected password, which may be in the middle of a rotation.
         Some(OpenError::Unreachable { .. }) => return true,
-        Some(OpenError::File { error, .. }) => return of_host(error),
+        Some(OpenError::File { error, .. }) => return is_transient_io(error),
         _ => {}
     }
-    let keys = error.downcast_ref::<KeysError>().is_some_and(|error| of_host(error.cause()));
-    keys || error.is::<NotYet>() || error.chain().filter_map(|cause| cause.downcast_ref()).any(of_host)
+    let keys = error.downcast_ref::<KeysError>().is_some_and(|error| is_transient_io(error.cause()));
+    keys || error.is::<TransientError>() || error.chain().filter_map(|cause| cause.downcast_ref()).any(is_transient_io)
 }
 
-/// Keeps systemd told of what `/health/ready` says, once the node has started. It never ends.
-pub(super) async fn keep_systemd_told(node: &Observer, env: &Env) {
+/// Mirrors `/health/ready` in the systemd status after startup. Never returns.
+pub(super) async fn update_systemd_status(node: &Observer, env: &Env) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return std::future::pending().await;
     }
 
-    let mut told = SERVES.to_owned();
+    let mut reported = STATUS_READY.to_owned();
     loop {
-        env.tick(STATUS_EVERY).await;
-        let status = node.obstacles().first().map_or_else(|| SERVES.to_owned(), |why| waits(why));
-        if status != told {
-            tell_systemd(&[NotifyState::Status(&status)]);
-            told = status;
+        env.tick(STATUS_INTERVAL).await;
+        let status = node.obstacles().first().map_or_else(|| STATUS_READY.to_owned(), |reason| waiting_status(reason));
+        if status != reported {
+            notify_systemd(&[NotifyState::Status(&status)]);
+            reported = status;
         }
     }
 }
 
-/// The status of a node that is not ready, in the one line that systemd takes.
-fn waits(why: &str) -> String {
-    format!("waits: {}", why.replace('\n', " "))
+/// Formats the systemd status of a node that is not ready. The status must be a single line.
+fn waiting_status(reason: &str) -> String {
+    format!("waiting: {}", reason.replace('\n', " "))
 }
 
-/// Tells systemd how the service is; nothing where it was not started by systemd.
-pub(super) fn tell_systemd(state: &[NotifyState<'_>]) {
+/// Sends a notification to systemd. Does nothing if the process was not started by systemd.
+pub(super) fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::debug!(%error, "systemd cannot be told how the service is");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }
 
@@ -154,25 +153,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_may_pass_is_waited_for_and_the_rest_is_not() {
+    async fn only_transient_errors_are_retried() {
         let mut startup = Startup::new(Signals::new(false).unwrap(), &Env::real());
-        let mut tries = 0;
+        let mut attempts = 0;
         let later = startup.step(async || {
-            tries += 1;
-            if tries < 5 { Err(io::Error::from(io::ErrorKind::StorageFull).into()) } else { Ok(tries) }
+            attempts += 1;
+            if attempts < 5 { Err(io::Error::from(io::ErrorKind::StorageFull).into()) } else { Ok(attempts) }
         });
         assert_eq!(later.await.unwrap(), 5);
-        assert_eq!(startup.waits_for, None);
+        assert_eq!(startup.wait_reason, None);
         let refused = startup.step(async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied).into()));
         assert!(refused.await.is_err());
     }
 
     #[test]
-    fn a_server_that_is_not_there_may_come_and_a_foreign_storage_stays_foreign() {
+    fn unreachable_server_is_transient_but_foreign_store_is_not() {
         let [what, reason, remedy] = ["Redis", "refused", "start it"].map(str::to_owned);
-        assert!(may_pass(&OpenError::Unreachable { what: what.clone(), reason, remedy }.into()));
+        assert!(is_transient(&OpenError::Unreachable { what: what.clone(), reason, remedy }.into()));
         let foreign = OpenError::Foreign { what, found: "n2".to_owned(), expected: "n1".to_owned() };
-        assert!(!may_pass(&foreign.into()));
-        assert!(may_pass(&NotYet("the clock".to_owned()).into()));
+        assert!(!is_transient(&foreign.into()));
+        assert!(is_transient(&TransientError("the clock".to_owned()).into()));
     }
 }

@@ -1,5 +1,5 @@
-//! Standard error, and the output of `dev`, for a process that must not stop when nobody reads it: a pager, a terminal
-//! held by ^S, a stuck log shipper.
+//! Lossy line output for standard error and the output of `dev`. The process must keep running when its reader stalls,
+//! as with a pager, a terminal paused by Ctrl-S, or a stuck log shipper.
 
 use std::io;
 use std::io::Write;
@@ -9,46 +9,45 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
-/// How long a reader that kept up until now may take: a moment's delay costs no line.
-const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-/// A pipe with room has room for this much, as POSIX has it (PIPE_BUF).
+/// The time to wait for a reader that has kept up so far, so that a brief delay loses no lines.
+const WRITE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+/// `PIPE_BUF`: the number of bytes that a writable pipe accepts without blocking.
 const CHUNK: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
-/// What is known of one reader.
+/// The state of one reader, shared by everything that writes to it.
 #[derive(Debug)]
-pub(crate) struct Reader {
-    /// Whether it does not read now.
-    stalls: AtomicBool,
-    /// Lines that it has missed since.
-    missed: AtomicU64,
+pub(crate) struct ReaderState {
+    /// Whether the last poll timed out.
+    stalled: AtomicBool,
+    /// The number of dropped lines that have not been reported yet.
+    dropped: AtomicU64,
 }
 
-impl Reader {
-    /// One that has missed nothing yet.
+impl ReaderState {
     pub(crate) const fn new() -> Self {
-        Self { stalls: AtomicBool::new(false), missed: AtomicU64::new(0) }
+        Self { stalled: AtomicBool::new(false), dropped: AtomicU64::new(0) }
     }
 }
 
-/// Writes lines for a reader, and drops those that it does not read in time. It is told how many when it reads again.
-pub(crate) struct Lines<'a, W>(pub(crate) &'a Reader, pub(crate) W);
+/// A writer that drops lines while the reader is stalled, and reports their number once it resumes.
+pub(crate) struct LossyWriter<'a, W>(pub(crate) &'a ReaderState, pub(crate) W);
 
-impl<W: Write + AsFd> Lines<'_, W> {
-    /// Whether the reader takes something now, or soon if it did until now.
-    fn has_room(&self) -> bool {
-        let patience = if self.0.stalls.load(Ordering::Relaxed) { Timespec::default() } else { PATIENCE };
+impl<W: Write + AsFd> LossyWriter<'_, W> {
+    /// Returns whether the output is writable. Waits briefly, unless the reader is already stalled.
+    fn is_writable(&self) -> bool {
+        let timeout = if self.0.stalled.load(Ordering::Relaxed) { Timespec::default() } else { WRITE_TIMEOUT };
         let mut fds = [PollFd::new(&self.1, PollFlags::OUT)];
-        // A signal makes no room: whoever is told to end would wait for the reader. What cannot be polled says by
-        // itself what is wrong.
-        let room = retry_on_intr(|| poll(&mut fds, Some(&patience))).map_or(true, |ready| ready > 0);
-        self.0.stalls.store(!room, Ordering::Relaxed);
-        room
+        // Retry after a signal: treating it as "writable" would block a process that is trying to shut down. If polling
+        // fails, attempt the write, which reports the actual error.
+        let writable = retry_on_intr(|| poll(&mut fds, Some(&timeout))).map_or(true, |ready| ready > 0);
+        self.0.stalled.store(!writable, Ordering::Relaxed);
+        writable
     }
 
-    /// Writes all of it, or as much as there is room for.
+    /// Writes `text` in chunks. Returns `false` if the reader stalled before all of it was written.
     fn write_chunks(&mut self, text: &[u8]) -> io::Result<bool> {
         for chunk in text.chunks(CHUNK) {
-            if !self.has_room() {
+            if !self.is_writable() {
                 return Ok(false);
             }
             self.1.write_all(chunk)?;
@@ -57,15 +56,15 @@ impl<W: Write + AsFd> Lines<'_, W> {
     }
 }
 
-impl<W: Write + AsFd> Write for Lines<'_, W> {
+impl<W: Write + AsFd> Write for LossyWriter<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let missed = self.0.missed.load(Ordering::Relaxed);
-        let told = missed == 0 || self.write_chunks(format!("({missed} lines were not read in time)\n").as_bytes())?;
-        if told {
-            self.0.missed.fetch_sub(missed, Ordering::Relaxed);
+        let dropped = self.0.dropped.load(Ordering::Relaxed);
+        let reported = dropped == 0 || self.write_chunks(format!("({dropped} lines dropped because the reader was too slow)\n").as_bytes())?;
+        if reported {
+            self.0.dropped.fetch_sub(dropped, Ordering::Relaxed);
         }
-        if !told || !self.write_chunks(line)? {
-            self.0.missed.fetch_add(1, Ordering::Relaxed);
+        if !reported || !self.write_chunks(line)? {
+            self.0.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }
@@ -82,23 +81,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_read_misses_lines_and_holds_nobody_up() {
+    fn stalled_reader_loses_lines_without_blocking() {
         let (mut reader, mut writer) = std::io::pipe().unwrap();
-        let known = Reader::new();
+        let state = ReaderState::new();
         let line = [&[b'x'; 99][..], b"\n"].concat();
         for _ in 0..2_000 {
-            Lines(&known, &mut writer).write_all(&line).unwrap();
+            LossyWriter(&state, &mut writer).write_all(&line).unwrap();
         }
-        let missed = known.missed.load(Ordering::Relaxed);
-        assert!((1..2_000).contains(&missed), "{missed}");
+        let dropped = state.dropped.load(Ordering::Relaxed);
+        assert!((1..2_000).contains(&dropped), "{dropped}");
 
-        // Reading everything that is there makes room again.
-        let mut read = vec![0; (2_000 - usize::try_from(missed).unwrap()) * line.len()];
+        // Drain the pipe so that it becomes writable again.
+        let mut read = vec![0; (2_000 - usize::try_from(dropped).unwrap()) * line.len()];
         reader.read_exact(&mut read).unwrap();
-        Lines(&known, &mut writer).write_all(b"again\n").unwrap();
+        LossyWriter(&state, &mut writer).write_all(b"again\n").unwrap();
         drop(writer);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        assert!(rest.ends_with(&format!("({missed} lines were not read in time)\nagain\n")), "{rest}");
+        assert!(rest.ends_with(&format!("({dropped} lines dropped because the reader was too slow)\nagain\n")), "{rest}");
     }
 }

@@ -1,31 +1,31 @@
 //! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
 
-use crate::doctor::words::{names, span};
-use crate::doctor::{Answer, Finding, Kind, Severity, well};
+use crate::doctor::words::{names, duration};
+use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
 use crate::model::types::NodeName;
 
 /// Clock skew above this is reported.
-const OFF_MS: i64 = 1_000;
+const SKEW_WARNING_MS: i64 = 1_000;
 /// Beyond this skew, other nodes no longer advance their clocks to a node's timestamps.
-const FAR_OFF_MS: i64 = 60_000;
+const SKEW_CRITICAL_MS: i64 = 60_000;
 
 /// Describes a clock's offset from the other clocks, if it is large enough to report.
-pub fn wrong_clock(offset_ms: i32) -> Option<String> {
-    (i64::from(offset_ms).abs() > OFF_MS).then(|| distance(offset_ms.into()))
+pub fn describe_clock_skew(offset_ms: i32) -> Option<String> {
+    (i64::from(offset_ms).abs() > SKEW_WARNING_MS).then(|| describe_offset(offset_ms.into()))
 }
 
-fn distance(offset_ms: i64) -> String {
-    let way = if offset_ms > 0 { "ahead of" } else { "behind" };
-    format!("{} s {way}", offset_ms.unsigned_abs() / 1_000)
+fn describe_offset(offset_ms: i64) -> String {
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    format!("{} s {direction}", offset_ms.unsigned_abs() / 1_000)
 }
 
 /// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
-pub(super) fn offsets(answers: &[Answer]) -> Vec<(&NodeName, i64, i64)> {
+pub(super) fn offsets(reports: &[NodeReport]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    let offset = |(answer, said): (&'_ Answer, &'_ crate::wire::examine::NodeReport)| {
-        signed(said.wall_ms).saturating_sub(signed(answer.at_ms))
+    let offset = |(report, checkup): (&'_ NodeReport, &'_ crate::wire::examine::NodeReport)| {
+        signed(checkup.wall_ms).saturating_sub(signed(report.at_ms))
     };
-    well(answers).map(|both| (&both.0.node, offset(both), signed(both.0.within_ms))).collect()
+    responders(reports).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
 }
 
 /// Returns the median offset from the caller's clock, which serves as the cluster's reference time.
@@ -35,50 +35,50 @@ pub(super) fn median(offsets: &[(&NodeName, i64, i64)]) -> i64 {
     sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0)
 }
 
-pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
-    let offsets = offsets(answers);
-    let remedy = |which: &str| format!("synchronise {which}: run an NTP service there, such as chrony");
-    if let [(one, first, sure), (other, second, equally)] = offsets[..] {
-        let apart = first.saturating_sub(second);
-        let told = apart.abs() > OFF_MS + sure + equally;
+pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+    let offsets = offsets(reports);
+    let remedy = |clocks: &str| format!("synchronize {clocks} with an NTP service such as chrony");
+    if let [(first_node, first, uncertainty), (other, second, other_uncertainty)] = offsets[..] {
+        let skew = first.saturating_sub(second);
+        let is_skewed = skew.abs() > SKEW_WARNING_MS + uncertainty + other_uncertainty;
         let finding = || Finding {
-            kind: Kind::ClockWrong,
-            severity: severity(apart),
-            nodes: vec![one.clone(), other.clone()],
-            what: format!("the clocks of {one} and {other} differ"),
+            kind: Kind::ClockSkew,
+            severity: severity(skew),
+            nodes: vec![first_node.clone(), other.clone()],
+            summary: format!("the clocks of {first_node} and {other} differ"),
             evidence: format!(
-                "that of {one} is {} that of {other}; of two nobody knows which is wrong",
-                distance(apart)
+                "the clock of {first_node} is {} that of {other}; with only two nodes, either may be wrong",
+                describe_offset(skew)
             ),
-            remedy: remedy("both"),
+            remedy: remedy("both clocks"),
         };
-        return told.then(finding).into_iter().collect();
+        return is_skewed.then(finding).into_iter().collect();
     }
-    let middle = median(&offsets);
-    let wrong = |(node, offset, sure): &(&NodeName, i64, i64)| {
-        let off = offset.saturating_sub(middle);
-        (off.abs() > OFF_MS + sure).then(|| Finding {
-            kind: Kind::ClockWrong,
+    let median_offset = median(&offsets);
+    let wrong = |(node, offset, uncertainty): &(&NodeName, i64, i64)| {
+        let off = offset.saturating_sub(median_offset);
+        (off.abs() > SKEW_WARNING_MS + uncertainty).then(|| Finding {
+            kind: Kind::ClockSkew,
             severity: severity(off),
             nodes: vec![(*node).clone()],
-            what: format!("the clock of {node} is wrong"),
-            evidence: format!("it is {} those of most others ({})", distance(off), agreeing(&offsets, middle)),
-            remedy: remedy("it"),
+            summary: format!("the clock of {node} is wrong"),
+            evidence: format!("it is {} the majority ({})", describe_offset(off), agreeing(&offsets, median_offset)),
+            remedy: remedy("the clock"),
         })
     };
     offsets.iter().filter_map(wrong).collect()
 }
 
-fn severity(off_ms: i64) -> Severity {
-    if off_ms.abs() > FAR_OFF_MS { Severity::Critical } else { Severity::Warning }
+fn severity(skew_ms: i64) -> Severity {
+    if skew_ms.abs() > SKEW_CRITICAL_MS { Severity::Critical } else { Severity::Warning }
 }
 
 /// Describes the nodes whose clocks agree with the median.
-fn agreeing(offsets: &[(&NodeName, i64, i64)], middle: i64) -> String {
-    let agree = offsets.iter().filter(|(_, offset, sure)| offset.saturating_sub(middle).abs() <= OFF_MS + sure);
+fn agreeing(offsets: &[(&NodeName, i64, i64)], median_offset: i64) -> String {
+    let agree = offsets.iter().filter(|(_, offset, uncertainty)| offset.saturating_sub(median_offset).abs() <= SKEW_WARNING_MS + uncertainty);
     let agree: Vec<(&NodeName, i64)> = agree.map(|(node, offset, _)| (*node, *offset)).collect();
-    let apart = agree.iter().map(|(_, offset)| *offset).max().unwrap_or(0)
+    let skew = agree.iter().map(|(_, offset)| *offset).max().unwrap_or(0)
         - agree.iter().map(|(_, offset)| *offset).min().unwrap_or(0);
-    let within = if apart < 1_000 { "a second".to_owned() } else { span(apart.unsigned_abs()) };
+    let within = if skew < 1_000 { "a second".to_owned() } else { duration(skew.unsigned_abs()) };
     format!("{} agree within {within}", names(agree.iter().map(|(node, _)| *node)))
 }

@@ -24,24 +24,24 @@ impl Severity {
 /// The category of a finding. Findings of equal severity are reported in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A member has failed or was stopped.
+    /// A member is down or was stopped.
     MemberDown,
-    /// A member repeatedly fails and recovers.
+    /// A member repeatedly goes down and recovers.
     MemberFlaps,
     /// A member is alive, but nothing responds at its advertised address.
-    AddressSilent,
+    AddressUnreachable,
     /// A member could not be queried.
-    NotAsked,
+    QueryFailed,
     /// A member is not ready to serve requests.
     NotReady,
-    StorageFails,
+    StorageUnhealthy,
     /// A disk is almost full.
-    DiskFills,
+    DiskAlmostFull,
     /// A Redis server may lose data.
     RedisLosesData,
     /// A certificate has expired or will expire soon.
-    CertificateEnds,
-    ClockWrong,
+    CertificateExpiry,
+    ClockSkew,
     /// Packets from one member to another are blocked.
     PortBlocked,
     /// Replicas do not converge.
@@ -49,9 +49,9 @@ pub enum Kind {
     /// Settings that must match differ between nodes.
     SettingsDiffer,
     /// A key has too many siblings.
-    SiblingsPileUp,
+    TooManySiblings,
     /// A process's open file limit is too low or almost reached.
-    FewOpenFiles,
+    OpenFileLimit,
 }
 
 impl Kind {
@@ -59,19 +59,19 @@ impl Kind {
     pub const ALL: [Self; 15] = [
         Self::MemberDown,
         Self::MemberFlaps,
-        Self::AddressSilent,
-        Self::NotAsked,
+        Self::AddressUnreachable,
+        Self::QueryFailed,
         Self::NotReady,
-        Self::StorageFails,
-        Self::DiskFills,
+        Self::StorageUnhealthy,
+        Self::DiskAlmostFull,
         Self::RedisLosesData,
-        Self::CertificateEnds,
-        Self::ClockWrong,
+        Self::CertificateExpiry,
+        Self::ClockSkew,
         Self::PortBlocked,
         Self::ReplicasDiffer,
         Self::SettingsDiffer,
-        Self::SiblingsPileUp,
-        Self::FewOpenFiles,
+        Self::TooManySiblings,
+        Self::OpenFileLimit,
     ];
 
     /// Returns the machine-readable name.
@@ -79,19 +79,19 @@ impl Kind {
         match self {
             Self::MemberDown => "member_down",
             Self::MemberFlaps => "member_flaps",
-            Self::AddressSilent => "address_silent",
-            Self::NotAsked => "not_asked",
+            Self::AddressUnreachable => "address_silent",
+            Self::QueryFailed => "not_asked",
             Self::NotReady => "not_ready",
-            Self::StorageFails => "storage_fails",
-            Self::DiskFills => "disk_fills",
+            Self::StorageUnhealthy => "storage_fails",
+            Self::DiskAlmostFull => "disk_fills",
             Self::RedisLosesData => "redis_loses_data",
-            Self::CertificateEnds => "certificate_ends",
-            Self::ClockWrong => "clock_wrong",
+            Self::CertificateExpiry => "certificate_ends",
+            Self::ClockSkew => "clock_wrong",
             Self::PortBlocked => "port_blocked",
             Self::ReplicasDiffer => "replicas_differ",
             Self::SettingsDiffer => "settings_differ",
-            Self::SiblingsPileUp => "siblings_pile_up",
-            Self::FewOpenFiles => "few_open_files",
+            Self::TooManySiblings => "siblings_pile_up",
+            Self::OpenFileLimit => "few_open_files",
         }
     }
 }
@@ -106,7 +106,7 @@ pub struct Finding {
     /// The affected nodes.
     pub nodes: Vec<NodeName>,
     /// A one-sentence summary.
-    pub what: String,
+    pub summary: String,
     /// The observations that support the finding.
     pub evidence: String,
     /// The recommended action.

@@ -1,160 +1,162 @@
 //! Detects members that are down, flapping, unreachable or not ready.
 
-use crate::doctor::words::{names, span, verb};
-use crate::doctor::{Answer, Finding, Kind, Severity, well};
+use crate::doctor::words::{names, duration, verb};
+use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
 /// The number of recent losses at which a member counts as flapping.
-const LOSSES: u32 = 3;
+const FLAP_THRESHOLD: u32 = 3;
 /// The time a peer must be unreachable before it is reported. Reconnecting after a restart takes a moment.
-pub(super) const UNREACHED_MS: u64 = 10_000;
+pub(super) const UNREACHABLE_MS: u64 = 10_000;
 
 /// The other members' observations of one member.
-struct Sights<'a> {
+struct Observations<'a> {
     /// The number of other members that responded.
     others: usize,
     /// The observers that report something unusual about the member, with their observations.
-    of: Vec<(&'a NodeName, &'a PeerReport)>,
+    observers: Vec<(&'a NodeName, &'a PeerReport)>,
 }
 
-impl<'a> Sights<'a> {
-    fn new(node: &NodeName, answers: &'a [Answer]) -> Self {
-        let others = || well(answers).filter(|(answer, _)| answer.node != *node);
-        let sight = |(answer, checkup): (&'a Answer, &'a NodeReport)| {
-            Some((&answer.node, checkup.peers.iter().find(|peer| peer.name == *node)?))
+impl<'a> Observations<'a> {
+    fn new(node: &NodeName, reports: &'a [NodeReport]) -> Self {
+        let others = || responders(reports).filter(|(report, _)| report.node != *node);
+        let observation = |(report, checkup): (&'a NodeReport, &'a NodeReport)| {
+            Some((&report.node, checkup.peers.iter().find(|peer| peer.name == *node)?))
         };
-        Self { others: others().count(), of: others().filter_map(sight).collect() }
+        Self { others: others().count(), observers: others().filter_map(observation).collect() }
     }
 
     fn gone(&self) -> Vec<(&'a NodeName, &'a PeerReport)> {
-        let gone = |sight: &PeerReport| matches!(sight.state, MemberState::Failed | MemberState::Left);
-        self.of.iter().copied().filter(|(_, sight)| gone(sight)).collect()
+        let gone = |observation: &PeerReport| matches!(observation.state, MemberState::Failed | MemberState::Left);
+        self.observers.iter().copied().filter(|(_, observation)| gone(observation)).collect()
     }
 
     fn unreached(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
-        self.of.iter().filter_map(|(by, sight)| Some((*by, sight.unreached.as_ref()?))).collect()
+        self.observers.iter().filter_map(|(observer, observation)| Some((*observer, observation.unreached.as_ref()?))).collect()
     }
 
     /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
     fn is_cut_off(&self) -> bool {
-        let is_late =
-            |sight: &PeerReport| sight.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHED_MS);
-        let missed = self.of.iter().filter(|(_, sight)| sight.state == MemberState::Alive && is_late(sight));
-        self.others > 0 && missed.count() == self.others
+        let is_persistent =
+            |observation: &PeerReport| observation.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHABLE_MS);
+        let failing = self.observers.iter().filter(|(_, observation)| observation.state == MemberState::Alive && is_persistent(observation));
+        self.others > 0 && failing.count() == self.others
     }
 }
 
 /// Finds members that are down, that no peer can reach, or that only the caller failed to query.
-pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
-    answers.iter().filter_map(|answer| lost(answer, answers)).collect()
+pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+    reports.iter().filter_map(|report| diagnose_member(report, reports)).collect()
 }
 
-fn lost(answer: &Answer, answers: &[Answer]) -> Option<Finding> {
-    let node = &answer.node;
-    let sights = Sights::new(&answer.node, answers);
-    let gone = sights.gone();
-    let unreached = sights.unreached();
+fn diagnose_member(report: &NodeReport, reports: &[NodeReport]) -> Option<Finding> {
+    let node = &report.node;
+    let observations = Observations::new(&report.node, reports);
+    let gone = observations.gone();
+    let unreached = observations.unreached();
     // Require a strict majority: if only half of the others see a failure, they may be the partitioned side.
-    if answer.said.is_err() && 2 * gone.len() > sights.others {
+    if report.checkup.is_err() && 2 * gone.len() > observations.others {
         return Some(down(node, &gone, &unreached));
     }
     // If only two nodes responded, either of them could be the one that is cut off.
-    if sights.is_cut_off() && (sights.others > 1 || answer.said.is_err()) {
-        return Some(silent(node, &unreached));
+    if observations.is_cut_off() && (observations.others > 1 || report.checkup.is_err()) {
+        return Some(address_unreachable(node, &unreached));
     }
-    let why = answer.said.as_ref().err()?;
-    let evidence = match sights.others - unreached.len() {
-        0 => why.clone(),
-        others => format!("{why}; {others} of the other members {} connected to it", verb(others, "is", "are")),
+    let reason = report.checkup.as_ref().err()?;
+    let evidence = match observations.others - unreached.len() {
+        0 => reason.clone(),
+        others => format!("{reason}; {others} of the other members {} connected to it", verb(others, "is", "are")),
     };
     Some(Finding {
-        kind: Kind::NotAsked,
+        kind: Kind::QueryFailed,
         severity: Severity::Warning,
         nodes: vec![node.clone()],
-        what: format!("{node} could not be asked how it is"),
+        summary: format!("failed to get a health report from {node}"),
         evidence,
         remedy: format!(
-            "ask again; if it stays so, open the UDP port of {node} for whoever asks, or look into its log"
+            "try again; if this persists, open the UDP port of {node} to the host that runs this check, or see the \
+             node's log"
         ),
     })
 }
 
 fn down(node: &NodeName, gone: &[(&NodeName, &PeerReport)], unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
-    let since = span(gone.iter().map(|(_, sight)| sight.since_ms).max().unwrap_or(0));
-    let by = names(gone.iter().map(|(by, _)| *by));
-    let in_order = gone.iter().all(|(_, sight)| sight.state == MemberState::Left);
-    let mut evidence = match in_order {
-        true => format!("it told {by} that it ends, {since} ago"),
-        false => format!("{by} {} held it dead for {since}", verb(gone.len(), "has", "have")),
+    let since = duration(gone.iter().map(|(_, observation)| observation.since_ms).max().unwrap_or(0));
+    let observers = names(gone.iter().map(|(observers, _)| *observers));
+    let graceful = gone.iter().all(|(_, observation)| observation.state == MemberState::Left);
+    let mut evidence = match graceful {
+        true => format!("it notified {observers} of its shutdown {since} ago"),
+        false => format!("{observers} {} considered it down for {since}", verb(gone.len(), "has", "have")),
     };
     if let Some((_, unreached)) = unreached.first() {
-        evidence.push_str(&format!("; nobody answers at its address {} ({})", unreached.address, unreached.why));
+        evidence.push_str(&format!("; connections to its address {} fail ({})", unreached.address, unreached.why));
     }
     Finding {
         kind: Kind::MemberDown,
         severity: Severity::Critical,
         nodes: vec![node.clone()],
-        what: if in_order { format!("{node} was stopped") } else { format!("{node} is down") },
+        summary: if graceful { format!("{node} was stopped") } else { format!("{node} is down") },
         evidence,
         remedy: format!(
-            "start it again; its log says why it ended. If its disk or host is lost: `dynamomini cluster replace {node} NEW`"
+            "check its log for the cause, and restart it. If its disk or host is lost, run `dynamomini cluster \
+             replace {node} NEW`"
         ),
     }
 }
 
-fn silent(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
+fn address_unreachable(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure)]) -> Finding {
     let (_, first) = unreached[0];
-    let by = names(unreached.iter().map(|(by, _)| *by));
+    let observers = names(unreached.iter().map(|(observers, _)| *observers));
     let longest = unreached.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
     Finding {
-        kind: Kind::AddressSilent,
+        kind: Kind::AddressUnreachable,
         severity: Severity::Critical,
         nodes: vec![node.clone()],
-        what: format!("{node} lives, but nobody answers at the address that it advertises"),
-        evidence: format!("{by} tried {} for {}: {}", first.address, span(longest), first.why),
+        summary: format!("{node} is alive, but connections to its advertised address fail"),
+        evidence: format!("{observers} tried to connect to {} for {}: {}", first.address, duration(longest), first.why),
         remedy: format!("correct advertise.quic of {node}, or open that UDP port in its firewall"),
     }
 }
 
-/// Finds flapping members. Members in `lost` are skipped because they already have a finding.
-pub(super) fn flapping(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
-    let flaps = |answer: &Answer| {
-        let node = &answer.node;
-        let sights = Sights::new(&answer.node, answers);
-        let (by, sight) = sights.of.iter().max_by_key(|(_, sight)| sight.losses)?;
-        let uptime = answer.said.as_ref().map_or(0, |checkup| checkup.uptime_s);
-        (sight.losses >= LOSSES && !lost.contains(node)).then(|| Finding {
+/// Finds flapping members. Members in `diagnose_member` are skipped because they already have a finding.
+pub(super) fn flapping(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding> {
+    let flaps = |report: &NodeReport| {
+        let node = &report.node;
+        let observations = Observations::new(&report.node, reports);
+        let (by, observation) = observations.observers.iter().max_by_key(|(_, observation)| observation.losses)?;
+        let uptime = report.checkup.as_ref().map_or(0, |checkup| checkup.uptime_s);
+        (observation.losses >= FLAP_THRESHOLD && !lost.contains(node)).then(|| Finding {
             kind: Kind::MemberFlaps,
             severity: Severity::Warning,
             nodes: vec![node.clone()],
-            what: format!("{node} comes and goes"),
+            summary: format!("{node} is flapping"),
             evidence: format!(
-                "{by} lost it {} times in half an hour; its process has run for {}",
-                sight.losses,
-                span(uptime * 1_000)
+                "{by} lost contact with it {} times in the last 30 minutes; its uptime is {}",
+                observation.losses,
+                duration(uptime * 1_000)
             ),
             remedy:
-                "see in its log and its host's journal whether it is ended and started again, for its memory perhaps; \
-                     if it runs on, its network drops out"
+                "check its log and its host's journal for restarts, such as out-of-memory kills; if it did not \
+                 restart, check its network"
                     .to_owned(),
         })
     };
-    answers.iter().filter_map(flaps).collect()
+    reports.iter().filter_map(flaps).collect()
 }
 
 /// Finds members that are not ready, except those in `explained`, which already have a critical finding.
-pub(super) fn not_ready(answers: &[Answer], explained: &[NodeName]) -> Vec<Finding> {
-    let waits =
-        well(answers).filter(|(answer, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&answer.node));
-    let finding = |(answer, checkup): (&Answer, &NodeReport)| Finding {
+pub(super) fn not_ready(reports: &[NodeReport], explained: &[NodeName]) -> Vec<Finding> {
+    let unready =
+        responders(reports).filter(|(report, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&report.node));
+    let finding = |(report, checkup): (&NodeReport, &NodeReport)| Finding {
         kind: Kind::NotReady,
         severity: Severity::Critical,
-        nodes: vec![answer.node.clone()],
-        what: format!("{} cannot do its part", answer.node),
+        nodes: vec![report.node.clone()],
+        summary: format!("{} is not ready", report.node),
         evidence: checkup.not_ready.join("; "),
-        remedy: "it goes by itself when what it waits for is there: bring back the nodes that it misses".to_owned(),
+        remedy: "the node recovers automatically once the cause is resolved; restart any nodes that it is waiting for".to_owned(),
     };
-    waits.map(finding).collect()
+    unready.map(finding).collect()
 }

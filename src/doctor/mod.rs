@@ -15,8 +15,8 @@ mod storage;
 mod tests;
 mod words;
 
-pub use certificates::renewed_by;
-pub use clocks::wrong_clock;
+pub use certificates::renewal_deadline;
+pub use clocks::describe_clock_skew;
 pub use finding::{Finding, Kind, Severity};
 
 use crate::model::types::NodeName;
@@ -24,32 +24,32 @@ use crate::wire::examine::NodeReport;
 
 /// The result of requesting a health report from one node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answer {
+pub struct NodeReport {
     /// The node that was queried.
     pub node: NodeName,
     /// The node's report, or the reason why the request failed.
-    pub said: Result<NodeReport, String>,
+    pub checkup: Result<NodeReport, String>,
     /// The caller's wall-clock time when the report was made, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The uncertainty of `at_ms`, in milliseconds.
-    pub within_ms: u64,
+    pub uncertainty_ms: u64,
 }
 
-/// Returns all findings, worst first. `answers` must hold exactly one entry per member.
-pub fn examine(answers: &[Answer]) -> Vec<Finding> {
-    let mut findings = members::find(answers);
+/// Returns all findings, worst first. `reports` must hold exactly one entry per member.
+pub fn examine(reports: &[NodeReport]) -> Vec<Finding> {
+    let mut findings = members::find(reports);
     let lost: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
-    findings.extend(members::flapping(answers, &lost));
-    findings.extend(paths::find(answers, &lost));
-    findings.extend(clocks::find(answers));
-    findings.extend(certificates::find(answers));
-    findings.extend(storage::find(answers));
-    findings.extend(settings::find(answers));
-    findings.extend(replicas::find(answers));
+    findings.extend(members::flapping(reports, &lost));
+    findings.extend(paths::find(reports, &lost));
+    findings.extend(clocks::find(reports));
+    findings.extend(certificates::find(reports));
+    findings.extend(storage::find(reports));
+    findings.extend(settings::find(reports));
+    findings.extend(replicas::find(reports));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
-    findings.extend(members::not_ready(answers, &explained));
+    findings.extend(members::not_ready(reports, &explained));
     findings
-        .sort_by(|one, other| (one.severity, one.kind, &one.nodes).cmp(&(other.severity, other.kind, &other.nodes)));
+        .sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }
 
@@ -58,6 +58,6 @@ fn critical(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 }
 
 /// Iterates over the nodes that responded, with their reports.
-fn well(answers: &[Answer]) -> impl Iterator<Item = (&Answer, &NodeReport)> {
-    answers.iter().filter_map(|answer| Some((answer, answer.said.as_ref().ok()?)))
+fn responders(reports: &[NodeReport]) -> impl Iterator<Item = (&NodeReport, &NodeReport)> {
+    reports.iter().filter_map(|report| Some((report, report.checkup.as_ref().ok()?)))
 }

@@ -1,66 +1,66 @@
 //! Detects blocked network paths between two members that other members can both reach.
 
-use crate::doctor::members::UNREACHED_MS;
-use crate::doctor::words::{names, span};
-use crate::doctor::{Answer, Finding, Kind, Severity, well};
+use crate::doctor::members::UNREACHABLE_MS;
+use crate::doctor::words::{names, duration};
+use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
 
-/// Gossip is reported as blocked once `DETOURS` consecutive probes have only succeeded indirectly and no datagram has
+/// Gossip is reported as blocked once `INDIRECT_PROBES` consecutive probes have only succeeded indirectly and no datagram has
 /// arrived for `SILENT_MS`.
-const DETOURS: u32 = 3;
+const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
 
 /// Finds blocked paths. Members in `lost` are skipped because they already have a finding.
-pub(super) fn find(answers: &[Answer], lost: &[NodeName]) -> Vec<Finding> {
-    let usable: Vec<(&NodeName, &NodeReport)> = well(answers)
-        .map(|(answer, checkup)| (&answer.node, checkup))
+pub(super) fn find(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding> {
+    let usable: Vec<(&NodeName, &NodeReport)> = responders(reports)
+        .map(|(report, checkup)| (&report.node, checkup))
         .filter(|(node, _)| !lost.contains(node))
         .collect();
     let mut findings = Vec::new();
     for (node, checkup) in &usable {
-        let missed: Vec<(&PeerReport, &ConnectFailure)> =
+        let unreachable: Vec<(&PeerReport, &ConnectFailure)> =
             checkup.peers.iter().filter(|peer| !lost.contains(&peer.name)).filter_map(unreached).collect();
-        let reached = |peer: &NodeName| {
-            let theirs = usable.iter().find(|(name, _)| *name == peer);
-            theirs.is_some_and(|(_, theirs)| {
-                !theirs.peers.iter().any(|sight| sight.name == **node && sight.unreached.is_some())
+        let can_reach_node = |peer: &NodeName| {
+            let peer_report = usable.iter().find(|(name, _)| *name == peer);
+            peer_report.is_some_and(|(_, peer_report)| {
+                !peer_report.peers.iter().any(|observation| observation.name == **node && observation.unreached.is_some())
             })
         };
-        let (one_way, both): (Vec<_>, Vec<_>) = missed.into_iter().partition(|(peer, _)| reached(&peer.name));
+        let (one_way, two_way): (Vec<_>, Vec<_>) = unreachable.into_iter().partition(|(peer, _)| can_reach_node(&peer.name));
         findings.extend(blocked(node, &one_way, true));
         // Both ends observe a two-way block, so report it only for the node with the lower name.
-        let both: Vec<_> = both.into_iter().filter(|(peer, _)| **node < peer.name).collect();
-        findings.extend(blocked(node, &both, false));
-        findings.extend(deaf(node, checkup, lost));
+        let two_way: Vec<_> = two_way.into_iter().filter(|(peer, _)| **node < peer.name).collect();
+        findings.extend(blocked(node, &two_way, false));
+        findings.extend(gossip_blocked(node, checkup, lost));
     }
     findings
 }
 
 fn unreached(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
-    let unreached = peer.unreached.as_ref().filter(|unreached| unreached.for_ms >= UNREACHED_MS)?;
-    let lives = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
-    lives.then_some((peer, unreached))
+    let unreached = peer.unreached.as_ref().filter(|unreached| unreached.for_ms >= UNREACHABLE_MS)?;
+    let is_alive = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
+    is_alive.then_some((peer, unreached))
 }
 
-fn blocked(node: &NodeName, missed: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {
-    let (_, first) = missed.first()?;
-    let peers = names(missed.iter().map(|(peer, _)| &peer.name));
-    let longest = missed.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
-    let (what, way) = match one_way {
-        true => (format!("{node} cannot reach {peers}, which can reach {node}"), "one way"),
-        false => (format!("{node} and {peers} cannot reach each other"), "both ways"),
+fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {
+    let (_, first) = unreachable.first()?;
+    let peers = names(unreachable.iter().map(|(peer, _)| &peer.name));
+    let longest = unreachable.iter().map(|(_, unreached)| unreached.for_ms).max().unwrap_or(0);
+    let (summary, direction) = match one_way {
+        true => (format!("{node} cannot reach {peers}, which can reach {node}"), "in one direction"),
+        false => (format!("{node} and {peers} cannot reach each other"), "in both directions"),
     };
     Some(Finding {
         kind: Kind::PortBlocked,
         severity: Severity::Warning,
-        nodes: std::iter::once(node).chain(missed.iter().map(|(peer, _)| &peer.name)).cloned().collect(),
-        what,
+        nodes: std::iter::once(node).chain(unreachable.iter().map(|(peer, _)| &peer.name)).cloned().collect(),
+        summary,
         evidence: format!(
-            "{node} has tried {} for {}: {}; packets are blocked {way}",
+            "{node} has tried to connect to {} for {}: {}; packets are blocked {direction}",
             first.address,
-            span(longest),
+            duration(longest),
             first.why
         ),
         remedy: format!("open the UDP port of that address for {node} in all firewalls between them"),
@@ -68,10 +68,10 @@ fn blocked(node: &NodeName, missed: &[(&PeerReport, &ConnectFailure)], one_way: 
 }
 
 /// Reports the members whose gossip datagrams do not reach `node`.
-fn deaf(node: &NodeName, checkup: &NodeReport, lost: &[NodeName]) -> Option<Finding> {
+fn gossip_blocked(node: &NodeName, checkup: &NodeReport, lost: &[NodeName]) -> Option<Finding> {
     let unheard = |peer: &&PeerReport| {
         let alive = peer.state == MemberState::Alive && !lost.contains(&peer.name);
-        alive && peer.detours >= DETOURS && peer.silent_ms >= SILENT_MS
+        alive && peer.detours >= INDIRECT_PROBES && peer.silent_ms >= SILENT_MS
     };
     let unheard: Vec<&PeerReport> = checkup.peers.iter().filter(unheard).collect();
     let longest = unheard.iter().map(|peer| peer.silent_ms).max()?;
@@ -80,11 +80,11 @@ fn deaf(node: &NodeName, checkup: &NodeReport, lost: &[NodeName]) -> Option<Find
         kind: Kind::PortBlocked,
         severity: Severity::Warning,
         nodes: std::iter::once(node).chain(unheard.iter().map(|peer| &peer.name)).cloned().collect(),
-        what: format!("gossip of {peers} does not reach {node}"),
+        summary: format!("gossip from {peers} does not reach {node}"),
         evidence: format!(
-            "no datagram has come to {} from there for {}; {node} learns by detours only that they live",
+            "no datagram from them has arrived at {} for {}; only indirect probes from {node} succeed",
             checkup.gossip,
-            span(longest)
+            duration(longest)
         ),
         remedy: format!("open the UDP port of {} for {peers} in all firewalls between them", checkup.gossip),
     })

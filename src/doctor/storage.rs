@@ -2,7 +2,7 @@
 
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
-use crate::doctor::{Answer, Finding, Kind, Severity, well};
+use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
@@ -11,84 +11,84 @@ const FREE_URGENT: u64 = 3;
 /// The percentage of the open file limit above which usage is reported.
 const FILES_HIGH: u64 = 80;
 
-pub(super) fn find(answers: &[Answer]) -> Vec<Finding> {
-    well(answers).flat_map(|(_, checkup)| of_node(checkup)).collect()
+pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+    responders(reports).flat_map(|(_, checkup)| check_node(checkup)).collect()
 }
 
-fn of_node(checkup: &NodeReport) -> Vec<Finding> {
+fn check_node(checkup: &NodeReport) -> Vec<Finding> {
     let node = &checkup.node;
-    let finding = |kind, severity, what: String, evidence: String, remedy: String| Finding {
+    let finding = |kind, severity, summary: String, evidence: String, remedy: String| Finding {
         kind,
         severity,
         nodes: vec![node.clone()],
-        what,
+        summary,
         evidence,
         remedy,
     };
-    let StorageState { health, why, damaged, risks, .. } = &checkup.storage;
+    let StorageState { health, why: reason, damaged, risks, .. } = &checkup.storage;
     let mut findings = Vec::new();
-    if let Some((kind, severity, does, remedy)) = judge(health) {
-        findings.push(finding(kind, severity, format!("the storage of {node} {does}"), why.clone(), remedy.to_owned()));
+    if let Some((kind, severity, condition, remedy)) = classify_health(health) {
+        findings.push(finding(kind, severity, format!("the storage engine of {node} {condition}"), reason.clone(), remedy.to_owned()));
     }
     if *damaged > 0 {
-        let remedy = "other replicas repair the data; see the kernel's log for errors of the disk, and replace it";
+        let remedy = "other replicas will repair the data; check the kernel log for disk errors, and replace the disk";
         let evidence = format!("{damaged} records failed their checksum in the last hour");
-        let what = format!("the disk of {node} gives back other data than was written");
-        findings.push(finding(Kind::StorageFails, Severity::Critical, what, evidence, remedy.to_owned()));
+        let summary = format!("the disk of {node} returns corrupt data");
+        findings.push(finding(Kind::StorageUnhealthy, Severity::Critical, summary, evidence, remedy.to_owned()));
     }
     for (risk, remedy) in risks {
-        let what = format!("the Redis server of {node} may lose data");
-        findings.push(finding(Kind::RedisLosesData, Severity::Warning, what, risk.clone(), remedy.clone()));
+        let summary = format!("the Redis server of {node} may lose data");
+        findings.push(finding(Kind::RedisLosesData, Severity::Warning, summary, risk.clone(), remedy.clone()));
     }
-    if let Some((severity, space)) = checkup.disk.and_then(filling) {
-        let evidence = format!("{} of {} are free where its data is", bytes(space.free), bytes(space.total));
+    if let Some((severity, space)) = checkup.disk.and_then(low_space) {
+        let evidence = format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
         let remedy =
-            "make room or give it a larger disk; `dynamomini cluster weight` gives it a smaller share of the data";
+            "free up space or use a larger disk; `dynamomini cluster weight` reduces the node's share of the data";
         findings.push(finding(
-            Kind::DiskFills,
+            Kind::DiskAlmostFull,
             severity,
-            format!("the disk of {node} fills"),
+            format!("the disk of {node} is almost full"),
             evidence,
             remedy.to_owned(),
         ));
     }
-    if let Some(files) = checkup.files.filter(are_few) {
-        let evidence = format!("{} are open, {} may be", files.open, files.most);
+    if let Some(files) = checkup.files.filter(is_near_limit) {
+        let evidence = format!("{} files are open, and the limit is {}", files.open, files.most);
         let remedy =
-            format!("allow {}: LimitNOFILE of systemd, or `ulimit -Hn` where it is started", limits::OPEN_FILES);
-        let what = format!("{node} may open too few files and connections");
-        findings.push(finding(Kind::FewOpenFiles, Severity::Warning, what, evidence, remedy));
+            format!("raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node", limits::OPEN_FILES);
+        let summary = format!("the open file limit of {node} is too low");
+        findings.push(finding(Kind::OpenFileLimit, Severity::Warning, summary, evidence, remedy));
     }
     findings
 }
 
 /// Maps a storage health state to a finding's kind, severity, description and remedy. `None` means no finding.
-fn judge(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
-    let kind = Kind::StorageFails;
+fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'static str)> {
+    let kind = Kind::StorageUnhealthy;
     let urgent = Severity::Critical;
     match health {
-        "down" => Some((kind, urgent, "does not work", "see its log; other nodes stand in until it is mended")),
+        "down" => Some((kind, urgent, "is down", "check the node's log; fallback nodes take its writes until it recovers")),
         "read-only" => Some((
             kind,
             urgent,
-            "takes no writes",
-            "make room on its disk or in its Redis server; it goes on by itself",
+            "rejects writes",
+            "free up space on its disk or in its Redis server; writes resume automatically",
         )),
         "losing-data" => Some((
             Kind::RedisLosesData,
             urgent,
-            "loses data",
-            "correct the setting that is named; no restart is needed",
+            "is losing data",
+            "correct the setting shown above; no restart is needed",
         )),
         "slow" => {
-            Some((kind, Severity::Warning, "is slow", "see whether its disk fails, or is shared with other work"))
+            Some((kind, Severity::Warning, "is slow", "check whether its disk is failing or is shared with other workloads"))
         }
         _ => None,
     }
 }
 
-fn filling(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
-    let free = |share: u64| u128::from(space.free) * 100 < u128::from(space.total) * u128::from(share);
+fn low_space(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
+    let free = |percent: u64| u128::from(space.free) * 100 < u128::from(space.total) * u128::from(percent);
     match (free(FREE_URGENT), free(FREE_LOW)) {
         (true, _) => Some((Severity::Critical, space)),
         (false, true) => Some((Severity::Warning, space)),
@@ -96,7 +96,7 @@ fn filling(space: DiskSpace) -> Option<(Severity, DiskSpace)> {
     }
 }
 
-fn are_few(files: &OpenFiles) -> bool {
+fn is_near_limit(files: &OpenFiles) -> bool {
     files.most < limits::OPEN_FILES_MIN
         || u128::from(files.open) * 100 > u128::from(files.most) * u128::from(FILES_HIGH)
 }

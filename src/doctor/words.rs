@@ -14,8 +14,8 @@ pub(super) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeName>) -> String
 }
 
 /// Like `names`, for arbitrary strings.
-pub(super) fn list(words: impl IntoIterator<Item = String>) -> String {
-    let mut all: Vec<String> = words.into_iter().collect();
+pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
+    let mut all: Vec<String> = items.into_iter().collect();
     if all.len() > NAMES_MAX + 1 {
         let more = all.len() - NAMES_MAX;
         all.truncate(NAMES_MAX);
@@ -29,11 +29,11 @@ pub(super) fn list(words: impl IntoIterator<Item = String>) -> String {
 }
 
 /// Formats a duration given in milliseconds.
-pub(super) fn span(ms: u64) -> String {
+pub(super) fn duration(ms: u64) -> String {
     quantity::span(Duration::from_millis(ms))
 }
 
 /// Chooses the singular or plural form of a verb to agree with `count`.
-pub(super) fn verb<'a>(count: usize, one: &'a str, several: &'a str) -> &'a str {
-    if count == 1 { one } else { several }
+pub(super) fn verb<'a>(count: usize, singular: &'a str, plural: &'a str) -> &'a str {
+    if count == 1 { singular } else { plural }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::meter::{Counter, Family, Value};
-use crate::doctor::{Kind as Wrong, renewed_by};
+use crate::doctor::{Kind as Wrong, renewal_deadline};
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::peers::Peers;
 use crate::membership::swim::StorageHealth;
@@ -72,7 +72,7 @@ fn about(core: &Core) -> Vec<Family> {
 
     let help = "By when this node's certificates should be renewed.";
     let chain = core.peers.endpoint().chain();
-    let second = chain.iter().map(|link| renewed_by(link.begins_s, link.ends_s)).min().unwrap_or(0);
+    let second = chain.iter().map(|link| renewal_deadline(link.begins_s, link.ends_s)).min().unwrap_or(0);
     let second = u64::try_from(second).unwrap_or(0);
     families.push(Family::gauge("dynamomini_certificate_renewal_timestamp_seconds", help, second));
     families

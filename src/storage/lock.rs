@@ -1,45 +1,45 @@
-//! A file whose lock says that a process uses what lies beside it. The system takes the lock away when the process
-//! ends, however it does; the file stays and means nothing by itself.
+//! An advisory file lock that gives one process exclusive use of a directory. The kernel releases the lock however the
+//! process exits, so a leftover lock file is harmless.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::io::Write;
 use std::path::Path;
 
-/// A lock that is held as long as this lives.
+/// An exclusive file lock, released on drop.
 #[derive(Debug)]
-pub(crate) struct Lock(#[expect(dead_code, reason = "it is held, not read")] File);
+pub(crate) struct Lock(#[expect(dead_code, reason = "the file is kept open only to hold the lock")] File);
 
-/// Why a lock was not had.
+/// The reason why a lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Locked {
-    /// Another process holds it.
-    #[error("another process uses it (pid {0})")]
-    By(String),
-    /// The file cannot be used.
-    #[error("its lock cannot be taken: {0}")]
-    Unusable(#[from] io::Error),
+pub(crate) enum LockError {
+    /// Another process holds the lock. Contains the process ID from the lock file.
+    #[error("in use by another process (pid {0})")]
+    Held(String),
+    /// The lock file could not be opened or locked.
+    #[error("failed to acquire the lock: {0}")]
+    Io(#[from] io::Error),
 }
 
 impl Lock {
-    /// Takes the lock, making the file if it is not there.
+    /// Acquires the lock without waiting, creating the file if necessary.
     ///
     /// # Errors
-    /// [`Locked`]; nothing is waited for.
-    pub(crate) fn take(path: &Path) -> Result<Self, Locked> {
+    /// Fails if another process holds the lock, or on an I/O error.
+    pub(crate) fn acquire(path: &Path) -> Result<Self, LockError> {
         let mut file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let holder = std::fs::read_to_string(path).unwrap_or_default();
-                return Err(Locked::By(holder.trim().to_owned()));
+                return Err(LockError::Held(holder.trim().to_owned()));
             }
             Err(TryLockError::Error(error)) => return Err(error.into()),
         }
         file.set_len(0)?;
         if let Err(error) = writeln!(file, "{}", std::process::id()) {
-            // The lock is what counts, and a full disk has room for that; the number is for whoever does not get it.
-            tracing::debug!(%error, path = %path.display(), "the number of this process is not in the lock's file");
+            // The process ID only improves another process's error message, so a full disk must not prevent locking.
+            tracing::debug!(%error, path = %path.display(), "failed to write the process ID to the lock file");
         }
         Ok(Self(file))
     }
@@ -50,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_holds_it_at_a_time_and_the_other_is_told_who() {
+    fn lock_is_exclusive_and_reports_holder() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
-        let first = Lock::take(&path).unwrap();
-        let error = Lock::take(&path).unwrap_err().to_string();
+        let first = Lock::acquire(&path).unwrap();
+        let error = Lock::acquire(&path).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
         drop(first);
-        Lock::take(&path).unwrap();
-        assert!(matches!(Lock::take(&dir.path().join("none/lock")), Err(Locked::Unusable(_))));
+        Lock::acquire(&path).unwrap();
+        assert!(matches!(Lock::acquire(&dir.path().join("none/lock")), Err(LockError::Io(_))));
     }
 }

@@ -27,7 +27,7 @@ async fn one_command_gives_a_cluster_that_the_verbs_find() {
         let config = std::fs::read_to_string(cluster.text(node, "config")).unwrap();
         assert!(config.contains("lanes = 2") && config.contains("zone = \"z3\""), "{config}");
         let log = std::fs::read_to_string(cluster.dir().join(name).join("node.log")).unwrap();
-        assert!(log.contains("node serves") && !log.contains('\u{1b}'), "{log}");
+        assert!(log.contains("node started") && !log.contains('\u{1b}'), "{log}");
     }
     assert_eq!(mode(&cluster.dir().join("certs/ca.key")), 0o600);
     assert_eq!(mode(&cluster.dir().join("certs/admin.key")), 0o600);
@@ -95,7 +95,7 @@ async fn a_node_that_dies_is_reported_and_started_again_by_hand_alone() {
     let event = ended(&cluster).unwrap();
     assert_eq!((event["id"].as_str(), event["pid"].as_u64()), (Some("n2"), Some(u64::from(pid))));
     assert_eq!(event["how"], "signal 9 (SIGKILL)");
-    assert!(event["log_tail"].to_string().contains("node serves"), "{event}");
+    assert!(event["log_tail"].to_string().contains("node started"), "{event}");
     assert!(event["restart"].as_str().unwrap().contains(cluster.text(1, "config")), "{event}");
     let file = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
     let file: serde_json::Value = serde_json::from_str(&file).unwrap();

@@ -238,7 +238,7 @@ async fn a_node_that_starts_before_its_seed_waits_for_it() {
     let said = || std::fs::read_to_string(&log).unwrap();
     eventually("it asks in vain", async || said().contains("no seed describes the cluster yet")).await;
     assert!(node.0.try_wait().unwrap().is_none(), "{}", said());
-    assert!(!said().contains("node serves"), "it cannot know whom to serve for: {}", said());
+    assert!(!said().contains("node started"), "it cannot know whom to serve for: {}", said());
     cluster.launch(1);
     all_hold(&cluster, &[0, 1, 2], "n9", MemberState::Alive).await;
     // What it has learnt it keeps, so that next time the seed need not be there.
@@ -260,7 +260,7 @@ async fn the_later_of_two_processes_with_one_name_ends_with_an_error() {
     let (mut second, log) = start_with_seeds(&cluster, "n9", &[]);
     eventually("the later one ends", async || second.0.try_wait().unwrap().is_some()).await;
     let said = std::fs::read_to_string(log).unwrap();
-    assert!(!second.0.wait().unwrap().success() && said.contains("another process runs as node n9"), "{said}");
+    assert!(!second.0.wait().unwrap().success() && said.contains("another process is running as node n9"), "{said}");
     all_hold(&cluster, &[0, 1], "n9", MemberState::Alive).await;
     assert!(first.0.try_wait().unwrap().is_none(), "the earlier one ended, too");
 }

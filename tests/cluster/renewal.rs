@@ -51,7 +51,7 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     let before = expiry(&seen, "n2").await.unwrap();
     renew(&cert).await;
     send(pid, Signal::HUP);
-    said(cluster, 1, "certificates taken up", 1).await;
+    said(cluster, 1, "reloaded certificates", 1).await;
     eventually("others know the new one", async || expiry(&seen, "n2").await.is_some_and(|now| now < before)).await;
     let renewed = expiry(&seen, "n2").await;
 
@@ -67,11 +67,11 @@ async fn replace(cluster: &Cluster) -> Option<u64> {
     std::fs::write(&key, &own_key).unwrap();
     std::fs::write(&cert, "no certificate").unwrap();
     send(pid, Signal::HUP);
-    said(cluster, 1, "not taken up", 2).await;
+    said(cluster, 1, "failed to reload certificates", 2).await;
     assert_eq!(expiry(&seen, "n2").await, renewed, "the one in use stays in use");
     std::fs::write(&cert, &good).unwrap();
     send(pid, Signal::HUP);
-    said(cluster, 1, "certificates taken up", 2).await;
+    said(cluster, 1, "reloaded certificates", 2).await;
     renewed
 }
 

@@ -231,10 +231,10 @@ async fn a_node_waits_for_an_address_that_its_host_does_not_have_yet() {
     let Some(mut inside) = unshared('n', "ip link set lo up", script, node.dir.path()) else { return };
     inside.env("DYNAMOMINI_LISTEN_QUIC", "192.0.2.9:7400");
     node.start_behind(inside);
-    node.logs("the node does not serve yet, and will by itself").await;
+    node.logs("node is not ready yet; waiting").await;
     node.logs("192.0.2.9").await;
     std::fs::write(node.dir.path().join("go"), "").unwrap();
-    node.logs("node serves").await;
+    node.logs("node started").await;
 }
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn a_node_says_why_the_other_members_refuse_it_also_to_systemd() {
     wrapper.env("NOTIFY_SOCKET", &socket);
     node.start_behind(wrapper);
     waits_for(&node.admin, &["not connected to n1 (n1: ", "authority"]).await;
-    systemd.hears("STATUS=waits: namespace default: ").await;
+    systemd.hears("STATUS=waiting: namespace default: ").await;
 }
 
 #[tokio::test]
@@ -333,14 +333,14 @@ async fn a_service_of_systemd_tells_it_how_it_is_and_logs_as_its_journal_reads()
         std::fs::read_to_string(&journal).unwrap()
     };
     start(&mut node);
-    systemd.hears("READY=1\nSTATUS=waits: ").await;
+    systemd.hears("READY=1\nSTATUS=waiting: ").await;
     node.issue(&Env::real(), 30);
-    systemd.hears("READY=1\nSTATUS=serves\n").await;
+    systemd.hears("READY=1\nSTATUS=ready\n").await;
     send(node.process.as_ref().unwrap().id(), Signal::TERM);
     systemd.hears("STOPPING=1\nEXTEND_TIMEOUT_USEC=130000000\n").await;
     let log = ended(&mut node).await;
     // It has neither members nor seeds, which it warns of first.
-    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini::daemon: node serves "), "{log}");
+    assert!(log.starts_with("<4> WARN ") && log.contains("\n<6> INFO dynamomini::daemon: node started "), "{log}");
 
     std::fs::write(node.dir.path().join("n9.crt"), "no certificate").unwrap();
     start(&mut node);
@@ -374,7 +374,7 @@ async fn a_dev_whose_output_nobody_reads_runs_its_nodes_and_ends_when_it_is_told
     let mut command = program(&["dev", "--nodes", "1", "--storage", "memory", "--dir"]);
     command.arg(dir.path().join("c")).stdout(output);
     let mut dev = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
-    eventually("its node serves", async || dir.path().join("c/cluster.json").exists()).await;
+    eventually("its node is ready", async || dir.path().join("c/cluster.json").exists()).await;
     send(dev.id().unwrap(), Signal::TERM);
     eventually("it ends", async || dev.try_wait().unwrap().is_some()).await;
     drop(reader);

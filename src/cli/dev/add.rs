@@ -21,7 +21,7 @@ use crate::common::limits;
 use crate::config::client::DEV_CLIENT_FILE;
 use crate::model::types::Zone;
 use crate::placement::layout::{Change, Role};
-use crate::storage::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, LockError};
 use crate::wire::gossip::{MemberState, MemberStatus};
 
 /// The timeout for the running `dev` to respond.
@@ -86,11 +86,11 @@ impl Args {
 
     /// Asks the running `dev` to start the node.
     async fn request_node(&self, paths: &ClusterPaths) -> anyhow::Result<NodeEntry> {
-        let _lock = Lock::take(&paths.add_lock()).map_err(|locked| match locked {
-            Locked::By(pid) => {
+        let _lock = Lock::acquire(&paths.add_lock()).map_err(|locked| match locked {
+            LockError::Held(pid) => {
                 anyhow!("another `dynamomini dev add` is in progress (pid {pid}); wait for it to finish")
             }
-            Locked::Unusable(error) => anyhow!("failed to lock the cluster directory: {error}"),
+            LockError::Io(error) => anyhow!("failed to lock the cluster directory: {error}"),
         })?;
         directory::remove(&paths.add_response())?;
         let zone = self.zone.as_ref().map(ToString::to_string);
@@ -188,9 +188,9 @@ fn check_running(paths: &ClusterPaths) -> anyhow::Result<()> {
     if !paths.cluster_json().exists() {
         bail!("no cluster is running in {}; start one with `{} dev`", paths.root.display(), program::name());
     }
-    match Lock::take(&paths.dev_lock()) {
-        Err(Locked::By(_)) => Ok(()),
-        Err(Locked::Unusable(error)) => bail!("{}: {error}", paths.dev_lock().display()),
+    match Lock::acquire(&paths.dev_lock()) {
+        Err(LockError::Held(_)) => Ok(()),
+        Err(LockError::Io(error)) => bail!("{}: {error}", paths.dev_lock().display()),
         Ok(_) => bail!("`{} dev` is not running in {}; start it first", program::name(), paths.root.display()),
     }
 }

@@ -28,7 +28,7 @@ use crate::config::settle::Inputs;
 use crate::config::{HostChecks, load_node};
 use crate::daemon;
 use crate::model::types::NodeName;
-use crate::storage::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, LockError};
 
 /// How long to wait for the processes of the previous run to exit.
 const PREVIOUS_RUN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -125,7 +125,7 @@ async fn wait_for_previous_run(events: &EventPrinter, paths: &ClusterPaths, spec
 
 /// Describes the process that is using a node's data, if any.
 async fn data_user(paths: &ClusterPaths, name: &NodeName) -> Option<String> {
-    if let Err(Locked::By(pid)) = Lock::take(&paths.node_data(name).join(daemon::LOCK)) {
+    if let Err(LockError::Held(pid)) = Lock::acquire(&paths.node_data(name).join(daemon::LOCK)) {
         return Some(format!("node {name} (pid {pid})"));
     }
     let serves = redis::is_listening(&paths.redis_socket(name)).await;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::dev::{ClusterOptions, Storage};
-use crate::storage::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, LockError};
 
 /// The spec file, which also marks the directory as a dev cluster.
 const SPEC: &str = "dev.json";
@@ -171,13 +171,13 @@ fn reject_unrelated_files(root: &Path) -> anyhow::Result<()> {
 
 fn lock(root: &Path) -> anyhow::Result<Lock> {
     let path_text = root.display();
-    Lock::take(&root.join(LOCK)).map_err(|locked| match locked {
-        Locked::By(pid) => {
+    Lock::acquire(&root.join(LOCK)).map_err(|locked| match locked {
+        LockError::Held(pid) => {
             anyhow!(
                 "another `dynamomini dev` is running in {path_text} (pid {pid}); stop it, or choose another directory"
             )
         }
-        Locked::Unusable(error) => anyhow!("failed to lock {path_text}: {error}"),
+        LockError::Io(error) => anyhow!("failed to lock {path_text}: {error}"),
     })
 }
 

@@ -57,7 +57,7 @@ impl Guard {
                 bail!("redis-server exited unexpectedly: {description}");
             }
             _ = signals.next() => {}
-            () = parent.gone() => {}
+            () = parent.exited() => {}
         }
         // Let the node close its storage first, but do not wait forever for a node that hangs.
         if timeout(CLIENT_TIMEOUT, redis::wait_until_idle(&self.socket)).await.is_err() {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 
 use crate::cli::Usage;
-use crate::storage::lock::{Lock, Locked};
+use crate::storage::lock::{Lock, LockError};
 
 /// The first port that the search tries.
 pub(super) const BASE: u16 = 7600;
@@ -111,8 +111,8 @@ fn claim_block(block: u16) -> Result<Lock, ClaimError> {
     let start = u32::from(block) * u32::from(BLOCK);
     let dir = std::env::temp_dir();
     let path = dir.join(format!("dynamomini-dev-{start}.lock"));
-    Lock::take(&path).map_err(|locked| match locked {
-        Locked::Unusable(error) if !belongs_to_other_user(&error, &path) => ClaimError::TempDir { dir, error },
+    Lock::acquire(&path).map_err(|locked| match locked {
+        LockError::Io(error) if !belongs_to_other_user(&error, &path) => ClaimError::TempDir { dir, error },
         _ => ClaimError::Taken(format!("the ports from {start} are claimed by another `dynamomini dev`")),
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::doctor::Answer;
+use crate::doctor::NodeReport;
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
 use crate::wire::examine::{NodeReport, TrafficInterval};
@@ -14,7 +14,7 @@ use crate::wire::tasks::{Task, TaskKind};
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
     let Overview { cluster, partitions, members, shares, examination, activity } = overview;
-    let answers: BTreeMap<&str, &Answer> =
+    let answers: BTreeMap<&str, &NodeReport> =
         examination.answers.iter().map(|answer| (answer.node.as_str(), answer)).collect();
     let owned: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
@@ -33,7 +33,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
     })
 }
 
-fn member(member: &MemberStatus, answer: Option<&Answer>, share: Option<&Share>) -> Value {
+fn member(member: &MemberStatus, answer: Option<&NodeReport>, share: Option<&Share>) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
@@ -48,7 +48,7 @@ fn member(member: &MemberStatus, answer: Option<&Answer>, share: Option<&Share>)
         "partitions": share.map(|share| share.partitions),
         "share": share.map(|share| share.ratio),
     });
-    let said = answer.and_then(|answer| answer.said.as_ref().ok());
+    let said = answer.and_then(|answer| answer.checkup.as_ref().ok());
     if let (Some(checkup), Some(fields)) = (said, object.as_object_mut()) {
         fields.extend(told(checkup));
     }
@@ -71,9 +71,9 @@ fn told(checkup: &NodeReport) -> [(String, Value); 8] {
 }
 
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
-fn tasks(answers: &[Answer]) -> Vec<Value> {
+fn tasks(answers: &[NodeReport]) -> Vec<Value> {
     let mut together: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
-    let all = answers.iter().filter_map(|answer| answer.said.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
+    let all = answers.iter().filter_map(|answer| answer.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.
     for task in all.filter(|task| task.kind != TaskKind::Copy) {
         match together.get_mut(task.id.as_str()) {

@@ -62,7 +62,7 @@ pub fn findings(findings: &[Finding]) -> Value {
             "finding": finding.kind.as_str(),
             "severity": finding.severity.as_str(),
             "nodes": finding.nodes.iter().map(|node| node.as_str()).collect::<Vec<_>>(),
-            "what": finding.what,
+            "what": finding.summary,
             "evidence": finding.evidence,
             "remedy": finding.remedy,
         })

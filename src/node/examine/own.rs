@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::common::limits;
 use crate::common::meter::quantity;
-use crate::doctor::renewed_by;
+use crate::doctor::renewal_deadline;
 use crate::membership::members::gossip::{Sight, Sights};
 use crate::membership::members::views;
 use crate::model::types::NodeId;
@@ -70,7 +70,7 @@ async fn storage(core: &Core) -> StorageState {
 /// Certificates that should have been renewed.
 fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
-    let is_late = |link: &&ChainLink| now_s > renewed_by(link.begins_s, link.ends_s);
+    let is_late = |link: &&ChainLink| now_s > renewal_deadline(link.begins_s, link.ends_s);
     let told =
         |link: &ChainLink| CertificateExpiry { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
     chain.iter().filter(is_late).map(told).collect()

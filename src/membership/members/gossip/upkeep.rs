@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::common::env::pause;
 use crate::common::limits;
-use crate::doctor::wrong_clock;
+use crate::doctor::describe_clock_skew;
 use crate::membership::members::gossip::orders::Order;
 use crate::membership::members::gossip::{Gossip, OwnState};
 use crate::membership::members::views::settings_hash;
@@ -120,7 +120,7 @@ pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>) {
 
         if moved {
             clock = offset;
-            if let Some(how) = offset.and_then(wrong_clock) {
+            if let Some(how) = offset.and_then(describe_clock_skew) {
                 tracing::warn!("the clock of this node is {how} the others': synchronise it (NTP)");
             }
             gossip.order(Order::Change(Box::new(move |record| record.clock_offset_ms = offset))).await;

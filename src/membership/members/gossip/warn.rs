@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::limits;
 use crate::common::meter::quantity;
-use crate::doctor::{renewed_by, wrong_clock};
+use crate::doctor::{renewal_deadline, describe_clock_skew};
 use crate::membership::swim::Record;
 use crate::model::types::NodeId;
 
@@ -54,9 +54,9 @@ impl Warnings {
             self.renewed_by.clear();
         }
         let ends_s = i64::try_from(record.certificate.expires_s).unwrap_or(i64::MAX);
-        self.renewed_by.insert(node, renewed_by(begins_s.unwrap_or(0), ends_s));
+        self.renewed_by.insert(node, renewal_deadline(begins_s.unwrap_or(0), ends_s));
 
-        let clock = record.clock_offset_ms.and_then(|offset| Some((offset, wrong_clock(offset)?)));
+        let clock = record.clock_offset_ms.and_then(|offset| Some((offset, describe_clock_skew(offset)?)));
         if self.is_news(node, Kind::Clock, clock.as_ref().map(|(offset, _)| u64::from(*offset > 0))) {
             given += 1;
             let how = clock.map(|(_, how)| how).unwrap_or_default();
