@@ -3,8 +3,8 @@
 use futures_util::future::BoxFuture;
 
 use crate::client::call::{Call, unexpected};
-use crate::client::choose::Pick;
-use crate::client::order::{Order, Targets};
+use crate::client::choose::Strategy;
+use crate::client::order::{NodeOrder, Targets};
 use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// Fails if the node is unknown or does not respond.
     pub async fn status(&self, node: &NodeName) -> Result<NodeStatus, ClientError> {
-        match self.ask_node(node, Request::Status).await? {
+        match self.request_node(node, Request::Status).await? {
             Reply::Status(status) => Ok(*status),
             _ => Err(unexpected()),
         }
@@ -35,7 +35,7 @@ impl Client {
     /// Fails if the node is unknown, does not respond, or is too old to support the request.
     #[doc(hidden)]
     pub async fn examine(&self, node: &NodeName, request: ExamineRequest) -> Result<ExamineReply, ClientError> {
-        match self.ask_node(node, Request::Examine(request)).await? {
+        match self.request_node(node, Request::Examine(request)).await? {
             Reply::Examined(examined) => Ok(examined),
             _ => Err(unexpected()),
         }
@@ -46,7 +46,7 @@ impl Client {
     /// # Errors
     /// Fails if no node responds.
     pub async fn members(&self) -> Result<MembersReport, ClientError> {
-        match self.call(self.deadline(None)).send(self.anyone(), Request::Members).await? {
+        match self.call(self.deadline(None)).send(self.any_node(), Request::Members).await? {
             Reply::Members(report) => Ok(*report),
             _ => Err(unexpected()),
         }
@@ -59,8 +59,8 @@ impl Client {
     /// Fails if the request is rejected or no node responds. If the response is lost, a key may still have been added.
     pub async fn gossip_keys(&self, order: KeyOrder) -> Result<KeysReport, ClientError> {
         // Send to one node only. Adding two keys would be harmless, but the extra key would have to be removed.
-        let node = self.one_that_answers().await?;
-        match self.ask_node(&node, Request::Keys(order)).await? {
+        let node = self.responsive_node().await?;
+        match self.request_node(&node, Request::Keys(order)).await? {
             Reply::Keys(report) => Ok(report),
             _ => Err(unexpected()),
         }
@@ -72,7 +72,7 @@ impl Client {
     /// # Errors
     /// Fails if the node is unknown or does not respond, or if the certificate does not permit the request.
     pub async fn repair(&self, node: &NodeName, request: RepairRequest) -> Result<RepairProgress, ClientError> {
-        match self.ask_node(node, Request::Repair(request)).await? {
+        match self.request_node(node, Request::Repair(request)).await? {
             Reply::Repair(progress) => Ok(*progress),
             _ => Err(unexpected()),
         }
@@ -84,7 +84,7 @@ impl Client {
     /// # Errors
     /// Fails if the node is unknown or does not respond.
     pub async fn layout(&self, node: &NodeName) -> Result<Shown, ClientError> {
-        match self.ask_node(node, Request::Layout(LayoutRequest::Show)).await? {
+        match self.request_node(node, Request::Layout(LayoutRequest::Show)).await? {
             Reply::Layout(LayoutReply::Show(shown)) => Ok(*shown),
             _ => Err(unexpected()),
         }
@@ -99,7 +99,7 @@ impl Client {
     /// response is lost, the change may still start.
     pub async fn change_layout(&self, change: Change, despite: Despite) -> Result<Layout, ClientError> {
         let order = Request::Layout(LayoutRequest::Change(ChangeRequest { change, despite }));
-        match self.ask_node(&self.one_that_answers().await?, order).await? {
+        match self.request_node(&self.responsive_node().await?, order).await? {
             Reply::Layout(LayoutReply::Changed(layout)) => Ok(*layout),
             Reply::Layout(LayoutReply::Impossible(error)) => {
                 Err(ClientError::Rejected(ServeError::Invalid(error.to_string())))
@@ -115,14 +115,14 @@ impl Client {
     /// Fails if the node does not respond or the certificate does not permit the request.
     pub async fn tasks(&self, order: TaskOrder) -> Result<TasksReport, ClientError> {
         let request = Request::Tasks(TasksRequest { order, everywhere: true });
-        match self.ask_node(&self.one_that_answers().await?, request).await? {
+        match self.request_node(&self.responsive_node().await?, request).await? {
             Reply::Tasks(report) => Ok(*report),
             _ => Err(unexpected()),
         }
     }
 
     /// Returns the pinned node, or otherwise any node that responds.
-    async fn one_that_answers(&self) -> Result<NodeName, ClientError> {
+    async fn responsive_node(&self) -> Result<NodeName, ClientError> {
         match &self.inner.pinned {
             Some(pinned) => Ok(pinned.clone()),
             None => Ok(self.members().await?.node),
@@ -136,22 +136,22 @@ impl Client {
     /// Fails if the node is unknown or does not respond, the filters are malformed, or the certificate does not permit
     /// the request.
     pub async fn log_filters(&self, node: &NodeName, filters: Option<String>) -> Result<String, ClientError> {
-        match self.ask_node(node, Request::Log(filters)).await? {
+        match self.request_node(node, Request::Log(filters)).await? {
             Reply::Log(filters) => Ok(filters),
             _ => Err(unexpected()),
         }
     }
 
     /// Sends a request to one node without retries. The future is boxed so that all callers share one instantiation.
-    fn ask_node<'a>(&'a self, node: &'a NodeName, request: Request) -> BoxFuture<'a, Result<Reply, ClientError>> {
-        Box::pin(self.ask_node_now(node, request))
+    fn request_node<'a>(&'a self, node: &'a NodeName, request: Request) -> BoxFuture<'a, Result<Reply, ClientError>> {
+        Box::pin(self.request_node_inner(node, request))
     }
 
-    async fn ask_node_now(&self, node: &NodeName, request: Request) -> Result<Reply, ClientError> {
-        if self.routes().table().is_none_or(|table| table.named(node).is_none()) {
-            return Err(ClientError::Config(format!("there is no node {node}")));
+    async fn request_node_inner(&self, node: &NodeName, request: Request) -> Result<Reply, ClientError> {
+        if self.routes().table().is_none_or(|table| table.target_by_name(node).is_none()) {
+            return Err(ClientError::Config(format!("unknown node {node}")));
         }
         let call = Call { once: true, ..self.call(self.deadline(None)) };
-        call.send(Order::new(self.routes(), Targets::One(node), Pick::Cheapest), request).await
+        call.send(NodeOrder::new(self.routes(), Targets::One(node), Strategy::Cheapest), request).await
     }
 }

@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::client::call::{Call, unexpected};
-use crate::client::choose::{Pick, Standing};
-use crate::client::order::{Order, Targets};
+use crate::client::choose::{Strategy, NodeState};
+use crate::client::order::{NodeOrder, Targets};
 use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::rpc::{Reply, Request};
 
 /// Timeout of a request to one node.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total time to keep retrying. Detecting a dead node takes a while, and a quorum may be briefly unavailable.
-const PATIENCE_WITH_ALL: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay after every node has failed.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Client {
     /// Sends a backup request to one node.
     #[doc(hidden)]
     pub async fn backup_at(&self, node: &NodeName, request: BackupRequest) -> Result<BackupReply, ClientError> {
-        let call = Call { once: true, ..self.call(Instant::now() + PATIENCE) };
-        let order = Order::new(self.routes(), Targets::One(node), Pick::Cheapest);
+        let call = Call { once: true, ..self.call(Instant::now() + REQUEST_TIMEOUT) };
+        let order = NodeOrder::new(self.routes(), Targets::One(node), Strategy::Cheapest);
         match call.send(order, Request::Backup(request)).await? {
             Reply::Backup(reply) => Ok(reply),
             _ => Err(unexpected()),
@@ -36,28 +36,28 @@ impl Client {
     /// executed more than once.
     #[doc(hidden)]
     pub async fn backup(&self, turn: usize, request: &BackupRequest) -> Result<BackupReply, ClientError> {
-        let until = Instant::now() + PATIENCE_WITH_ALL;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let mut last = None;
-            for node in self.in_turn(turn) {
+            let mut last_error = None;
+            for node in self.rotated_nodes(turn) {
                 match self.backup_at(&node, request.clone()).await {
                     Err(error) if error.is_retryable() => {
-                        tracing::debug!(%node, %error, "another node is asked for a backup");
-                        last = Some(error);
+                        tracing::debug!(%node, %error, "backup request failed; trying another node");
+                        last_error = Some(error);
                     }
                     outcome => return outcome,
                 }
             }
 
-            if Instant::now() >= until {
-                return Err(last.unwrap_or_else(unexpected));
+            if Instant::now() >= deadline {
+                return Err(last_error.unwrap_or_else(unexpected));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns the nodes to try, in order: only the pinned node, or all members with down and suspect nodes last.
-    fn in_turn(&self, turn: usize) -> Vec<NodeName> {
+    fn rotated_nodes(&self, turn: usize) -> Vec<NodeName> {
         if let Some(pinned) = &self.inner.pinned {
             return vec![pinned.clone()];
         }
@@ -67,10 +67,10 @@ impl Client {
         let first = turn % names.len().max(1);
         names.rotate_left(first);
 
-        let is_away = |name: &NodeName| {
-            table.named(name).is_some_and(|target| matches!(target.standing(), Standing::Down | Standing::Doubted))
+        let is_unresponsive = |name: &NodeName| {
+            table.target_by_name(name).is_some_and(|target| matches!(target.state(), NodeState::Down | NodeState::Suspect))
         };
-        names.sort_by_key(is_away);
+        names.sort_by_key(is_unresponsive);
         names
     }
 }

@@ -8,11 +8,11 @@ use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use crate::client::call::{Operation, unexpected};
-use crate::client::choose::Pick;
-use crate::client::hedge::Size;
-use crate::client::metrics::Kind;
-use crate::client::order::{Order, Targets};
-use crate::client::race::Sent;
+use crate::client::choose::Strategy;
+use crate::client::hedge::RequestShape;
+use crate::client::metrics::OperationKind;
+use crate::client::order::{NodeOrder, Targets};
+use crate::client::race::SentItems;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, resolve};
 use crate::common::limits;
 use crate::model::types::{Condition, Consistency, Namespace};
@@ -20,11 +20,11 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
 /// Maximum number of concurrent requests for one batch.
-pub(super) const AT_ONCE: usize = 16;
+pub(super) const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// Estimated encoding overhead of one item in bytes, excluding its context.
 const ITEM_OVERHEAD: usize = 64;
 /// Factor by which the group size is reduced when the values do not fit in one reply.
-const SHRINK: usize = 8;
+const SHRINK_FACTOR: usize = 8;
 
 /// One write of a batch.
 #[derive(Debug, Clone)]
@@ -56,13 +56,13 @@ pub(crate) trait Batch {
     /// Returns the size of an item in bytes.
     fn bytes(item: &Self::Item) -> usize;
     /// Returns whether a request with this item must not be hedged.
-    fn alone(_item: &Self::Item) -> bool {
+    fn is_exclusive(_item: &Self::Item) -> bool {
         false
     }
     /// Extracts the per-item outcomes, or returns `None` if the reply has the wrong type.
     fn outcomes(reply: Reply) -> Option<Vec<Result<Self::Done, ServeError>>>;
     /// Records in the result that the item was sent more than once.
-    fn sent_twice(_item: &Self::Item, _done: &mut Self::Done) {}
+    fn mark_retried(_item: &Self::Item, _done: &mut Self::Done) {}
 }
 
 /// Writes.
@@ -95,7 +95,7 @@ impl Batch for Puts {
 
     /// Concurrent attempts at a conditional write would compete for the key, and the loser could report a failed
     /// condition.
-    fn alone(item: &PutItem) -> bool {
+    fn is_exclusive(item: &PutItem) -> bool {
         item.condition.is_some()
     }
 
@@ -105,7 +105,7 @@ impl Batch for Puts {
     }
 
     /// The responding node may not know about the retry, if it got the first attempt and another node got the second.
-    fn sent_twice(item: &PutItem, done: &mut Written) {
+    fn mark_retried(item: &PutItem, done: &mut Written) {
         done.context.0.record_write(item.request.sent_twice());
     }
 }
@@ -148,74 +148,74 @@ pub(crate) struct BatchOperation<B: Batch> {
 }
 
 struct Item<B: Batch> {
-    ask: B::Item,
-    settled: Option<Result<B::Done, ClientError>>,
+    request: B::Item,
+    result: Option<Result<B::Done, ClientError>>,
     /// The most recent retryable error for this item.
-    said: Option<ServeError>,
+    last_error: Option<ServeError>,
     /// Whether the item is a write that may have been applied.
-    maybe: bool,
+    may_have_applied: bool,
 }
 
 impl<B: Batch> BatchOperation<B> {
     pub(crate) fn new(batch: B, items: impl IntoIterator<Item = B::Item>) -> Self {
-        let item = |ask| Item { ask, settled: None, said: None, maybe: false };
+        let item = |request| Item { request, result: None, last_error: None, may_have_applied: false };
         Self { batch, items: items.into_iter().map(item).collect(), retry: false }
     }
 
     /// Returns one outcome per item, in order. Items without a final result get an error derived from `error`.
     pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Done, ClientError>> {
         let error = error.err().unwrap_or_else(unexpected);
-        let outcome = |item: Item<B>| item.settled.unwrap_or_else(|| Err(left(&error, item.said, item.maybe)));
+        let outcome = |item: Item<B>| item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)));
         self.items.into_iter().map(outcome).collect()
     }
 
     fn pending(&mut self) -> impl Iterator<Item = &mut Item<B>> {
-        self.items.iter_mut().filter(|item| item.settled.is_none())
+        self.items.iter_mut().filter(|item| item.result.is_none())
     }
 }
 
 /// Chooses the error for an item without a final result. If the operation ran out of retries, the item's own last error
 /// is preferred to the general one, as long as that does not hide that the write may have been applied.
-fn left(general: &ClientError, said: Option<ServeError>, maybe: bool) -> ClientError {
-    match (said, general) {
+fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_applied: bool) -> ClientError {
+    match (last_error, general) {
         (Some(ServeError::Quorum(mut quorum)), general) if general.is_retryable() => {
-            quorum.may_appear |= maybe;
+            quorum.may_appear |= may_have_applied;
             ClientError::Quorum(quorum)
         }
-        (Some(said), ClientError::Rejected(error)) if !maybe && error.is_retryable() => ClientError::Rejected(said),
+        (Some(last_error), ClientError::Rejected(error)) if !may_have_applied && error.is_retryable() => ClientError::Rejected(last_error),
         (_, ClientError::Unreachable(unreachable)) => {
-            ClientError::Unreachable(Unreachable { maybe, ..unreachable.clone() })
+            ClientError::Unreachable(Unreachable { maybe: may_have_applied, ..unreachable.clone() })
         }
-        (_, general) => general.clone().after(maybe),
+        (_, general) => general.clone().uncertain_if(may_have_applied),
     }
 }
 
 impl<B: Batch> Operation for BatchOperation<B> {
-    fn size(&self) -> Size {
-        let kind = if B::WRITES { Kind::Write } else { Kind::Read };
-        let bytes = self.items.iter().map(|item| B::bytes(&item.ask)).sum();
-        Size { kind, items: self.items.len(), bytes, alone: self.items.iter().any(|item| B::alone(&item.ask)) }
+    fn size(&self) -> RequestShape {
+        let kind = if B::WRITES { OperationKind::Write } else { OperationKind::Read };
+        let bytes = self.items.iter().map(|item| B::bytes(&item.request)).sum();
+        RequestShape { kind, items: self.items.len(), bytes, exclusive: self.items.iter().any(|item| B::is_exclusive(&item.request)) }
     }
 
-    fn about(&self) -> (&'static str, Option<&Namespace>) {
+    fn describe(&self) -> (&'static str, Option<&Namespace>) {
         (if B::WRITES { "put" } else { "get" }, Some(self.batch.namespace()))
     }
 
-    fn request(&self) -> (Request, Sent) {
-        let open = || self.items.iter().enumerate().filter(|(_, item)| item.settled.is_none());
-        let asks: Vec<B::Item> = open().map(|(_, item)| item.ask.clone()).collect();
-        let sent = (asks.len() < self.items.len()).then(|| open().map(|(at, _)| at).collect());
-        (self.batch.request(asks, self.retry), sent)
+    fn request(&self) -> (Request, SentItems) {
+        let unfinished = || self.items.iter().enumerate().filter(|(_, item)| item.result.is_none());
+        let requests: Vec<B::Item> = unfinished().map(|(_, item)| item.request.clone()).collect();
+        let sent = (requests.len() < self.items.len()).then(|| unfinished().map(|(index, _)| index).collect());
+        (self.batch.request(requests, self.retry), sent)
     }
 
-    fn on_reply(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(&mut self, sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError> {
         let outcomes = match reply {
             Reply::Error(error) if error.is_retryable() => {
-                let maybe = B::WRITES && ClientError::from(error.clone()).may_have_applied();
-                self.retry |= maybe;
+                let may_have_applied = B::WRITES && ClientError::from(error.clone()).may_have_applied();
+                self.retry |= may_have_applied;
                 for item in self.pending() {
-                    item.maybe |= maybe;
-                    item.said = Some(error.clone());
+                    item.may_have_applied |= may_have_applied;
+                    item.last_error = Some(error.clone());
                 }
                 return Ok(Some(error));
             }
@@ -227,41 +227,42 @@ impl<B: Batch> Operation for BatchOperation<B> {
             return Err(unexpected());
         }
 
-        let mut again = None;
-        let sent_twice = self.retry;
-        for (at, outcome) in outcomes.into_iter().enumerate() {
-            let place = sent.as_ref().map_or(at, |sent| sent[at]);
-            // Another attempt may already have settled the item.
-            let Some(item) = self.items.get_mut(place).filter(|item| item.settled.is_none()) else { continue };
+        let mut retry_error = None;
+        let was_retried = self.retry;
+        for (index, outcome) in outcomes.into_iter().enumerate() {
+            let item_index = sent.as_ref().map_or(index, |sent| sent[index]);
+            // Another attempt may already have produced the item's result.
+            let Some(item) = self.items.get_mut(item_index).filter(|item| item.result.is_none()) else { continue };
 
             match outcome {
                 Err(error) if error.is_retryable() => {
-                    item.maybe |= B::WRITES && ClientError::from(error.clone()).may_have_applied();
-                    self.retry |= item.maybe;
-                    item.said = Some(error.clone());
-                    again = Some(error);
+                    item.may_have_applied |= B::WRITES && ClientError::from(error.clone()).may_have_applied();
+                    self.retry |= item.may_have_applied;
+                    item.last_error = Some(error.clone());
+                    retry_error = Some(error);
                 }
                 Ok(mut done) => {
-                    if sent_twice {
-                        B::sent_twice(&item.ask, &mut done);
+                    if was_retried {
+                        B::mark_retried(&item.request, &mut done);
                     }
-                    item.settled = Some(Ok(done));
+                    item.result = Some(Ok(done));
                 }
-                Err(error) => item.settled = Some(Err(ClientError::from(error).after(item.maybe))),
+                Err(error) => item.result = Some(Err(ClientError::from(error).uncertain_if(item.may_have_applied))),
             }
         }
 
-        // Items that this attempt did not include were already settled when it was sent, so `again` covers them all.
-        Ok(again)
+        // Items that this attempt did not include already had a result when it was sent, so `retry_error` covers them
+        // all.
+        Ok(retry_error)
     }
 
-    fn repeated(&mut self) {
+    fn on_duplicate(&mut self) {
         self.retry |= B::WRITES;
     }
 
-    fn unanswered(&mut self) -> bool {
+    fn on_missing_reply(&mut self) -> bool {
         self.retry |= B::WRITES;
-        self.pending().for_each(|item| item.maybe |= B::WRITES);
+        self.pending().for_each(|item| item.may_have_applied |= B::WRITES);
         B::WRITES
     }
 }
@@ -272,51 +273,51 @@ impl Client {
     pub async fn multi_get(&self, keys: &[Bytes], options: GetOptions) -> Vec<Result<Found, ClientError>> {
         let deadline = self.deadline(options.timeout);
         let mut outcomes: BTreeMap<usize, Result<Found, ClientError>> = BTreeMap::new();
-        let mut left: Vec<usize> = Vec::new();
-        for (at, key) in keys.iter().enumerate() {
+        let mut remaining: Vec<usize> = Vec::new();
+        for (index, key) in keys.iter().enumerate() {
             match rpc::check_key(key) {
-                Ok(()) => left.push(at),
-                Err(error) => drop(outcomes.insert(at, Err(error.into()))),
+                Ok(()) => remaining.push(index),
+                Err(error) => drop(outcomes.insert(index, Err(error.into()))),
             }
         }
 
-        let mut most = limits::BATCH_KEYS_MAX;
-        while !left.is_empty() {
-            let groups = self.by_owner(left.drain(..).map(|at| (at, &keys[at], 0)), most);
-            let asks = groups.into_iter().map(|group| async move {
+        let mut group_max = limits::BATCH_KEYS_MAX;
+        while !remaining.is_empty() {
+            let groups = self.group_by_owner(remaining.drain(..).map(|index| (index, &keys[index], 0)), group_max);
+            let requests = groups.into_iter().map(|group| async move {
                 let gets =
                     Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-                let operation = BatchOperation::new(gets, group.iter().map(|at| Blob(keys[*at].clone())));
-                let found = self.run_batch(operation, &keys[group[0]], Pick::Same, deadline).await;
+                let operation = BatchOperation::new(gets, group.iter().map(|index| Blob(keys[*index].clone())));
+                let found = self.run_batch(operation, &keys[group[0]], Strategy::Same, deadline).await;
                 (group, found)
             });
 
-            let mut answers = stream::iter(asks).buffer_unordered(AT_ONCE);
-            while let Some((group, found)) = answers.next().await {
+            let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS_MAX);
+            while let Some((group, found)) = responses.next().await {
                 let several = group.len() > 1;
-                for (at, outcome) in group.into_iter().zip(found) {
+                for (index, outcome) in group.into_iter().zip(found) {
                     match outcome {
-                        Err(ClientError::Rejected(ServeError::Limit(_))) if several => left.push(at),
+                        Err(ClientError::Rejected(ServeError::Limit(_))) if several => remaining.push(index),
                         outcome => {
-                            let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[at], found);
-                            outcomes.insert(at, outcome.map(resolve));
+                            let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[index], found);
+                            outcomes.insert(index, outcome.map(resolve));
                         }
                     }
                 }
             }
 
-            most = (most / SHRINK).max(1);
+            group_max = (group_max / SHRINK_FACTOR).max(1);
         }
 
         outcomes.into_values().collect()
     }
 
     /// Returns the order in which to try nodes for a key.
-    pub(super) fn order<'a>(&'a self, key: &[u8], pick: Pick) -> Order<'a> {
-        if let Some(name) = &self.inner.pinned {
-            return Order::new(self.routes(), Targets::One(name), pick);
+    pub(super) fn order<'a>(&'a self, key: &[u8], strategy: Strategy) -> NodeOrder<'a> {
+        if let Some(request_id) = &self.inner.pinned {
+            return NodeOrder::new(self.routes(), Targets::One(request_id), strategy);
         }
-        Order::of_key(self.routes(), &self.namespace, key, pick)
+        NodeOrder::for_key(self.routes(), &self.namespace, key, strategy)
     }
 
     /// Runs a batch, routed by `key`, and returns one outcome per item, in order.
@@ -324,34 +325,34 @@ impl Client {
         &self,
         mut operation: BatchOperation<B>,
         key: &[u8],
-        pick: Pick,
+        strategy: Strategy,
         deadline: Instant,
     ) -> Vec<Result<B::Done, ClientError>> {
-        let order = self.order(key, pick);
+        let order = self.order(key, strategy);
         let call = self.call(deadline);
         let result = call.run(order, &mut operation).await;
-        operation.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.of(call.trace))).collect()
+        operation.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.with_trace(call.trace))).collect()
     }
 
     /// Groups `(index, key, size)` items by preferred node, and returns the indices of each group. A group has at most
     /// `most` items and respects the size limit of a request.
-    pub(super) fn by_owner<'a>(
+    pub(super) fn group_by_owner<'a>(
         &self,
         keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,
-        most: usize,
+        group_max: usize,
     ) -> Vec<Vec<usize>> {
         let mut groups: BTreeMap<Option<u64>, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
-        for (at, key, bytes) in keys {
-            let owner = self.order(key, Pick::Same).next().map(|target| target.number);
+        for (index, key, bytes) in keys {
+            let owner = self.order(key, Strategy::Same).next().map(|target| target.id);
             let group = groups.entry(owner).or_default();
             let bytes = bytes + ITEM_OVERHEAD;
 
             match group.last_mut() {
-                Some((total, last)) if last.len() < most && *total + bytes <= limits::BATCH_BYTES_MAX => {
+                Some((total, last)) if last.len() < group_max && *total + bytes <= limits::BATCH_BYTES_MAX => {
                     *total += bytes;
-                    last.push(at);
+                    last.push(index);
                 }
-                _ => group.push((bytes, vec![at])),
+                _ => group.push((bytes, vec![index])),
             }
         }
         groups.into_values().flatten().map(|(_, group)| group).collect()
@@ -365,7 +366,7 @@ mod tests {
     use crate::model::version::{Actor, Dot, RequestId};
     use crate::wire::rpc::{KeyContext, PutAck, QuorumError, Verb};
 
-    fn name(sequence: u64) -> RequestId {
+    fn request_id(sequence: u64) -> RequestId {
         RequestId { client: 1, sequence }
     }
 
@@ -374,7 +375,7 @@ mod tests {
             key: Blob::copy(&[0]),
             value: None,
             context: KeyContext::default(),
-            request: name(sequence),
+            request: request_id(sequence),
             ttl: None,
             condition: None,
         };
@@ -398,11 +399,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_settled_is_not_sent_again_and_keeps_its_outcome() {
+    fn finished_items_are_not_resent() {
         let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
-        let again = operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
-        assert!(matches!(again, Some(ServeError::Quorum(_))));
+        let retry_error = operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
+        assert!(matches!(retry_error, Some(ServeError::Quorum(_))));
         assert_eq!(sent(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
@@ -412,13 +413,13 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_been_executed_is_marked_as_a_retry_and_never_called_undone() {
+    fn unanswered_write_is_flagged_and_uncertain() {
         let mut operation = puts(2);
-        operation.unanswered();
+        operation.on_missing_reply();
         assert_eq!(sent(&operation), (vec![1, 2], true));
-        let again =
+        let retry_error =
             operation.on_reply(&None, Reply::Put(vec![done(1), Err(ServeError::Limit("full".into()))])).unwrap();
-        assert_eq!(again, None);
+        assert_eq!(retry_error, None);
         let outcomes = operation.finish(Ok(()));
         assert!(outcomes[0].is_ok());
         let error = outcomes[1].as_ref().unwrap_err();
@@ -427,18 +428,18 @@ mod tests {
     }
 
     #[test]
-    fn a_context_says_of_a_write_that_it_was_sent_twice_though_the_node_that_answered_did_not_know() {
+    fn context_records_client_side_retry() {
         let mut operation = puts(2);
         operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false)])).unwrap();
-        operation.repeated();
+        operation.on_duplicate();
         operation.on_reply(&Some(vec![1]), Reply::Put(vec![done(2)])).unwrap();
         let outcomes = operation.finish(Ok(()));
-        let wrote = |at: usize| &outcomes[at].as_ref().unwrap().context.0.wrote;
-        assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[name(2).sent_twice()][..]));
+        let wrote = |index: usize| &outcomes[index].as_ref().unwrap().context.0.wrote;
+        assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[request_id(2).sent_twice()][..]));
     }
 
     #[test]
-    fn a_quorum_that_may_appear_is_remembered_through_later_failures() {
+    fn uncertainty_survives_later_errors() {
         let mut operation = puts(1);
         operation.on_reply(&None, Reply::Put(vec![quorum(true)])).unwrap();
         assert_eq!(sent(&operation), (vec![1], true));
@@ -449,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_with_too_few_outcomes_is_not_believed() {
+    fn short_reply_is_a_protocol_error() {
         assert!(matches!(puts(2).on_reply(&None, Reply::Put(vec![done(1)])), Err(ClientError::Protocol(_))));
         assert!(matches!(puts(1).on_reply(&None, Reply::Get(vec![])), Err(ClientError::Protocol(_))));
     }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use rand::Rng;
 
 use crate::client::call::Calls;
-use crate::client::hedge::Patience;
+use crate::client::hedge::HedgePolicy;
 use crate::client::route::Routes;
 use crate::client::{Client, ClientError, Hedging, Inner, watch};
 use crate::common::env::Env;
@@ -18,7 +18,7 @@ use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings, tls};
 
 /// The default operation timeout.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A builder that configures and connects a client.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct ClientBuilder {
     hedging: Option<Hedging>,
     links: LinkSettings,
     transport: TransportSettings,
-    edges: Option<(Endpoint, Env)>,
+    external: Option<(Endpoint, Env)>,
 }
 
 impl ClientBuilder {
@@ -44,7 +44,7 @@ impl ClientBuilder {
             tls,
             seeds: Vec::new(),
             namespace: Namespace::default(),
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
             r: None,
             w: None,
             pinned: None,
@@ -53,7 +53,7 @@ impl ClientBuilder {
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
             transport: TransportSettings::default(),
-            edges: None,
+            external: None,
         }
     }
 
@@ -139,7 +139,7 @@ impl ClientBuilder {
     /// Uses an existing endpoint and task environment, for example in a simulation.
     #[must_use]
     pub fn on(mut self, endpoint: Endpoint, env: Env) -> Self {
-        self.edges = Some((endpoint, env));
+        self.external = Some((endpoint, env));
         self
     }
 
@@ -148,23 +148,23 @@ impl ClientBuilder {
     /// # Errors
     /// Fails if the settings are invalid, no node responds in time, or the nodes reject this client.
     pub async fn connect(self) -> Result<Client, ClientError> {
-        self.begin().await
+        self.connect_boxed().await
     }
 
     /// Boxes the future so that it is compiled once in this crate instead of in every dependent crate.
-    fn begin(self) -> BoxFuture<'static, Result<Client, ClientError>> {
-        Box::pin(self.connect_now())
+    fn connect_boxed(self) -> BoxFuture<'static, Result<Client, ClientError>> {
+        Box::pin(self.connect_inner())
     }
 
-    async fn connect_now(self) -> Result<Client, ClientError> {
-        let Self { tls, seeds, namespace, timeout, r, w, pinned, cluster, zone, hedging, links, transport, edges } =
+    async fn connect_inner(self) -> Result<Client, ClientError> {
+        let Self { tls, seeds, namespace, timeout, r, w, pinned, cluster, zone, hedging, links, transport, external } =
             self;
         if seeds.is_empty() {
-            return Err(ClientError::Config("no node to connect to: give the address of one or more".to_owned()));
+            return Err(ClientError::Config("no seed nodes configured; add at least one address".to_owned()));
         }
 
-        let (endpoint, env) = match edges {
-            Some(edges) => edges,
+        let (endpoint, env) = match external {
+            Some(external) => external,
             None => {
                 let env = Env::real();
                 (bind(tls, transport, &env)?, env)
@@ -176,12 +176,12 @@ impl ClientBuilder {
         let routes = Arc::new(Routes::new(endpoint, seeds, zone, links, &scope));
 
         let inner = Inner {
-            calls: Calls::new(routes.clone(), Patience::new(hedging), scope.clone()),
+            calls: Calls::new(routes.clone(), HedgePolicy::new(hedging), scope.clone()),
             env,
             scope: scope.clone(),
             session,
             sequence: AtomicU64::new(1),
-            asked: AtomicU64::new(0),
+            count: AtomicU64::new(0),
             timeout,
             r,
             w,
@@ -191,7 +191,7 @@ impl ClientBuilder {
 
         let client = Client { inner: Arc::new(inner), namespace, resolver: None };
         client.refresh().await?;
-        scope.spawn("client/watch", watch::follow(routes, cluster, scope.clone()));
+        scope.spawn("client/watch", watch::poll_view(routes, cluster, scope.clone()));
 
         if let Some(name) = &client.inner.pinned
             && client.view().members().values().all(|member| member.name != *name)
@@ -199,7 +199,7 @@ impl ClientBuilder {
             let view = client.view();
             let mut known: Vec<&str> = view.members().values().map(|member| member.name.as_str()).collect();
             known.sort_unstable();
-            let text = format!("there is no node {name}: the cluster has {}", known.join(", "));
+            let text = format!("unknown node {name}; the cluster's members are {}", known.join(", "));
             return Err(ClientError::Config(text));
         }
         Ok(client)

@@ -7,7 +7,7 @@
 //! 4. After a retryable error or a lost connection, the next node is tried. Once all nodes have been tried, a new round
 //!    starts after a backoff.
 //!
-//! The [`Operation`] decides what to send and when the replies are sufficient, and `Order` supplies the nodes. Dropping
+//! The [`Operation`] decides what to send and when the replies are sufficient, and `NodeOrder` supplies the nodes. Dropping
 //! the future cancels all attempts and discards their replies.
 
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument;
 
-use crate::client::choose::Standing;
+use crate::client::choose::NodeState;
 use crate::client::error::{ClientError, Unreachable};
-use crate::client::hedge::{Patience, Size};
-use crate::client::lives::Lives;
-use crate::client::metrics::Kind;
-use crate::client::order::Order;
-use crate::client::race::{Attempt, Lost, Race, Reason, Sent};
+use crate::client::hedge::{HedgePolicy, RequestShape};
+use crate::client::lives::TtlAdjuster;
+use crate::client::metrics::OperationKind;
+use crate::client::order::NodeOrder;
+use crate::client::race::{Attempt, AttemptError, Race, AttemptReason, SentItems};
 use crate::client::route::Routes;
 use crate::client::target::Target;
 use crate::common::env::Env;
@@ -36,36 +36,36 @@ use crate::net::link::LinkState;
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
 /// Minimum wait for a node that is not connected yet. It is short so that a dead node does not stall a new client.
-const CONNECT_PATIENCE: Duration = Duration::from_millis(100);
+const CONNECT_WAIT_MIN: Duration = Duration::from_millis(100);
 /// Maximum wait for a node that is not connected yet, however long the request itself may take.
-const CONNECT_PATIENCE_MAX: Duration = Duration::from_millis(300);
+const CONNECT_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Maximum time to postpone another attempt while the connections to the other owners are being established.
-const HANDSHAKE_WAITED: Duration = Duration::from_secs(1);
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Latency penalty recorded for a node that rejects a request as overloaded, in microseconds.
-const OVERLOAD_US: u64 = 200_000;
+const OVERLOAD_PENALTY_US: u64 = 200_000;
 /// Mean backoff after the first failed round. It doubles each round, with full jitter.
-const PAUSE: Duration = Duration::from_millis(20);
+const BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// An operation that is sent repeatedly until it has a final result.
 pub(crate) trait Operation {
     /// Returns the kind and size of the operation.
-    fn size(&self) -> Size;
+    fn size(&self) -> RequestShape;
     /// Returns the request type and the namespace, for tracing.
-    fn about(&self) -> (&'static str, Option<&Namespace>);
+    fn describe(&self) -> (&'static str, Option<&Namespace>);
     /// Builds the request for the items that have no final result yet.
-    fn request(&self) -> (Request, Sent);
+    fn request(&self) -> (Request, SentItems);
     /// Handles a reply. Returns `None` if the operation is complete, or the error that calls for a retry.
     ///
     /// # Errors
     /// Fails if retrying cannot help.
-    fn on_reply(&mut self, sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError>;
+    fn on_reply(&mut self, sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError>;
     /// Notifies the operation that the next request duplicates an earlier one, which may still be in flight.
-    fn repeated(&mut self) {}
+    fn on_duplicate(&mut self) {}
     /// Notifies the operation that a request without a reply may have been executed. Returns whether that matters,
     /// which it does only for writes.
-    fn unanswered(&mut self) -> bool {
+    fn on_missing_reply(&mut self) -> bool {
         false
     }
 }
@@ -74,38 +74,38 @@ pub(crate) trait Operation {
 #[derive(Debug)]
 pub(crate) struct Calls {
     pub(crate) routes: Arc<Routes>,
-    pub(crate) patience: Patience,
+    pub(crate) timeout: HedgePolicy,
     /// Limits the operations in flight: see [`limits::CLIENT_OPERATIONS_MAX`].
-    pub(crate) room: Semaphore,
+    pub(crate) permits: Semaphore,
     pub(crate) scope: Env,
 }
 
 impl Calls {
-    pub(crate) fn new(routes: Arc<Routes>, patience: Patience, scope: Env) -> Self {
-        Self { routes, patience, room: Semaphore::new(limits::CLIENT_OPERATIONS_MAX), scope }
+    pub(crate) fn new(routes: Arc<Routes>, hedge_policy: HedgePolicy, scope: Env) -> Self {
+        Self { routes, timeout: hedge_policy, permits: Semaphore::new(limits::CLIENT_OPERATIONS_MAX), scope }
     }
 
     /// Returns the number of operations in flight. A large operation counts as several.
-    pub(crate) fn under_way(&self) -> usize {
-        limits::CLIENT_OPERATIONS_MAX.saturating_sub(self.room.available_permits())
+    pub(crate) fn in_flight(&self) -> usize {
+        limits::CLIENT_OPERATIONS_MAX.saturating_sub(self.permits.available_permits())
     }
 
     /// Acquires concurrency permits in proportion to the request's size, waiting until the deadline if necessary.
-    async fn enter(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
+    async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
         let units = 1 + (bytes / limits::CLIENT_OPERATION_BYTES).min(limits::CLIENT_OPERATIONS_MAX - 1);
         let units = u32::try_from(units).unwrap_or(u32::MAX);
-        if let Ok(permit) = self.room.try_acquire_many(units) {
+        if let Ok(permit) = self.permits.try_acquire_many(units) {
             return Ok(permit);
         }
 
         self.routes.meter.waits.increment();
-        let waited = timeout_at(deadline, self.room.acquire_many(units)).await;
+        let waited = timeout_at(deadline, self.permits.acquire_many(units)).await;
 
-        let why = "as many operations as it may have were under way until the deadline";
-        let tried = || vec![("this client".to_owned(), why.to_owned())];
-        let late =
+        let reason = "the limit on concurrent operations was reached until the deadline";
+        let tried = || vec![("this client".to_owned(), reason.to_owned())];
+        let timed_out =
             |_| ClientError::Unreachable(Unreachable { timed_out: true, maybe: false, tried: tried(), trace: None });
-        waited.map_err(late)?.map_err(|_| ClientError::Closed)
+        waited.map_err(timed_out)?.map_err(|_| ClientError::Closed)
     }
 }
 
@@ -122,54 +122,54 @@ pub(crate) struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Sends a request that succeeds or fails as a whole.
-    pub(crate) async fn send(&self, order: Order<'a>, request: Request) -> Result<Reply, ClientError> {
-        let mut whole = Whole { request, reply: None };
-        self.run(order, &mut whole).await.map_err(|error| error.of(self.trace))?;
-        whole.reply.ok_or_else(unexpected)
+    pub(crate) async fn send(&self, order: NodeOrder<'a>, request: Request) -> Result<Reply, ClientError> {
+        let mut operation = SingleRequest { request, reply: None };
+        self.run(order, &mut operation).await.map_err(|error| error.with_trace(self.trace))?;
+        operation.reply.ok_or_else(unexpected)
     }
 
     /// Sends attempts until the operation is complete.
     ///
     /// # Errors
     /// Returns the error that applies to all items without a final result.
-    pub(crate) async fn run(&self, order: Order<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
-        let asked = Instant::now();
+    pub(crate) async fn run(&self, order: NodeOrder<'a>, operation: &mut impl Operation) -> Result<(), ClientError> {
+        let called_at = Instant::now();
         let size = operation.size();
-        let _room = self.calls.enter(size.bytes, self.deadline).await?;
-        let began = Instant::now();
-        self.calls.patience.began();
+        let _permits = self.calls.acquire(size.bytes, self.deadline).await?;
+        let started = Instant::now();
+        self.calls.timeout.on_operation();
 
-        let (verb, namespace) = operation.about();
+        let (verb, namespace) = operation.describe();
         let span = tracing::debug_span!("operation", request = %self.trace, verb, namespace = namespace.map(display));
-        let outcome = OperationDriver::new(*self, order, size, asked).run(operation).instrument(span).await;
-        self.calls.routes.meter.ended(size.kind, began.elapsed(), &outcome);
+        let outcome = OperationDriver::new(*self, order, size, called_at).run(operation).instrument(span).await;
+        self.calls.routes.meter.record_operation(size.kind, started.elapsed(), &outcome);
         outcome
     }
 }
 
 /// The meaning of the driver's next timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Due {
+enum Timer {
     /// Half of the hedging delay has passed, so sample the packet counts. Holds the remaining delay.
-    Look(Duration),
+    Sample(Duration),
     /// The hedging delay has passed.
-    Slow,
+    Hedge,
     /// The backoff after a failure has passed.
-    Again,
+    Retry,
 }
 
 /// The state machine of one operation.
 struct OperationDriver<'a> {
     call: Call<'a>,
-    order: Order<'a>,
-    size: Size,
+    order: NodeOrder<'a>,
+    size: RequestShape,
     race: Race,
-    record: Record,
+    failures: Failures,
     /// The time of the call, from which TTLs and the age of a retry are counted.
-    asked: Instant,
-    /// The time of the next timer. `due` says what the timer means.
-    wake: Instant,
-    due: Due,
+    called_at: Instant,
+    /// The time of the next timer. `timer_kind` says what the timer means.
+    wake_at: Instant,
+    timer_kind: Timer,
     round: u32,
     /// Whether a request may have reached a node since the last timer-driven attempt. If not, a retry needs no budget.
     sent: bool,
@@ -178,16 +178,16 @@ struct OperationDriver<'a> {
 }
 
 impl<'a> OperationDriver<'a> {
-    fn new(call: Call<'a>, order: Order<'a>, size: Size, asked: Instant) -> Self {
+    fn new(call: Call<'a>, order: NodeOrder<'a>, size: RequestShape, called_at: Instant) -> Self {
         Self {
             call,
             order,
             size,
             race: Race::default(),
-            record: Record::default(),
-            asked,
-            wake: call.deadline,
-            due: Due::Slow,
+            failures: Failures::default(),
+            called_at,
+            wake_at: call.deadline,
+            timer_kind: Timer::Hedge,
             round: 1,
             sent: false,
             ended: (0, 0),
@@ -196,11 +196,11 @@ impl<'a> OperationDriver<'a> {
 
     /// Returns whether the reply acknowledges a write attempt that lacked the retry flag, although another attempt is
     /// in flight or may have been applied.
-    fn needs_notice(&self, attempt: &Attempt, reply: &Reply) -> bool {
+    fn needs_retry_marker(&self, attempt: &Attempt, reply: &Reply) -> bool {
         let Reply::Put(outcomes) = reply else { return false };
-        let has_other_copy = !self.race.is_empty() || self.record.maybe;
+        let has_duplicate = !self.race.is_empty() || self.failures.may_have_applied;
         // Protocol 1 nodes do not keep request IDs, so a flagged attempt would gain nothing.
-        has_other_copy && !attempt.is_repeated && outcomes.iter().any(Result::is_ok) && !self.routes().meets_old_nodes()
+        has_duplicate && !attempt.is_retry && outcomes.iter().any(Result::is_ok) && !self.routes().has_protocol_1_nodes()
     }
 
     /// Resends an acknowledged write to the same node with the retry flag set.
@@ -208,28 +208,28 @@ impl<'a> OperationDriver<'a> {
     /// A duplicate of the write may be delayed at a node that is cut off from the others. Owners keep the request ID
     /// long enough to discard that duplicate, but only if they have received a flagged attempt. The write therefore
     /// succeeds only once a flagged attempt is acknowledged, either the existing duplicate or this new attempt.
-    fn give_notice(&mut self, operation: &mut impl Operation, attempt: Attempt) {
-        let took = self.heard(&attempt);
-        self.call.calls.patience.answered(self.size, took);
+    fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
+        let latency = self.record_response(&attempt);
+        self.call.calls.timeout.record_latency(self.size, latency);
 
-        self.record.maybe |= operation.unanswered();
-        let why = "had the write stored, but could tell no quorum that it was sent twice";
-        self.record.tried.push(("this client".to_owned(), why.to_owned()));
-        self.start(operation, attempt.target, Reason::Notice, Instant::now());
+        self.failures.may_have_applied |= operation.on_missing_reply();
+        let message = "the write was stored, but no quorum acknowledged its retry marker";
+        self.failures.tried.push(("this client".to_owned(), message.to_owned()));
+        self.start(operation, attempt.target, AttemptReason::RetryMarker, Instant::now());
     }
 
     /// Records that a node responded, and returns the attempt's latency.
-    fn heard(&self, attempt: &Attempt) -> Duration {
+    fn record_response(&self, attempt: &Attempt) -> Duration {
         let now_us = self.routes().now_us();
-        let took = now_us.saturating_sub(attempt.started_us);
-        self.routes().heard(&attempt.target, now_us);
-        attempt.target.load.took(took, now_us / 1_000);
-        Duration::from_micros(took)
+        let latency = now_us.saturating_sub(attempt.started_us);
+        self.routes().record_response(&attempt.target, now_us);
+        attempt.target.load.record_latency(latency, now_us / 1_000);
+        Duration::from_micros(latency)
     }
 
     async fn run(mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
-        self.ask_next(operation, Reason::First)?;
-        let mut timer = std::pin::pin!(sleep_until(self.wake));
+        self.try_next_node(operation, AttemptReason::First)?;
+        let mut timer = std::pin::pin!(sleep_until(self.wake_at));
 
         loop {
             let ended = tokio::select! {
@@ -239,20 +239,20 @@ impl<'a> OperationDriver<'a> {
             };
 
             match ended {
-                Some((attempt, Ok(reply))) if self.needs_notice(&attempt, &reply) => {
-                    self.give_notice(operation, attempt)
+                Some((attempt, Ok(reply))) if self.needs_retry_marker(&attempt, &reply) => {
+                    self.send_retry_marker(operation, attempt)
                 }
                 Some((attempt, Ok(reply))) => {
-                    if self.answered(operation, &attempt, reply)? {
+                    if self.on_response(operation, &attempt, reply)? {
                         return Ok(());
                     }
                 }
-                Some((attempt, Err(lost))) => self.lost(operation, &attempt, lost)?,
-                None => self.wake(operation)?,
+                Some((attempt, Err(failure))) => self.on_lost(operation, &attempt, failure)?,
+                None => self.on_timer(operation)?,
             }
 
-            if timer.deadline() != self.wake {
-                timer.as_mut().reset(self.wake);
+            if timer.deadline() != self.wake_at {
+                timer.as_mut().reset(self.wake_at);
             }
         }
     }
@@ -262,103 +262,103 @@ impl<'a> OperationDriver<'a> {
     }
 
     /// Starts an attempt at the next node. After the last node, backs off before the next round or gives up.
-    fn ask_next(&mut self, operation: &mut impl Operation, reason: Reason) -> Result<(), ClientError> {
+    fn try_next_node(&mut self, operation: &mut impl Operation, reason: AttemptReason) -> Result<(), ClientError> {
         let now = Instant::now();
         while let Some(target) = self.order.next() {
             if !self.race.has(&target) {
                 if !self.race.is_empty() {
-                    operation.repeated();
+                    operation.on_duplicate();
                 }
                 self.start(operation, target, reason, now);
                 return Ok(());
             }
         }
 
-        if self.race.is_empty() && self.ended.0 > 0 && self.ended.0 == self.ended.1 && !self.record.maybe {
-            return Err(ClientError::Refused(std::mem::take(&mut self.record.tried)));
+        if self.race.is_empty() && self.ended.0 > 0 && self.ended.0 == self.ended.1 && !self.failures.may_have_applied {
+            return Err(ClientError::Refused(std::mem::take(&mut self.failures.tried)));
         }
 
         if self.call.once {
-            self.wake = self.call.deadline;
+            self.wake_at = self.call.deadline;
             return if self.race.is_empty() { Err(self.give_up(false)) } else { Ok(()) };
         }
 
-        self.pause(now);
+        self.schedule_retry(now);
         self.round += 1;
         self.ended = (0, 0);
-        self.order.again();
+        self.order.next_round();
         Ok(())
     }
 
-    fn start(&mut self, operation: &impl Operation, target: Arc<Target>, reason: Reason, now: Instant) {
-        let patience = self.call.calls.patience.with(self.size);
-        let patience = patience.map(|patience| match target.link.state() {
+    fn start(&mut self, operation: &impl Operation, target: Arc<Target>, reason: AttemptReason, now: Instant) {
+        let delay = self.call.calls.timeout.failover_delay(self.size);
+        let delay = delay.map(|delay| match target.link.state() {
             // No response can be expected in less than two round trips.
-            LinkState::Up => patience.max(target.link.rtt().unwrap_or_default() * 2),
-            _ => patience.clamp(CONNECT_PATIENCE, CONNECT_PATIENCE_MAX),
+            LinkState::Up => delay.max(target.link.rtt().unwrap_or_default() * 2),
+            _ => delay.clamp(CONNECT_WAIT_MIN, CONNECT_WAIT_MAX),
         });
 
         self.send(target, reason, operation.request(), now);
 
-        let more = self.race.has_room() && !self.order.is_single();
-        (self.wake, self.due) = match patience.filter(|_| more) {
-            Some(patience) => ((now + patience / 2).min(self.call.deadline), Due::Look(patience / 2)),
-            None => (self.call.deadline, Due::Slow),
+        let can_hedge = self.race.has_free_slot() && !self.order.is_single();
+        (self.wake_at, self.timer_kind) = match delay.filter(|_| can_hedge) {
+            Some(delay) => ((now + delay / 2).min(self.call.deadline), Timer::Sample(delay / 2)),
+            None => (self.call.deadline, Timer::Hedge),
         };
     }
 
-    fn send(&mut self, target: Arc<Target>, reason: Reason, (request, sent): (Request, Sent), now: Instant) {
-        let lives = Lives::of(&request, self.asked, self.order.view());
-        let is_repeated = !self.race.is_empty() || self.record.maybe;
+    fn send(&mut self, target: Arc<Target>, reason: AttemptReason, (request, sent): (Request, SentItems), now: Instant) {
+        let ttls = TtlAdjuster::for_request(&request, self.called_at, self.order.view());
+        let is_repeated = !self.race.is_empty() || self.failures.may_have_applied;
         self.routes().meter.attempts.increment();
         self.race.start(
             Attempt::new(target, reason, sent, is_repeated, self.routes().now_us()),
             self.call.deadline.saturating_duration_since(now),
             Traced { trace: self.call.trace, layout: None, request },
-            lives,
-            self.asked,
+            ttls,
+            self.called_at,
         );
     }
 
     /// Schedules the next retry after a jittered exponential backoff.
-    fn pause(&mut self, now: Instant) {
-        let longest = PAUSE.saturating_mul(1 << self.round.min(10)).min(PAUSE_MAX);
-        let pause = longest.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
-        self.wake = (now + pause).min(self.call.deadline);
-        self.due = Due::Again;
+    fn schedule_retry(&mut self, now: Instant) {
+        let backoff = BACKOFF.saturating_mul(1 << self.round.min(10)).min(BACKOFF_MAX);
+        let delay = backoff.mul_f64(self.call.calls.scope.rng("client-pause").random_range(0.0..1.0));
+        self.wake_at = (now + delay).min(self.call.deadline);
+        self.timer_kind = Timer::Retry;
     }
 
     /// Handles a reply and returns whether the operation is complete.
-    fn answered(
+    fn on_response(
         &mut self,
         operation: &mut impl Operation,
         attempt: &Attempt,
         reply: Reply,
     ) -> Result<bool, ClientError> {
-        let took = self.heard(attempt);
+        let latency = self.record_response(attempt);
         if !self.race.is_empty() {
             // Even if this node rejects the write, a concurrent attempt may apply it.
-            self.record.maybe |= operation.unanswered();
+            self.failures.may_have_applied |= operation.on_missing_reply();
         }
-        let taken = operation.on_reply(&attempt.sent, reply);
-        if matches!(&taken, Ok(Some(ServeError::Overloaded(_)))) {
+        let result = operation.on_reply(&attempt.sent, reply);
+        if matches!(&result, Ok(Some(ServeError::Overloaded(_)))) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
-            attempt.target.load.took(OVERLOAD_US.max(micros(took)), self.routes().now_us() / 1_000);
+            attempt.target.load.record_latency(OVERLOAD_PENALTY_US.max(micros(latency)), self.routes().now_us() / 1_000);
             self.routes().meter.overloads.increment();
         }
 
-        match taken {
+        match result {
             Ok(None) => {
-                self.call.calls.patience.answered(self.size, took);
+                self.call.calls.timeout.record_latency(self.size, latency);
                 match attempt.reason {
-                    Reason::First | Reason::Notice => {}
-                    Reason::Hedge => self.routes().meter.hedges_won.increment(),
-                    Reason::Failover | Reason::Retry => self.call.calls.patience.retry_helped(),
+                    AttemptReason::First | AttemptReason::RetryMarker => {}
+                    AttemptReason::Hedge => self.routes().meter.hedges_won.increment(),
+                    AttemptReason::Failover | AttemptReason::Retry => self.call.calls.timeout.refund_retry(),
                 }
                 return Ok(true);
             }
-            Ok(Some(error)) => self.record.answered(&attempt.target, error),
-            Err(error) => return Err(error.after(self.record.maybe)),
+            Ok(Some(error)) => self.failures.note_error_reply(&attempt.target, error),
+            Err(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
         }
 
         self.sent = true;
@@ -367,194 +367,194 @@ impl<'a> OperationDriver<'a> {
             return Ok(false);
         }
 
-        if self.call.once || self.call.calls.patience.may_retry(self.routes().now_us()) {
+        if self.call.once || self.call.calls.timeout.may_retry(self.routes().now_us()) {
             self.routes().meter.retries.increment();
-            self.ask_next(operation, Reason::Retry)?;
+            self.try_next_node(operation, AttemptReason::Retry)?;
         } else {
             self.routes().meter.retries_denied.increment();
-            self.pause(Instant::now());
+            self.schedule_retry(Instant::now());
         }
         Ok(false)
     }
 
     /// Handles an attempt that failed without a reply.
-    fn lost(&mut self, operation: &mut impl Operation, attempt: &Attempt, lost: Lost) -> Result<(), ClientError> {
-        let error = match lost {
-            Lost::Never(error) => return Err(error.after(self.record.maybe)),
-            Lost::Link(error) => error,
+    fn on_lost(&mut self, operation: &mut impl Operation, attempt: &Attempt, on_lost: AttemptError) -> Result<(), ClientError> {
+        let error = match on_lost {
+            AttemptError::Permanent(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
+            AttemptError::Link(error) => error,
         };
         if Instant::now() < self.call.deadline {
-            self.routes().doubt(&attempt.target);
+            self.routes().mark_suspect(&attempt.target);
         }
 
         self.ended.0 += 1;
         self.ended.1 += u32::from(matches!(error, NetError::Refused { .. }));
         if !error.surely_not_executed() {
             self.sent = true;
-            self.record.maybe |= operation.unanswered();
-            operation.repeated();
+            self.failures.may_have_applied |= operation.on_missing_reply();
+            operation.on_duplicate();
         }
 
-        self.record.note_failure(&attempt.target, reason(error));
+        self.failures.note_failure(&attempt.target, failure_reason(error));
         if Instant::now() >= self.call.deadline {
             return Err(self.give_up(true));
         }
         // The failed node is no longer working on the request, so this retry adds no load and needs no budget.
-        if self.race.is_empty() { self.ask_next(operation, Reason::Retry) } else { Ok(()) }
+        if self.race.is_empty() { self.try_next_node(operation, AttemptReason::Retry) } else { Ok(()) }
     }
 
     /// Handles the timer: gives up at the deadline, or decides whether to hedge, fail over or retry.
-    fn wake(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
+    fn on_timer(&mut self, operation: &mut impl Operation) -> Result<(), ClientError> {
         let now = Instant::now();
         if now >= self.call.deadline {
-            self.record.maybe |= !self.race.is_empty() && operation.unanswered();
+            self.failures.may_have_applied |= !self.race.is_empty() && operation.on_missing_reply();
             return Err(self.give_up(true));
         }
 
         let now_us = self.routes().now_us();
-        if let Due::Look(left) = self.due {
-            self.race.note_packets(now_us);
-            self.wake = (now + left).min(self.call.deadline);
-            self.due = Due::Slow;
+        if let Timer::Sample(remaining) = self.timer_kind {
+            self.race.sample_packets(now_us);
+            self.wake_at = (now + remaining).min(self.call.deadline);
+            self.timer_kind = Timer::Hedge;
             return Ok(());
         }
 
         let silent = self.race.is_silent();
-        if self.due == Due::Slow && (self.is_early(now, now_us) || !silent && !self.is_slow(now, now_us)) {
+        if self.timer_kind == Timer::Hedge && (self.is_early(now, now_us) || !silent && !self.is_slow(now, now_us)) {
             return Ok(());
         }
 
-        let patience = &self.call.calls.patience;
+        let hedge_policy = &self.call.calls.timeout;
         let meter = &self.routes().meter;
-        let (reason, allowed) = match self.due {
-            Due::Again if !self.sent => (Reason::Retry, true),
-            Due::Again => (Reason::Retry, patience.may_retry(now_us)),
-            Due::Slow if silent => (Reason::Failover, patience.may_retry(now_us)),
-            Due::Slow | Due::Look(_) => (Reason::Hedge, patience.may_hedge(self.size, now_us)),
+        let (reason, allowed) = match self.timer_kind {
+            Timer::Retry if !self.sent => (AttemptReason::Retry, true),
+            Timer::Retry => (AttemptReason::Retry, hedge_policy.may_retry(now_us)),
+            Timer::Hedge if silent => (AttemptReason::Failover, hedge_policy.may_retry(now_us)),
+            Timer::Hedge | Timer::Sample(_) => (AttemptReason::Hedge, hedge_policy.may_hedge(self.size, now_us)),
         };
 
         match (reason, allowed) {
-            (Reason::Failover, true) => meter.failovers.increment(),
-            (Reason::Hedge, true) => meter.hedges.increment(),
-            (Reason::Hedge, false) => meter.hedges_denied.increment(),
+            (AttemptReason::Failover, true) => meter.failovers.increment(),
+            (AttemptReason::Hedge, true) => meter.hedges.increment(),
+            (AttemptReason::Hedge, false) => meter.hedges_denied.increment(),
             (_, true) => meter.retries.increment(),
             (_, false) => meter.retries_denied.increment(),
         }
 
         for attempt in self.race.attempts() {
-            attempt.target.load.took(now_us.saturating_sub(attempt.started_us), now_us / 1_000);
-            if reason == Reason::Failover {
-                self.routes().doubt(&attempt.target);
+            attempt.target.load.record_latency(now_us.saturating_sub(attempt.started_us), now_us / 1_000);
+            if reason == AttemptReason::Failover {
+                self.routes().mark_suspect(&attempt.target);
             }
         }
-        tracing::debug!(request = %self.call.trace, ?reason, allowed, round = self.round, "an operation needs another attempt");
+        tracing::debug!(request = %self.call.trace, ?reason, allowed, round = self.round, "operation needs another attempt");
 
-        if !allowed && self.due == Due::Slow {
+        if !allowed && self.timer_kind == Timer::Hedge {
             // Double the wait each time, so that many operations waiting for the budget do not spin.
             let waited = self.race.waited(now_us);
-            self.wake = (now + waited.max(PAUSE)).min(self.call.deadline);
-            self.race.note_packets(now_us);
+            self.wake_at = (now + waited.max(BACKOFF)).min(self.call.deadline);
+            self.race.sample_packets(now_us);
             return Ok(());
         }
 
         if !allowed {
-            self.pause(now);
+            self.schedule_retry(now);
             return Ok(());
         }
 
         self.sent = false;
-        self.ask_next(operation, reason)
+        self.try_next_node(operation, reason)
     }
 
     /// Returns whether a live node has taken longer than the usual latency. If not, postpones the timer until then.
     fn is_slow(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = self.race.waited(now_us);
-        let left = match self.call.calls.patience.with_slow(self.size) {
+        let remaining = match self.call.calls.timeout.hedge_delay(self.size) {
             Some(slow) => slow.saturating_sub(waited),
             // This request is never hedged. Keep checking for an unresponsive node at growing intervals.
-            None => waited.max(PAUSE),
+            None => waited.max(BACKOFF),
         };
 
-        self.wake = (now + left).min(self.call.deadline);
-        self.race.note_packets(now_us);
-        left.is_zero()
+        self.wake_at = (now + remaining).min(self.call.deadline);
+        self.race.sample_packets(now_us);
+        remaining.is_zero()
     }
 
     /// Returns whether it is too early to expect a reply, given the round trip to the other owners, and postpones the
     /// timer if so. A coordinator sends nothing while it waits for distant replicas, which must not trigger a failover.
     fn is_early(&mut self, now: Instant, now_us: u64) -> bool {
-        let trips = match self.size.kind {
-            Kind::Read => 1.5,
+        let round_trips = match self.size.kind {
+            OperationKind::Read => 1.5,
             // Wait as long as a second attempt would take, because that attempt would delay the first.
-            Kind::Write => 3.0,
-            Kind::Other => return false,
+            OperationKind::Write => 3.0,
+            OperationKind::Other => return false,
         };
-        if !self.race.attempts().any(|attempt| attempt.target.standing() == Standing::Ready) {
+        if !self.race.attempts().any(|attempt| attempt.target.state() == NodeState::Ready) {
             return false;
         }
 
         let waited = self.race.waited(now_us);
-        let expected = self.order.nearest_trip().map_or(HANDSHAKE_WAITED, |trip| trip.mul_f64(trips));
-        let left = expected.saturating_sub(waited);
-        if !left.is_zero() {
+        let expected = self.order.nearest_rtt().map_or(HANDSHAKE_WAIT_MAX, |rtt| rtt.mul_f64(round_trips));
+        let remaining = expected.saturating_sub(waited);
+        if !remaining.is_zero() {
             // Recheck periodically: a handshake may complete, or another request may find the node dead.
-            self.wake = (now + left.min(waited.max(PAUSE))).min(self.call.deadline);
-            self.race.note_packets(now_us);
+            self.wake_at = (now + remaining.min(waited.max(BACKOFF))).min(self.call.deadline);
+            self.race.sample_packets(now_us);
         }
-        !left.is_zero()
+        !remaining.is_zero()
     }
 
     /// Builds the final error, counting the attempts still in flight as timed out.
     fn give_up(&mut self, timed_out: bool) -> ClientError {
         for attempt in self.race.attempts() {
-            self.record.note_failure(&attempt.target, "did not answer before the deadline".to_owned());
+            self.failures.note_failure(&attempt.target, "no response before the deadline".to_owned());
         }
-        std::mem::take(&mut self.record).give_up(timed_out)
+        std::mem::take(&mut self.failures).give_up(timed_out)
     }
 }
 
 /// The failures of the attempts so far.
 #[derive(Default)]
-struct Record {
+struct Failures {
     /// Whether some attempt may have been applied without being acknowledged.
-    maybe: bool,
+    may_have_applied: bool,
     /// The nodes that were tried, each with its most recent error.
     tried: Vec<(String, String)>,
     /// The most recent error reply from any node.
-    said: Option<ServeError>,
+    last_error: Option<ServeError>,
 }
 
-impl Record {
-    fn note_failure(&mut self, target: &Target, why: String) {
+impl Failures {
+    fn note_failure(&mut self, target: &Target, message: String) {
         self.tried.retain(|(node, _)| *node != target.label);
-        self.tried.push((target.label.clone(), why));
+        self.tried.push((target.label.clone(), message));
     }
 
-    fn answered(&mut self, target: &Target, error: ServeError) {
-        self.maybe |= ClientError::from(error.clone()).may_have_applied();
+    fn note_error_reply(&mut self, target: &Target, error: ServeError) {
+        self.may_have_applied |= ClientError::from(error.clone()).may_have_applied();
         self.note_failure(target, error.to_string());
-        self.said = Some(error);
+        self.last_error = Some(error);
     }
 
     /// Returns the most informative error: a quorum failure, the rejection by the only node that was tried, or
     /// otherwise the list of nodes and their errors.
     fn give_up(self, timed_out: bool) -> ClientError {
-        match self.said {
+        match self.last_error {
             Some(ServeError::Quorum(mut error)) => {
-                error.may_appear |= self.maybe;
+                error.may_appear |= self.may_have_applied;
                 ClientError::Quorum(error)
             }
-            Some(error) if !self.maybe && self.tried.len() == 1 => ClientError::Rejected(error),
+            Some(error) if !self.may_have_applied && self.tried.len() == 1 => ClientError::Rejected(error),
             _ => {
-                let Self { maybe, tried, .. } = self;
-                ClientError::Unreachable(Unreachable { timed_out, maybe, tried, trace: None })
+                let Self { may_have_applied, tried, .. } = self;
+                ClientError::Unreachable(Unreachable { timed_out, maybe: may_have_applied, tried, trace: None })
             }
         }
     }
 }
 
 /// Returns the error's reason without the node name, which the caller reports separately.
-fn reason(error: NetError) -> String {
+fn failure_reason(error: NetError) -> String {
     match error {
         NetError::NotSent { reason, .. } | NetError::Refused { reason, .. } | NetError::Unanswered { reason, .. } => {
             reason.to_string()
@@ -564,25 +564,25 @@ fn reason(error: NetError) -> String {
 }
 
 /// A request that succeeds or fails as a whole, and is not tracked as a write.
-struct Whole {
+struct SingleRequest {
     request: Request,
     reply: Option<Reply>,
 }
 
-impl Operation for Whole {
-    fn size(&self) -> Size {
-        Size { kind: Kind::Other, items: 1, bytes: 0, alone: false }
+impl Operation for SingleRequest {
+    fn size(&self) -> RequestShape {
+        RequestShape { kind: OperationKind::Other, items: 1, bytes: 0, exclusive: false }
     }
 
-    fn about(&self) -> (&'static str, Option<&Namespace>) {
+    fn describe(&self) -> (&'static str, Option<&Namespace>) {
         (self.request.label(), self.request.namespace())
     }
 
-    fn request(&self) -> (Request, Sent) {
+    fn request(&self) -> (Request, SentItems) {
         (self.request.clone(), None)
     }
 
-    fn on_reply(&mut self, _sent: &Sent, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(&mut self, _sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError> {
         match reply {
             Reply::Error(error) if error.is_retryable() => Ok(Some(error)),
             Reply::Error(error) => Err(error.into()),
@@ -596,5 +596,5 @@ impl Operation for Whole {
 
 /// Returns the error for a reply whose type does not match the request.
 pub(crate) fn unexpected() -> ClientError {
-    ClientError::Protocol("a node sent a reply of the wrong kind: upgrade it or this client".to_owned())
+    ClientError::Protocol("a node sent an unexpected reply type; upgrade the node or this client".to_owned())
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. A new watch fetches the current cursor of every node. A resumed watch takes the cursors from its token.
 //! 2. The watch long-polls all nodes concurrently. Every owner of a key reports its changes, so no change depends on a
-//!    single node. `Last` drops the duplicates.
+//! single node. `RecentChanges` drops the duplicates.
 //! 3. Each response advances its node's cursor. The cursors of all nodes form the [`Resume`] token.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -41,11 +41,11 @@ use crate::wire::rpc::{Reply, Request, Traced};
 /// Time allowed for a response beyond the long-poll duration.
 const GRACE: Duration = Duration::from_secs(5);
 /// Timeout for fetching a node's cursor when a watch starts.
-const BEGIN_PATIENCE: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial backoff before polling a failed node again. It doubles with each failure.
-const PAUSE: Duration = Duration::from_millis(50);
+const BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Options for a watch.
 #[derive(Debug, Clone, Default)]
@@ -70,10 +70,10 @@ pub struct Change {
 /// A resume token: a position in a cluster's stream of changes. Tokens do not expire. Use `Display` and `FromStr` to
 /// store them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resume(Arc<Known>);
+pub struct Resume(Arc<WatchPosition>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct WatchPosition {
     cluster: ClusterName,
     moment: WatchPosition,
 }
@@ -90,16 +90,16 @@ impl FromStr for Resume {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let bytes = Some(text).filter(|text| text.len() <= limits::RESUME_TOKEN_MAX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let known = bytes.and_then(|bytes| postcard::from_bytes::<Known>(&bytes).ok());
-        let known = known.filter(|known| known.moment.is_valid());
+        let position = bytes.and_then(|bytes| postcard::from_bytes::<WatchPosition>(&bytes).ok());
+        let position = position.filter(|position| position.moment.is_valid());
         let invalid = || {
             Invalid::new(
-                "place to resume from",
+                "resume token",
                 text.chars().take(64).collect::<String>(),
-                "the text that an earlier watch gave",
+                "a token returned by an earlier watch",
             )
         };
-        known.map(|known| Self(Arc::new(known))).ok_or_else(invalid)
+        position.map(|position| Self(Arc::new(position))).ok_or_else(invalid)
     }
 }
 
@@ -125,25 +125,25 @@ impl FromStr for Resume {
 /// ```
 #[derive(Debug)]
 pub struct Watch {
-    asker: Asker,
+    poller: Poller,
     /// The position after the changes already returned to the caller. `None` until the watch has started.
-    returned: Option<Arc<Known>>,
-    beginning: Option<ReusableBoxFuture<'static, Result<Known, ClientError>>>,
+    returned: Option<Arc<WatchPosition>>,
+    starting: Option<ReusableBoxFuture<'static, Result<WatchPosition, ClientError>>>,
     /// The position after everything in `ready`. Requests to nodes carry this position.
-    heard: WatchPosition,
+    received: WatchPosition,
     ready: VecDeque<Step>,
-    last: Last,
+    recent: RecentChanges,
     view: Option<Arc<ClusterView>>,
-    nodes: BTreeMap<NodeId, Followed>,
-    asked: FuturesUnordered<Question>,
+    nodes: BTreeMap<NodeId, NodePoll>,
+    polls: FuturesUnordered<PollFuture>,
     /// The time of the last response from any node, or of the last `Unreachable` error.
-    answered: Instant,
+    last_response: Instant,
     lacks_deletes: bool,
 }
 
 /// The client and the parameters shared by all requests of a watch.
 #[derive(Debug, Clone)]
-struct Asker {
+struct Poller {
     client: Client,
     prefix: Bytes,
     keys_only: bool,
@@ -158,47 +158,47 @@ enum Step {
 
 /// The polling state of one node.
 #[derive(Debug)]
-struct Followed {
+struct NodePoll {
     target: Arc<Target>,
     /// The progress of the node's record scan, if the node is scanning instead of using its journal.
     reading: Option<RecordScan>,
-    /// The backoff after a failed poll. `why` holds the last error.
+    /// The backoff after a failed poll.
     backoff: Backoff,
-    why: String,
+    reason: String,
 }
 
 /// A node and the result of polling it.
-type Answer = (NodeId, Result<ChangesReply, Failed>);
+type PollResult = (NodeId, Result<ChangesReply, PollError>);
 /// A poll in flight. Unlike `BoxFuture`, this type is `Sync`, which keeps `Watch` `Sync`.
-type Question = ReusableBoxFuture<'static, Answer>;
+type PollFuture = ReusableBoxFuture<'static, PollResult>;
 
 /// The reason that a poll failed.
-enum Failed {
+enum PollError {
     /// A transient failure, which is retried with backoff.
-    Silent(String),
+    Transient(String),
     /// A failure that persists until something changes, and is reported to the caller.
-    Refused(ClientError),
+    Permanent(ClientError),
 }
 
-impl Asker {
+impl Poller {
     fn target(&self, view: &ClusterView, node: NodeId) -> Option<Arc<Target>> {
         let member = view.members().get(&node)?;
-        self.client.routes().table()?.named(&member.name).cloned()
+        self.client.routes().table()?.target_by_name(&member.name).cloned()
     }
 
-    /// Requests a node's changes after the position `known`, or only the node's current cursor if `known` is `None`.
-    fn ask(
+    /// Requests a node's changes after `position`, or only the node's current cursor if `position` is `None`.
+    fn poll_node(
         &self,
         node: NodeId,
         target: &Arc<Target>,
-        known: Option<(WatchPosition, Option<RecordScan>)>,
-        patience: Duration,
-    ) -> impl Future<Output = Answer> + Send + use<> {
-        let (known, reading) = known.unzip();
+        position: Option<(WatchPosition, Option<RecordScan>)>,
+        timeout: Duration,
+    ) -> impl Future<Output = PollResult> + Send + use<> {
+        let (position, reading) = position.unzip();
         let request = Request::Changes(ChangesRequest {
             namespace: self.client.namespace.clone(),
             prefix: Blob(self.prefix.clone()),
-            known,
+            known: position,
             reading: reading.flatten(),
             keys_only: self.keys_only,
         });
@@ -207,36 +207,36 @@ impl Asker {
         let trace = self.client.trace();
         async move {
             let protocol = request.protocol();
-            let deadline = Instant::now() + patience;
+            let deadline = Instant::now() + timeout;
             let request = Traced { trace, layout: None, request };
-            let answer = target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await;
-            (node, read(&target, answer))
+            let response = target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await;
+            (node, decode_response(&target, response))
         }
     }
 
     /// Fetches the current cursor of every node to form the starting position. At least one node must respond.
-    async fn begin(self) -> Result<Known, ClientError> {
+    async fn fetch_start_position(self) -> Result<WatchPosition, ClientError> {
         let view = self.client.view();
         let targets = view.members().keys().filter_map(|node| Some((*node, self.target(&view, *node)?)));
-        let asked: Vec<_> = targets.map(|(node, target)| self.ask(node, &target, None, BEGIN_PATIENCE)).collect();
+        let polls: Vec<_> = targets.map(|(node, target)| self.poll_node(node, &target, None, START_TIMEOUT)).collect();
 
         let mut node_cursors = Vec::new();
         let mut tried = Vec::new();
-        let mut refusing = Vec::new();
-        for (node, answer) in join_all(asked).await {
-            match answer {
+        let mut rejections = Vec::new();
+        for (node, response) in join_all(polls).await {
+            match response {
                 Ok(ChangesReply { onward: Continuation::Told(node_cursor), .. }) => {
                     node_cursors.push(NodeCursor { node, ..node_cursor })
                 }
                 Ok(_) => return Err(unexpected()),
                 // Collect these rejections, so that one error names all nodes that need an upgrade.
-                Err(Failed::Refused(ClientError::Refused(nodes))) => refusing.extend(nodes),
-                Err(Failed::Refused(error)) => return Err(error),
-                Err(Failed::Silent(why)) => tried.push((view.name_of(node).to_string(), why)),
+                Err(PollError::Permanent(ClientError::Refused(nodes))) => rejections.extend(nodes),
+                Err(PollError::Permanent(error)) => return Err(error),
+                Err(PollError::Transient(reason)) => tried.push((view.name_of(node).to_string(), reason)),
             }
         }
-        if !refusing.is_empty() {
-            return Err(ClientError::Refused(refusing));
+        if !rejections.is_empty() {
+            return Err(ClientError::Refused(rejections));
         }
 
         let Some(earliest) =
@@ -245,21 +245,21 @@ impl Asker {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
         let moment = WatchPosition::new(earliest, node_cursors);
-        Ok(Known { cluster: view.info().cluster.clone(), moment })
+        Ok(WatchPosition { cluster: view.info().cluster.clone(), moment })
     }
 
     /// Rejects a resume token from another cluster, and a client that is pinned to one node.
-    fn check(&self, resume: Option<&Known>) -> Result<(), ClientError> {
+    fn check(&self, resume: Option<&WatchPosition>) -> Result<(), ClientError> {
         let view = self.client.view();
         let cluster = &view.info().cluster;
-        if let Some(known) = resume.filter(|known| known.cluster != *cluster) {
-            let text = format!("the place to resume from is in cluster {}, and this is {cluster}", known.cluster);
-            return Err(ClientError::Config(format!("{text}: begin anew, without it")));
+        if let Some(position) = resume.filter(|position| position.cluster != *cluster) {
+            let text = format!("the resume token belongs to cluster {}, not {cluster}", position.cluster);
+            return Err(ClientError::Config(format!("{text}; start a new watch without the token")));
         }
 
         match &self.client.inner.pinned {
             Some(node) => {
-                let text = format!("a watch asks all nodes, and this client is to ask {node} only");
+                let text = format!("a watch must poll all nodes, but this client is pinned to {node}");
                 Err(ClientError::Config(text))
             }
             None => Ok(()),
@@ -272,16 +272,16 @@ impl Watch {
         let WatchOptions { keys_only, resume } = options;
         let returned = resume.map(|resume| resume.0);
         Self {
-            asker: Asker { client, prefix, keys_only },
-            heard: returned.as_ref().map(|known| known.moment.clone()).unwrap_or_default(),
+            poller: Poller { client, prefix, keys_only },
+            received: returned.as_ref().map(|position| position.moment.clone()).unwrap_or_default(),
             returned,
-            beginning: None,
+            starting: None,
             ready: VecDeque::new(),
-            last: Last::default(),
+            recent: RecentChanges::default(),
             view: None,
             nodes: BTreeMap::new(),
-            asked: FuturesUnordered::new(),
-            answered: Instant::now(),
+            polls: FuturesUnordered::new(),
+            last_response: Instant::now(),
             lacks_deletes: false,
         }
     }
@@ -324,21 +324,21 @@ impl Watch {
 
     fn poll_begin(&mut self, cx: &mut Context<'_>) -> Poll<Result<Resume, ClientError>> {
         if self.view.is_none() {
-            self.asker.check(self.returned.as_deref())?;
+            self.poller.check(self.returned.as_deref())?;
         }
-        if let Some(known) = &self.returned {
-            return Poll::Ready(Ok(Resume(known.clone())));
+        if let Some(position) = &self.returned {
+            return Poll::Ready(Ok(Resume(position.clone())));
         }
 
-        let asker = &self.asker;
-        let beginning = self.beginning.get_or_insert_with(|| ReusableBoxFuture::new(asker.clone().begin()));
-        let begun = ready!(beginning.poll(cx));
+        let poller = &self.poller;
+        let starting = self.starting.get_or_insert_with(|| ReusableBoxFuture::new(poller.clone().fetch_start_position()));
+        let started = ready!(starting.poll(cx));
 
-        self.beginning = None;
-        let known = Arc::new(begun?);
-        self.heard = known.moment.clone();
-        self.returned = Some(known.clone());
-        Poll::Ready(Ok(Resume(known)))
+        self.starting = None;
+        let position = Arc::new(started?);
+        self.received = position.moment.clone();
+        self.returned = Some(position.clone());
+        Poll::Ready(Ok(Resume(position)))
     }
 
     /// Pops the next queued change and applies the cursor updates that surround it.
@@ -355,8 +355,8 @@ impl Watch {
                 Step::Change(key, found) => change = Some((key, found)),
                 // Cursor updates up to the following change are included in this change's resume token.
                 Step::NodeCursor(node_cursor) => {
-                    if let Some(known) = &mut self.returned {
-                        Arc::make_mut(known).moment.update(node_cursor);
+                    if let Some(position) = &mut self.returned {
+                        Arc::make_mut(position).moment.update(node_cursor);
                     }
                 }
             }
@@ -368,97 +368,97 @@ impl Watch {
 
     /// Starts polling new members and stops polling removed members.
     fn follow_members(&mut self) {
-        let view = self.asker.client.view();
-        if self.view.as_ref().is_some_and(|known| Arc::ptr_eq(known, &view)) {
+        let view = self.poller.client.view();
+        if self.view.as_ref().is_some_and(|position| Arc::ptr_eq(position, &view)) {
             return;
         }
 
         self.nodes.retain(|node, _| view.members().contains_key(node));
         for node in view.members().keys() {
-            let Some(target) = self.asker.target(&view, *node) else { continue };
-            if let Some(followed) = self.nodes.get_mut(node) {
-                followed.target = target;
+            let Some(target) = self.poller.target(&view, *node) else { continue };
+            if let Some(node_poll) = self.nodes.get_mut(node) {
+                node_poll.target = target;
                 continue;
             }
 
-            let backoff = Backoff::new(PAUSE, PAUSE_MAX);
-            self.nodes.insert(*node, Followed { target, reading: None, backoff, why: String::new() });
-            self.ask(*node, Duration::ZERO);
+            let backoff = Backoff::new(BACKOFF, BACKOFF_MAX);
+            self.nodes.insert(*node, NodePoll { target, reading: None, backoff, reason: String::new() });
+            self.schedule_poll(*node, Duration::ZERO);
         }
 
         self.view = Some(view);
     }
 
     /// Polls a node after `pause`.
-    fn ask(&mut self, node: NodeId, pause: Duration) {
-        let Some(followed) = self.nodes.get(&node) else { return };
-        let known = Some((self.heard.clone(), followed.reading.clone()));
-        let question = self.asker.ask(node, &followed.target, known, limits::WATCH_MAX + GRACE);
-        self.asked.push(ReusableBoxFuture::new(async move {
-            if !pause.is_zero() {
-                sleep(pause).await;
+    fn schedule_poll(&mut self, node: NodeId, delay: Duration) {
+        let Some(node_poll) = self.nodes.get(&node) else { return };
+        let position = Some((self.received.clone(), node_poll.reading.clone()));
+        let future = self.poller.poll_node(node, &node_poll.target, position, limits::WATCH_MAX + GRACE);
+        self.polls.push(ReusableBoxFuture::new(async move {
+            if !delay.is_zero() {
+                sleep(delay).await;
             }
-            question.await
+            future.await
         }));
     }
 
     /// Handles the result of a poll and schedules the node's next poll.
-    fn on_answer(&mut self, node: NodeId, answer: Result<ChangesReply, Failed>) -> Result<(), ClientError> {
-        let Some(followed) = self.nodes.get_mut(&node) else { return Ok(()) };
-        match answer {
+    fn on_poll_result(&mut self, node: NodeId, response: Result<ChangesReply, PollError>) -> Result<(), ClientError> {
+        let Some(node_poll) = self.nodes.get_mut(&node) else { return Ok(()) };
+        match response {
             Ok(done) => {
-                followed.backoff.reset();
-                self.answered = Instant::now();
+                node_poll.backoff.reset();
+                self.last_response = Instant::now();
                 self.lacks_deletes |= done.lacks_deletes;
                 for (key, found) in done.items {
                     let found = Found::from(found);
-                    if self.last.is_news(&key.0, &found) {
-                        let found = resolve::apply(self.asker.client.resolver.as_deref(), &key, found);
+                    if self.recent.record_if_new(&key.0, &found) {
+                        let found = resolve::apply(self.poller.client.resolver.as_deref(), &key, found);
                         self.ready.push_back(Step::Change(key.0, Box::new(found)));
                     }
                 }
 
                 let node_cursor = match done.onward {
                     Continuation::Told(node_cursor) => {
-                        followed.reading = None;
+                        node_poll.reading = None;
                         NodeCursor { node, ..node_cursor }
                     }
                     Continuation::Read(reading) => {
-                        let reach = self.heard.cursor(node).and_then(|node_cursor| node_cursor.reach);
+                        let reach = self.received.cursor(node).and_then(|node_cursor| node_cursor.reach);
                         let place = reading.then.place;
-                        followed.reading = Some(reading);
+                        node_poll.reading = Some(reading);
                         NodeCursor { node, reach, place, unread: true }
                     }
                 };
 
-                self.heard.update(node_cursor);
+                self.received.update(node_cursor);
                 self.ready.push_back(Step::NodeCursor(node_cursor));
-                self.ask(node, Duration::ZERO);
+                self.schedule_poll(node, Duration::ZERO);
                 Ok(())
             }
-            Err(Failed::Refused(error)) => {
-                self.ask(node, PAUSE_MAX);
+            Err(PollError::Permanent(error)) => {
+                self.schedule_poll(node, BACKOFF_MAX);
                 Err(error)
             }
-            Err(Failed::Silent(why)) => {
-                tracing::debug!(node = %followed.target.label, why, "a node does not tell what changes; it is asked again");
-                let pause = followed.backoff.next(&mut self.asker.client.inner.env.rng("watch"));
-                followed.why = why;
-                self.ask(node, pause);
-                self.all_silent().map_or(Ok(()), Err)
+            Err(PollError::Transient(why)) => {
+                tracing::debug!(node = %node_poll.target.label, reason, "failed to poll node for changes; will retry");
+                let delay = node_poll.backoff.next(&mut self.poller.client.inner.env.rng("watch"));
+                node_poll.reason = why;
+                self.schedule_poll(node, delay);
+                self.unreachable_error().map_or(Ok(()), Err)
             }
         }
     }
 
     /// Returns an error if all nodes are failing and none has responded within the operation timeout.
-    fn all_silent(&mut self) -> Option<ClientError> {
-        let all = self.nodes.values().all(|followed| followed.backoff.has_failed());
-        if !all || self.answered.elapsed() < self.asker.client.inner.timeout {
+    fn unreachable_error(&mut self) -> Option<ClientError> {
+        let all = self.nodes.values().all(|node_poll| node_poll.backoff.has_failed());
+        if !all || self.last_response.elapsed() < self.poller.client.inner.timeout {
             return None;
         }
 
-        self.answered = Instant::now();
-        let tried = self.nodes.values().map(|followed| (followed.target.label.clone(), followed.why.clone()));
+        self.last_response = Instant::now();
+        let tried = self.nodes.values().map(|node_poll| (node_poll.target.label.clone(), node_poll.reason.clone()));
         Some(ClientError::Unreachable(Unreachable {
             timed_out: true,
             maybe: false,
@@ -476,7 +476,7 @@ impl Stream for Watch {
             if let Some(change) = self.take_ready() {
                 return Poll::Ready(Some(Ok(change)));
             }
-            if self.asker.client.inner.scope.is_stopping() {
+            if self.poller.client.inner.scope.is_stopping() {
                 return Poll::Ready(None);
             }
             if let Err(error) = ready!(self.poll_begin(cx)) {
@@ -484,11 +484,11 @@ impl Stream for Watch {
             }
 
             self.follow_members();
-            let taken = match ready!(Pin::new(&mut self.asked).poll_next(cx)) {
-                Some((node, answer)) => self.on_answer(node, answer),
+            let result = match ready!(Pin::new(&mut self.polls).poll_next(cx)) {
+                Some((node, response)) => self.on_poll_result(node, response),
                 None => Err(unexpected()),
             };
-            if let Err(error) = taken {
+            if let Err(error) = result {
                 return Poll::Ready(Some(Err(error)));
             }
         }
@@ -496,54 +496,54 @@ impl Stream for Watch {
 }
 
 /// Decodes a node's response and classifies failures.
-fn read(target: &Target, answer: Result<Bytes, NetError>) -> Result<ChangesReply, Failed> {
-    let bytes = match answer {
+fn decode_response(target: &Target, response: Result<Bytes, NetError>) -> Result<ChangesReply, PollError> {
+    let bytes = match response {
         Ok(bytes) => bytes,
         Err(NetError::Refused { reason, .. }) => {
-            return Err(Failed::Refused(ClientError::Refused(vec![(target.label.clone(), reason.to_string())])));
+            return Err(PollError::Permanent(ClientError::Refused(vec![(target.label.clone(), reason.to_string())])));
         }
-        Err(error) => return Err(Failed::Silent(error.to_string())),
+        Err(error) => return Err(PollError::Transient(error.to_string())),
     };
 
     match blob::decode::<Reply>(&bytes) {
         Ok(Reply::Changes(done)) => Ok(*done),
-        Ok(Reply::Error(error)) if error.is_retryable() => Err(Failed::Silent(error.to_string())),
-        Ok(Reply::Error(error)) => Err(Failed::Refused(error.into())),
-        Ok(_) | Err(_) => Err(Failed::Refused(unexpected())),
+        Ok(Reply::Error(error)) if error.is_retryable() => Err(PollError::Transient(error.to_string())),
+        Ok(Reply::Error(error)) => Err(PollError::Permanent(error.into())),
+        Ok(_) | Err(_) => Err(PollError::Permanent(unexpected())),
     }
 }
 
 /// A bounded cache of the last reported state of recently changed keys. It deduplicates changes, which every owner of a
 /// key reports.
 #[derive(Debug, Default)]
-struct Last {
+struct RecentChanges {
     keys: BTreeMap<Bytes, (CausalContext, Vec<Dot>, u64)>,
     /// Keys ordered by when they were last reported, for eviction.
-    told: BTreeMap<u64, Bytes>,
+    reported_at: BTreeMap<u64, Bytes>,
     clock: u64,
 }
 
-impl Last {
+impl RecentChanges {
     /// Returns whether `found` adds anything to the key's last reported state, and records it if so.
-    fn is_news(&mut self, key: &Bytes, found: &Found) -> bool {
+    fn record_if_new(&mut self, key: &Bytes, found: &Found) -> bool {
         let context = &found.context;
         let dots = found.siblings.iter().map(|sibling| sibling.dot).collect();
         match self.keys.get(key) {
             // Removing a delayed duplicate of a write changes the siblings but not the context, so compare the dots too
             // when the contexts are equal.
-            Some((last, shown, _)) if last.covers(context) && (*shown == dots || !context.covers(last)) => {
+            Some((last, reported_dots, _)) if last.covers(context) && (*reported_dots == dots || !context.covers(last)) => {
                 return false;
             }
-            Some((.., told)) => drop(self.told.remove(told)),
+            Some((.., reported_at)) => drop(self.reported_at.remove(reported_at)),
             None if self.keys.len() >= limits::WATCHED_KEYS_MAX => {
-                let oldest = self.told.pop_first();
+                let oldest = self.reported_at.pop_first();
                 oldest.into_iter().for_each(|(_, key)| drop(self.keys.remove(&key)));
             }
             None => {}
         }
 
         self.clock += 1;
-        self.told.insert(self.clock, key.clone());
+        self.reported_at.insert(self.clock, key.clone());
         self.keys.insert(key.clone(), (context.clone(), dots, self.clock));
         true
     }
@@ -564,22 +564,22 @@ mod tests {
     }
 
     #[test]
-    fn what_was_told_is_not_told_again_and_what_is_older_never() {
-        let mut last = Last::default();
+    fn duplicate_and_stale_changes_are_dropped() {
+        let mut recent = RecentChanges::default();
         let key = Bytes::from_static(b"k");
-        assert!(last.is_news(&key, &seen(&[(1, 1)])));
-        assert!(!last.is_news(&key, &seen(&[(1, 1)])), "another owner tells the same");
-        assert!(last.is_news(&key, &seen(&[(2, 1)])), "written at the same time");
-        assert!(last.is_news(&key, &seen(&[(1, 1), (2, 1)])), "both together");
-        assert!(!last.is_news(&key, &seen(&[(2, 1)])));
+        assert!(recent.record_if_new(&key, &seen(&[(1, 1)])));
+        assert!(!recent.record_if_new(&key, &seen(&[(1, 1)])), "another owner reports the same state");
+        assert!(recent.record_if_new(&key, &seen(&[(2, 1)])), "a concurrent write");
+        assert!(recent.record_if_new(&key, &seen(&[(1, 1), (2, 1)])), "the merged state");
+        assert!(!recent.record_if_new(&key, &seen(&[(2, 1)])));
         for number in 0..limits::WATCHED_KEYS_MAX {
-            assert!(last.is_news(&number.to_string().into(), &seen(&[(1, 1)])));
+            assert!(recent.record_if_new(&number.to_string().into(), &seen(&[(1, 1)])));
         }
-        assert_eq!((last.keys.len(), last.told.len()), (limits::WATCHED_KEYS_MAX, limits::WATCHED_KEYS_MAX));
+        assert_eq!((recent.keys.len(), recent.reported_at.len()), (limits::WATCHED_KEYS_MAX, limits::WATCHED_KEYS_MAX));
     }
 
     #[test]
-    fn a_place_to_resume_from_has_a_text_form_that_is_short() {
+    fn resume_token_round_trips_as_short_text() {
         let node_cursor = |node: u64| NodeCursor {
             node: NodeId(node << 50),
             reach: Some(Watermark { epoch: Epoch(u64::MAX >> 2), start: 3, stamp: Stamp::at(1 << 41) }),
@@ -587,7 +587,7 @@ mod tests {
             unread: false,
         };
         let moment = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
-        let resume = Resume(Arc::new(Known { cluster: "demo".parse().unwrap(), moment }));
+        let resume = Resume(Arc::new(WatchPosition { cluster: "demo".parse().unwrap(), moment }));
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());
         assert_eq!(text.parse(), Ok(resume));

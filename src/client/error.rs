@@ -23,7 +23,7 @@ pub enum ClientError {
     Quorum(Box<QuorumError>),
     /// A write was rejected as with [`ClientError::Rejected`], but an earlier attempt got no response and may have been
     /// applied. Read the key to find out.
-    #[error("an earlier attempt was not answered and may have been applied; a later one was refused: {0}")]
+    #[error("an earlier attempt got no response and may have been applied; the retry was rejected: {0}")]
     Uncertain(ServeError),
     /// The condition of a write did not hold, and nothing was written.
     #[error("{0}")]
@@ -34,16 +34,16 @@ pub enum ClientError {
     /// The client and the nodes reject each other because of the CA, a certificate's role or expiry, or the protocol
     /// version. Nothing was executed, and retries fail until the certificates or versions change. Contains each node
     /// with its reason.
-    #[error("the nodes and this client do not accept each other{}", Tried(.0))]
+    #[error("the connection was rejected by the nodes or by this client{}", Tried(.0))]
     Refused(Vec<(String, String)>),
     /// The available replicas lack a version that the session has already seen, and the replicas that may have the
     /// version are unavailable.
     #[error(
-        "no replica that answers has what this session has seen of the key; those that have it are down: try again"
+        "no available replica has the version that this session has already seen; try again"
     )]
     Behind,
     /// The client is closed. The operation was not started.
-    #[error("this client was closed")]
+    #[error("the client is closed")]
     Closed,
     /// A node sent a reply that this client does not understand. Upgrade the node or the client.
     #[error("{0}")]
@@ -96,7 +96,7 @@ pub struct Unreachable {
 
 impl fmt::Display for Unreachable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.timed_out { "no answer before the deadline" } else { "no node could be reached" })?;
+        f.write_str(if self.timed_out { "no response before the deadline" } else { "no node could be reached" })?;
         Tried(&self.tried).fmt(f)?;
         f.write_str(if self.maybe { "; the write may have been applied" } else { "" })?;
         self.trace.iter().try_for_each(|trace| write!(f, " (request {trace})"))
@@ -108,8 +108,8 @@ struct Tried<'a>(&'a [(String, String)]);
 
 impl fmt::Display for Tried<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (node, why)) in self.0.iter().enumerate() {
-            write!(f, "{}{node}: {why}", if at == 0 { " (" } else { "; " })?;
+        for (index, (node, reason)) in self.0.iter().enumerate() {
+            write!(f, "{}{node}: {reason}", if index == 0 { " (" } else { "; " })?;
         }
         f.write_str(if self.0.is_empty() { "" } else { ")" })
     }
@@ -166,15 +166,15 @@ impl ClientError {
 
     /// Attaches the trace ID to errors that the nodes' logs may explain. Errors in the request itself are returned
     /// unchanged.
-    pub(crate) fn of(self, trace: TraceId) -> Self {
+    pub(crate) fn with_trace(self, trace: TraceId) -> Self {
         match self {
             Self::Quorum(mut error) => {
                 error.trace = Some(trace);
                 Self::Quorum(error)
             }
             Self::Unreachable(unreachable) => Self::Unreachable(Unreachable { trace: Some(trace), ..unreachable }),
-            Self::Rejected(error) => Self::Rejected(numbered(error, trace)),
-            Self::Uncertain(error) => Self::Uncertain(numbered(error, trace)),
+            Self::Rejected(error) => Self::Rejected(append_trace(error, trace)),
+            Self::Uncertain(error) => Self::Uncertain(append_trace(error, trace)),
             Self::Config(_)
             | Self::Condition(_)
             | Self::Refused(_)
@@ -184,11 +184,11 @@ impl ClientError {
         }
     }
 
-    /// Turns a rejection into `Uncertain` if `maybe` is set, which means that an earlier attempt may have been applied.
-    pub(crate) fn after(self, maybe: bool) -> Self {
+    /// Turns a rejection into `Uncertain` if an earlier attempt may have been applied.
+    pub(crate) fn uncertain_if(self, may_have_applied: bool) -> Self {
         match self {
-            Self::Rejected(error) if maybe => Self::Uncertain(error),
-            Self::Condition(text) if maybe => Self::Uncertain(ServeError::Condition(text)),
+            Self::Rejected(error) if may_have_applied => Self::Uncertain(error),
+            Self::Condition(text) if may_have_applied => Self::Uncertain(ServeError::Condition(text)),
             other => other,
         }
     }
@@ -208,7 +208,7 @@ fn kind(error: &ServeError) -> ErrorKind {
     }
 }
 
-fn numbered(error: ServeError, trace: TraceId) -> ServeError {
+fn append_trace(error: ServeError, trace: TraceId) -> ServeError {
     let with = |text: String| format!("{text} (request {trace})");
     match error {
         ServeError::Unavailable(text) => ServeError::Unavailable(with(text)),
@@ -249,7 +249,7 @@ impl From<TlsError> for ClientError {
 
 impl From<ViewError> for ClientError {
     fn from(error: ViewError) -> Self {
-        Self::Protocol(format!("the node described a cluster that cannot be: {error}"))
+        Self::Protocol(format!("a node sent an invalid cluster view: {error}"))
     }
 }
 
@@ -258,8 +258,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_that_logs_tell_more_about_carry_the_number_of_their_request() {
-        let text = |error: ClientError| error.of(TraceId(0x2a)).to_string();
+    fn server_side_errors_include_trace_id() {
+        let text = |error: ClientError| error.with_trace(TraceId(0x2a)).to_string();
         let unreachable = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
         for error in [ClientError::Unreachable(unreachable), ServeError::Deadline("late".into()).into()] {
             let text = text(error);
@@ -267,8 +267,8 @@ mod tests {
         }
         // A `main` that returns the error prints it with `Debug`.
         let unreachable = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
-        let shown = format!("{:?}", ClientError::Unreachable(unreachable).of(TraceId(0x2a)));
-        assert!(shown.contains("000000000000002a"), "{shown}");
+        let debug = format!("{:?}", ClientError::Unreachable(unreachable).with_trace(TraceId(0x2a)));
+        assert!(debug.contains("000000000000002a"), "{debug}");
         let refused = text(ServeError::Limit("the key is too long".into()).into());
         assert_eq!(refused, "the key is too long");
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::client::batch::{Batch, BatchOperation, BatchPut, Gets, Puts};
 use crate::client::call::unexpected;
-use crate::client::choose::Pick;
+use crate::client::choose::Strategy;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
 use crate::model::types::Namespace;
 use crate::wire::blob::Blob;
@@ -12,7 +12,7 @@ use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Exp
 use crate::wire::rpc::{self, Reply, Request, ServeError};
 
 /// Wraps a batch in an explain request. An explained failure is returned to the caller instead of being retried.
-struct Telling<B>(B);
+struct Explaining<B>(B);
 
 /// The outcome of an operation, with an explanation of how it was executed.
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ pub struct Told<T> {
     pub explained: Explained,
 }
 
-impl<B: Batch> Batch for Telling<B> {
+impl<B: Batch> Batch for Explaining<B> {
     type Item = B::Item;
     type Done = Told<B::Done>;
     const WRITES: bool = B::WRITES;
@@ -48,7 +48,7 @@ impl<B: Batch> Batch for Telling<B> {
     }
 
     /// Disables hedging, because an explanation would describe only one of the concurrent attempts.
-    fn alone(_item: &B::Item) -> bool {
+    fn is_exclusive(_item: &B::Item) -> bool {
         true
     }
 
@@ -60,10 +60,10 @@ impl<B: Batch> Batch for Telling<B> {
             ExplainedOutcome::Failed(error) => vec![Err(error)],
         };
 
-        let told = |outcome: Result<B::Done, ServeError>| {
+        let explained_outcome = |outcome: Result<B::Done, ServeError>| {
             Ok(Told { outcome: outcome.map_err(ClientError::from), explained: Explained::clone(&explained) })
         };
-        Some(outcomes.into_iter().map(told).collect())
+        Some(outcomes.into_iter().map(explained_outcome).collect())
     }
 }
 
@@ -76,9 +76,9 @@ impl Client {
     pub async fn explain_get(&self, key: Bytes, options: GetOptions) -> Result<Told<Found>, ClientError> {
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-        let operation = BatchOperation::new(Telling(gets), [Blob(key.clone())]);
-        let told = self.run_batch(operation, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
-        told.unwrap_or_else(|| Err(unexpected()))
+        let operation = BatchOperation::new(Explaining(gets), [Blob(key.clone())]);
+        let explained_outcome = self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();
+        explained_outcome.unwrap_or_else(|| Err(unexpected()))
     }
 
     /// Writes a key like [`Client::set_with`], and reports which nodes took part.
@@ -100,8 +100,8 @@ impl Client {
         let context = CausalContext::default();
         let put = BatchPut { key: key.clone(), value: Some(value), context, ttl, condition: None };
 
-        let operation = BatchOperation::new(Telling(puts), [self.item(put)]);
-        let told = self.run_batch(operation, &key, Pick::Same, self.deadline(timeout)).await.pop();
-        told.unwrap_or_else(|| Err(unexpected()))
+        let operation = BatchOperation::new(Explaining(puts), [self.item(put)]);
+        let explained_outcome = self.run_batch(operation, &key, Strategy::Same, self.deadline(timeout)).await.pop();
+        explained_outcome.unwrap_or_else(|| Err(unexpected()))
     }
 }

@@ -6,23 +6,23 @@
 
 use std::time::Duration;
 
-use crate::client::metrics::Kind;
+use crate::client::metrics::OperationKind;
 use crate::common::limits;
 use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
 /// The percentile of recent latencies from which the hedging delay is derived.
 const PERCENTILE: f64 = 0.99;
 /// Extra delay for each additional item of a batch.
-const ITEM: Duration = Duration::from_micros(500);
+const ITEM_DELAY: Duration = Duration::from_micros(500);
 /// Extra delay per request byte, in nanoseconds.
 const BYTE_NS: u64 = 50;
 /// Base delay for scan pages, metadata requests and requests too large for a lane, whose latencies vary too much to
 /// predict. Requests too large for a lane are expensive to duplicate, so they fail over but are never hedged.
-const OTHER: Duration = Duration::from_secs(1);
+const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// Extra delay per byte of a large request, in nanoseconds.
 const LARGE_BYTE_NS: u64 = 1_000;
 /// The failover delay of requests that must not be hedged, as a multiple of `Hedging::max`.
-const ALONE: u32 = 4;
+const EXCLUSIVE_FACTOR: u32 = 4;
 /// The burst size of the hedge budget.
 const HEDGE_BURST: u64 = 50;
 /// The budget for retries and failovers: one per ten operations, plus a fixed rate and a burst. Rates are in
@@ -51,18 +51,18 @@ impl Default for Hedging {
 
 /// The properties of a request that determine its hedging delay.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Size {
-    pub(crate) kind: Kind,
+pub(crate) struct RequestShape {
+    pub(crate) kind: OperationKind,
     pub(crate) items: usize,
     /// The total size of the keys and values.
     pub(crate) bytes: usize,
     /// Whether hedging is disabled because a second attempt would interfere with the first. Failover still applies.
-    pub(crate) alone: bool,
+    pub(crate) exclusive: bool,
 }
 
 /// The latency estimates and the hedge and retry budgets of one client.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct HedgePolicy {
     hedging: Option<Hedging>,
     reads: RecentLatency,
     writes: RecentLatency,
@@ -70,7 +70,7 @@ pub(crate) struct Patience {
     retries: Budget,
 }
 
-impl Patience {
+impl HedgePolicy {
     pub(crate) fn new(hedging: Option<Hedging>) -> Self {
         let percent = hedging.as_ref().map_or(0, |hedging| u64::from(hedging.percent));
         let burst = if percent > 0 { HEDGE_BURST } else { 0 };
@@ -84,64 +84,64 @@ impl Patience {
     }
 
     /// Credits the budgets for a new operation.
-    pub(crate) fn began(&self) {
+    pub(crate) fn on_operation(&self) {
         self.hedges.earn();
         self.retries.earn();
     }
 
     /// Records the latency of a successful attempt.
-    pub(crate) fn answered(&self, size: Size, took: Duration) {
+    pub(crate) fn record_latency(&self, size: RequestShape, latency: Duration) {
         // Batches and large values would distort the estimate for ordinary requests.
         match size.kind {
             _ if size.items > 1 || size.bytes > limits::LANE_FRAME_MAX => {}
-            Kind::Read => self.reads.record(took),
-            Kind::Write => self.writes.record(took),
-            Kind::Other => {}
+            OperationKind::Read => self.reads.record(latency),
+            OperationKind::Write => self.writes.record(latency),
+            OperationKind::Other => {}
         }
     }
 
     /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
     /// has no upper bound: when all requests are slow, the node is not to blame and extra load would make things worse.
-    pub(crate) fn with_slow(&self, size: Size) -> Option<Duration> {
+    pub(crate) fn hedge_delay(&self, size: RequestShape) -> Option<Duration> {
         let recent = match size.kind {
-            _ if size.alone || size.bytes > limits::LANE_FRAME_MAX => return None,
-            Kind::Read => &self.reads,
-            Kind::Write => &self.writes,
-            Kind::Other => return Some(OTHER),
+            _ if size.exclusive || size.bytes > limits::LANE_FRAME_MAX => return None,
+            OperationKind::Read => &self.reads,
+            OperationKind::Write => &self.writes,
+            OperationKind::Other => return Some(DEFAULT_DELAY),
         };
         let usual = recent.hedge_delay(Duration::ZERO);
-        self.with(size).map(|patience| patience.max(usual))
+        self.failover_delay(size).map(|delay| delay.max(usual))
     }
 
     /// Returns the delay before checking whether a node is unresponsive and failing over, or `None` if hedging is
     /// disabled.
-    pub(crate) fn with(&self, size: Size) -> Option<Duration> {
+    pub(crate) fn failover_delay(&self, size: RequestShape) -> Option<Duration> {
         let hedging = self.hedging.as_ref()?;
         let bytes = u64::try_from(size.bytes).unwrap_or(u64::MAX);
         if size.bytes > limits::LANE_FRAME_MAX {
-            return Some(OTHER + Duration::from_nanos(bytes.saturating_mul(LARGE_BYTE_NS)));
+            return Some(DEFAULT_DELAY + Duration::from_nanos(bytes.saturating_mul(LARGE_BYTE_NS)));
         }
 
         let recent = match size.kind {
-            Kind::Other => return Some(OTHER),
-            Kind::Read => &self.reads,
-            Kind::Write => &self.writes,
+            OperationKind::Other => return Some(DEFAULT_DELAY),
+            OperationKind::Read => &self.reads,
+            OperationKind::Write => &self.writes,
         };
         let usual = recent.hedge_delay(hedging.max).min(hedging.max).max(hedging.min);
 
         // Allow the maximum delay once for the coordinator and once for each owner that it may be waiting for.
-        let usual = if size.alone { hedging.max * ALONE } else { usual };
+        let usual = if size.exclusive { hedging.max * EXCLUSIVE_FACTOR } else { usual };
         let items = u32::try_from(size.items.saturating_sub(1)).unwrap_or(u32::MAX);
-        Some(usual + ITEM.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))
+        Some(usual + ITEM_DELAY.saturating_mul(items) + Duration::from_nanos(bytes.saturating_mul(BYTE_NS)))
     }
 
     /// Tries to take one token per item from the hedge budget.
-    pub(crate) fn may_hedge(&self, size: Size, now_us: u64) -> bool {
+    pub(crate) fn may_hedge(&self, size: RequestShape, now_us: u64) -> bool {
         self.hedges.take(u64::try_from(size.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
     /// Refunds a successful retry, so that retries continue for as long as they help.
-    pub(crate) fn retry_helped(&self) {
+    pub(crate) fn refund_retry(&self) {
         self.retries.refund();
     }
 
@@ -155,42 +155,42 @@ impl Patience {
 mod tests {
     use super::*;
 
-    const ONE: Size = Size { kind: Kind::Read, items: 1, bytes: 0, alone: false };
+    const ONE: RequestShape = RequestShape { kind: OperationKind::Read, items: 1, bytes: 0, exclusive: false };
 
     #[test]
-    fn patience_follows_the_latency_of_its_kind_within_its_bounds() {
-        let patience = Patience::new(Some(Hedging::default()));
-        assert_eq!(patience.with(ONE), Some(Duration::from_millis(30)));
-        (0..1_000).for_each(|_| patience.answered(ONE, Duration::from_millis(1)));
-        assert_eq!(patience.with(ONE), Some(Duration::from_millis(15)));
-        assert_eq!(patience.with(Size { kind: Kind::Write, ..ONE }), Some(Duration::from_millis(30)));
-        (0..10_000).for_each(|_| patience.answered(ONE, Duration::from_millis(20)));
-        let usual = patience.with(ONE).unwrap();
+    fn delay_tracks_latency_within_bounds() {
+        let policy = HedgePolicy::new(Some(Hedging::default()));
+        assert_eq!(policy.failover_delay(ONE), Some(Duration::from_millis(30)));
+        (0..1_000).for_each(|_| policy.record_latency(ONE, Duration::from_millis(1)));
+        assert_eq!(policy.failover_delay(ONE), Some(Duration::from_millis(15)));
+        assert_eq!(policy.failover_delay(RequestShape { kind: OperationKind::Write, ..ONE }), Some(Duration::from_millis(30)));
+        (0..10_000).for_each(|_| policy.record_latency(ONE, Duration::from_millis(20)));
+        let usual = policy.failover_delay(ONE).unwrap();
         assert!(usual >= Duration::from_millis(30) && usual <= Duration::from_millis(40), "{usual:?}");
-        (0..10_000).for_each(|_| patience.answered(ONE, Duration::from_secs(1)));
-        assert_eq!(patience.with(ONE), Some(Duration::from_millis(60)));
-        assert!(patience.with_slow(ONE).unwrap() >= Duration::from_millis(1_500));
-        assert_eq!(patience.with_slow(Size { bytes: limits::VALUE_MAX, ..ONE }), None);
-        assert!(patience.with(Size { items: 1_000, ..ONE }).unwrap() > Duration::from_millis(500));
-        assert!(patience.with(Size { bytes: limits::VALUE_MAX, ..ONE }).unwrap() > Duration::from_secs(5));
-        let alone = Size { alone: true, ..ONE };
-        assert_eq!((patience.with(alone), patience.with_slow(alone)), (Some(Duration::from_millis(240)), None));
-        assert_eq!(Patience::new(None).with(ONE), None);
+        (0..10_000).for_each(|_| policy.record_latency(ONE, Duration::from_secs(1)));
+        assert_eq!(policy.failover_delay(ONE), Some(Duration::from_millis(60)));
+        assert!(policy.hedge_delay(ONE).unwrap() >= Duration::from_millis(1_500));
+        assert_eq!(policy.hedge_delay(RequestShape { bytes: limits::VALUE_MAX, ..ONE }), None);
+        assert!(policy.failover_delay(RequestShape { items: 1_000, ..ONE }).unwrap() > Duration::from_millis(500));
+        assert!(policy.failover_delay(RequestShape { bytes: limits::VALUE_MAX, ..ONE }).unwrap() > Duration::from_secs(5));
+        let exclusive = RequestShape { exclusive: true, ..ONE };
+        assert_eq!((policy.failover_delay(exclusive), policy.hedge_delay(exclusive)), (Some(Duration::from_millis(240)), None));
+        assert_eq!(HedgePolicy::new(None).failover_delay(ONE), None);
     }
 
     #[test]
-    fn hedges_are_a_tenth_of_operations_after_a_burst_and_a_batch_pays_for_all_of_it() {
-        let patience = Patience::new(Some(Hedging::default()));
+    fn hedge_budget_is_charged_per_item() {
+        let policy = HedgePolicy::new(Some(Hedging::default()));
         let mut allowed = 0;
         for _ in 0..10_000 {
-            patience.began();
-            allowed += u64::from(patience.may_hedge(ONE, 0));
+            policy.on_operation();
+            allowed += u64::from(policy.may_hedge(ONE, 0));
         }
         assert!((1_000..=1_000 + HEDGE_BURST).contains(&allowed), "{allowed}");
-        assert!(!patience.may_hedge(Size { items: 1_000, ..ONE }, 1_000_000));
-        assert!(patience.may_retry(0));
-        let none = Patience::new(None);
-        (0..1_000).for_each(|_| none.began());
+        assert!(!policy.may_hedge(RequestShape { items: 1_000, ..ONE }, 1_000_000));
+        assert!(policy.may_retry(0));
+        let none = HedgePolicy::new(None);
+        (0..1_000).for_each(|_| none.on_operation());
         assert!(!none.may_hedge(ONE, 0));
     }
 }

@@ -7,7 +7,7 @@ use crate::common::meter::{Counter, Distribution, Histogram};
 
 /// The class of an operation, which selects its metrics and hedging delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum OperationKind {
     Read,
     Write,
     /// A scan page or a cluster metadata request.
@@ -24,7 +24,7 @@ struct Operations {
 
 /// The counters of one client.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
+pub(crate) struct ClientCounters {
     kinds: [Operations; 3],
     pub(crate) attempts: Counter,
     pub(crate) hedges: Counter,
@@ -34,13 +34,13 @@ pub(crate) struct Meter {
     pub(crate) retries: Counter,
     pub(crate) retries_denied: Counter,
     pub(crate) overloads: Counter,
-    pub(crate) doubts: Counter,
+    pub(crate) suspicions: Counter,
     pub(crate) views: Counter,
     pub(crate) waits: Counter,
 }
 
-impl Meter {
-    pub(crate) fn ended<T>(&self, kind: Kind, latency: Duration, outcome: &Result<T, ClientError>) {
+impl ClientCounters {
+    pub(crate) fn record_operation<T>(&self, kind: OperationKind, latency: Duration, outcome: &Result<T, ClientError>) {
         let operations = &self.kinds[kind as usize];
         match outcome {
             Ok(_) => operations.done.increment(),
@@ -49,7 +49,7 @@ impl Meter {
         operations.latency.record(latency);
     }
 
-    fn operations(&self, kind: Kind) -> OperationMetrics {
+    fn operations(&self, kind: OperationKind) -> OperationMetrics {
         let operations = &self.kinds[kind as usize];
         OperationMetrics {
             done: operations.done.get(),
@@ -60,9 +60,9 @@ impl Meter {
 
     pub(crate) fn snapshot(&self) -> ClientMetrics {
         ClientMetrics {
-            reads: self.operations(Kind::Read),
-            writes: self.operations(Kind::Write),
-            others: self.operations(Kind::Other),
+            reads: self.operations(OperationKind::Read),
+            writes: self.operations(OperationKind::Write),
+            others: self.operations(OperationKind::Other),
             attempts: self.attempts.get(),
             hedges: self.hedges.get(),
             hedges_won: self.hedges_won.get(),
@@ -71,7 +71,7 @@ impl Meter {
             retries: self.retries.get(),
             retries_denied: self.retries_denied.get(),
             overloads: self.overloads.get(),
-            doubts: self.doubts.get(),
+            doubts: self.suspicions.get(),
             views: self.views.get(),
             waits: self.waits.get(),
             ..ClientMetrics::default()

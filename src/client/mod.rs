@@ -37,7 +37,7 @@
 //!
 //! A client is cheap to clone, and any of its futures may be dropped at any time.
 //!
-//! # Watching it
+//! # Observability
 //!
 //! [`Client::metrics`] returns a snapshot of the client's counters and latency histograms. Subtract two snapshots to
 //! measure an interval. [`Client::member_events`] reports when nodes join, leave, stop responding and recover.
@@ -61,7 +61,7 @@
 //! client.get("cart:7").await?;
 //! let after = client.metrics();
 //! println!(
-//!     "{} reads, p99 {:?}, {} hedged, {} sent to other nodes, {} turned away",
+//!     "{} reads, p99 {:?}, {} hedged, {} sent to other nodes, {} rejected as overloaded",
 //!     after.reads.done - before.reads.done,
 //!     after.reads.latency.per_mille(990),
 //!     after.hedges - before.hedges,
@@ -124,8 +124,8 @@ pub use watch::{MemberEvent, MemberEvents};
 
 use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::{Call, Calls, unexpected};
-use crate::client::choose::Pick;
-use crate::client::order::{Order, Targets};
+use crate::client::choose::Strategy;
+use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::Routes;
 use crate::common::env::Env;
 use crate::common::limits;
@@ -137,7 +137,7 @@ use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Reply, Request};
 
 /// Timeout for each step of stopping the background tasks when the client closes.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to one cluster. Clones share their connections, and operations may run concurrently.
 #[derive(Debug, Clone)]
@@ -158,7 +158,7 @@ struct Inner {
     session: u64,
     sequence: AtomicU64,
     /// Number of requests so far, from which trace IDs are derived.
-    asked: AtomicU64,
+    count: AtomicU64,
     timeout: Duration,
     /// Default R and W for operations whose options do not set them.
     r: Option<Consistency>,
@@ -255,7 +255,7 @@ impl Client {
         let routes = self.routes();
         let net = routes.endpoint().counters();
         let mut metrics = ClientMetrics {
-            under_way: self.inner.calls.under_way(),
+            under_way: self.inner.calls.in_flight(),
             bytes_sent: net.bytes_sent.get(),
             bytes_received: net.bytes_received.get(),
             ..routes.meter.snapshot()
@@ -286,7 +286,7 @@ impl Client {
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
         let operation = BatchOperation::new(gets, [Blob(key.clone())]);
-        let found = self.run_batch(operation, &key, Pick::Cheapest, self.deadline(options.timeout)).await.pop();
+        let found = self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();
         found.unwrap_or_else(|| Err(unexpected())).map(|found| resolve::apply(self.resolver.as_deref(), &key, found))
     }
 
@@ -315,7 +315,7 @@ impl Client {
     /// Returns the cached view of the cluster: members, namespaces and key ownership. A background task keeps the view
     /// up to date.
     pub fn view(&self) -> Arc<ClusterView> {
-        self.routes().table().expect("a client exists only once it has learnt the cluster").view.clone()
+        self.routes().table().expect("a client is only returned after it has a cluster view").view.clone()
     }
 
     /// Fetches the cluster view from any available node, without waiting for the background update.
@@ -323,7 +323,7 @@ impl Client {
     /// # Errors
     /// Fails if no node responds, or if the responding node belongs to a different cluster than the configured one.
     pub async fn refresh(&self) -> Result<Arc<ClusterView>, ClientError> {
-        let order = Order::new(self.routes(), Targets::Anyone, Pick::Cheapest);
+        let order = NodeOrder::new(self.routes(), Targets::Any, Strategy::Cheapest);
         let reply = self.call(self.deadline(None)).send(order, Request::View).await?;
         let Reply::View(info) = reply else { return Err(unexpected()) };
 
@@ -331,39 +331,39 @@ impl Client {
             && *expected != info.cluster
         {
             let text = format!(
-                "node {} is of cluster {}, not {expected}: correct the one or the other",
+                "node {} belongs to cluster {}, not {expected}; check the cluster name and the node addresses",
                 info.node, info.cluster
             );
             return Err(ClientError::Config(text));
         }
 
-        self.routes().learn(info).await
+        self.routes().install_view(info).await
     }
 
     /// Waits for the in-flight operations of all clones to finish, for at most the client's operation timeout, and then
     /// closes all connections. Later operations fail with [`ClientError::Closed`].
     pub async fn close(self) {
-        let patience = self.inner.timeout;
-        self.close_within(patience).await;
+        let timeout = self.inner.timeout;
+        self.close_within(timeout).await;
     }
 
     /// Like [`Client::close`], with an explicit timeout. Returns whether all operations finished in time. The remaining
     /// operations are aborted and fail as if no response had arrived.
-    pub async fn close_within(self, patience: Duration) -> bool {
+    pub async fn close_within(self, timeout: Duration) -> bool {
         let all = u32::try_from(limits::CLIENT_OPERATIONS_MAX).unwrap_or(u32::MAX);
-        let room = &self.inner.calls.room;
+        let permits = &self.inner.calls.permits;
         // Holding every permit means that no operation is in flight. Acquiring fails immediately if another clone has
         // already closed the client, in which case that clone has done the waiting.
-        let held = tokio::time::timeout(patience, room.acquire_many(all)).await;
-        let ended = held.is_ok();
-        room.close();
+        let held = tokio::time::timeout(timeout, permits.acquire_many(all)).await;
+        let drained = held.is_ok();
+        permits.close();
         drop(held);
 
         self.inner.scope.stop();
-        self.routes().endpoint().close(CLOSE_PATIENCE).await;
-        self.inner.scope.shutdown(CLOSE_PATIENCE).await;
-        self.inner.env.shutdown(CLOSE_PATIENCE).await;
-        ended
+        self.routes().endpoint().close(CLOSE_TIMEOUT).await;
+        self.inner.scope.shutdown(CLOSE_TIMEOUT).await;
+        self.inner.env.shutdown(CLOSE_TIMEOUT).await;
+        drained
     }
 
     fn routes(&self) -> &Arc<Routes> {
@@ -382,13 +382,13 @@ impl Client {
     /// unlikely. The step is odd, so the sequence visits every `u64` before it repeats.
     fn trace(&self) -> TraceId {
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-        let asked = self.inner.asked.fetch_add(1, Ordering::Relaxed);
-        TraceId(self.inner.session.wrapping_add(asked.wrapping_mul(STEP)))
+        let count = self.inner.count.fetch_add(1, Ordering::Relaxed);
+        TraceId(self.inner.session.wrapping_add(count.wrapping_mul(STEP)))
     }
 
     /// Returns the order in which to try nodes for a request that any node can serve.
-    fn anyone(&self) -> Order<'_> {
-        let targets = self.inner.pinned.as_ref().map_or(Targets::Anyone, Targets::One);
-        Order::new(self.routes(), targets, Pick::Cheapest)
+    fn any_node(&self) -> NodeOrder<'_> {
+        let targets = self.inner.pinned.as_ref().map_or(Targets::Any, Targets::One);
+        NodeOrder::new(self.routes(), targets, Strategy::Cheapest)
     }
 }

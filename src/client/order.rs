@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::choose::{Candidate, Pick, Standing, choose};
+use crate::client::choose::{Candidate, Strategy, NodeState, choose};
 use crate::client::route::Routes;
-use crate::client::table::Table;
+use crate::client::table::RoutingTable;
 use crate::client::target::Target;
 use crate::common::limits;
 use crate::model::types::{Namespace, NodeName, PartitionId};
@@ -18,33 +18,33 @@ pub(crate) enum Targets<'a> {
     /// The owners of a key, followed by a few other nodes that can forward the request or act as fallback nodes.
     Owners(&'a Namespace, PartitionId),
     /// Any node: members first, then seeds.
-    Anyone,
+    Any,
     /// Only this member.
     One(&'a NodeName),
 }
 
 /// Yields the nodes to try. Each round uses the cluster view that is current when the round starts.
-pub(crate) struct Order<'a> {
+pub(crate) struct NodeOrder<'a> {
     routes: &'a Routes,
     targets: Targets<'a>,
-    pick: Pick,
-    table: Option<Arc<Table>>,
+    strategy: Strategy,
+    table: Option<Arc<RoutingTable>>,
     /// Bitmask of the owners already returned, indexed by position in the preference list.
-    given: u32,
+    returned: u32,
     /// The nodes to try after the owners, in reverse order. Computed on first use.
     rest: Option<Vec<Arc<Target>>>,
 }
 
-impl<'a> Order<'a> {
-    pub(crate) fn new(routes: &'a Routes, targets: Targets<'a>, pick: Pick) -> Self {
-        Self { routes, targets, pick, table: routes.table(), given: 0, rest: None }
+impl<'a> NodeOrder<'a> {
+    pub(crate) fn new(routes: &'a Routes, targets: Targets<'a>, strategy: Strategy) -> Self {
+        Self { routes, targets, strategy, table: routes.table(), returned: 0, rest: None }
     }
 
     /// Creates the order for a key's owners, or for any node if the cluster view is not known yet.
-    pub(crate) fn of_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], pick: Pick) -> Self {
+    pub(crate) fn for_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], strategy: Strategy) -> Self {
         let table = routes.table();
-        let owners = |table: &Table| Targets::Owners(namespace, table.view.place(namespace, key).1);
-        Self { routes, targets: table.as_deref().map_or(Targets::Anyone, owners), pick, table, given: 0, rest: None }
+        let owners = |table: &RoutingTable| Targets::Owners(namespace, table.view.place(namespace, key).1);
+        Self { routes, targets: table.as_deref().map_or(Targets::Any, owners), strategy, table, returned: 0, rest: None }
     }
 
     /// Returns the cluster view of the current round.
@@ -53,8 +53,8 @@ impl<'a> Order<'a> {
     }
 
     /// Starts a new round.
-    pub(crate) fn again(&mut self) {
-        *self = Self::new(self.routes, self.targets, self.pick);
+    pub(crate) fn next_round(&mut self) {
+        *self = Self::new(self.routes, self.targets, self.strategy);
     }
 
     /// Returns whether there is only one node to try.
@@ -79,13 +79,13 @@ impl<'a> Order<'a> {
 
     /// Returns the round-trip time to the nearest remaining owner, or zero if there is none. Starts connecting to the
     /// remaining owners, and returns `None` if a handshake is in progress and no round-trip time is known yet.
-    pub(crate) fn nearest_trip(&self) -> Option<Duration> {
+    pub(crate) fn nearest_rtt(&self) -> Option<Duration> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
             return Some(Duration::ZERO);
         };
         let owners = table.owners(namespace, partition).iter().enumerate();
-        let left = owners.filter(|(at, _)| self.given & (1 << at) == 0);
-        let links = left.map(|(_, owner)| &table.targets[usize::from(*owner)].link);
+        let remaining = owners.filter(|(index, _)| self.returned & (1 << index) == 0);
+        let links = remaining.map(|(_, owner)| &table.targets[usize::from(*owner)].link);
 
         links.clone().for_each(Link::start);
         let is_connecting = links.clone().any(|link| matches!(link.state(), LinkState::Connecting));
@@ -98,40 +98,40 @@ impl<'a> Order<'a> {
         let now_ms = self.routes.now_us() / 1_000;
 
         let mut candidates = [None; limits::REPLICAS_MAX];
-        for (at, owner) in owners.iter().enumerate().filter(|(at, _)| self.given & (1 << at) == 0) {
-            candidates[at] = Some(candidate(table, usize::from(*owner), now_ms));
+        for (index, owner) in owners.iter().enumerate().filter(|(index, _)| self.returned & (1 << index) == 0) {
+            candidates[index] = Some(candidate(table, usize::from(*owner), now_ms));
         }
 
         let candidates = &candidates[..owners.len()];
-        let at = choose(candidates, self.pick, self.routes.roll())?;
+        let index = choose(candidates, self.strategy, self.routes.random())?;
 
-        if candidates.iter().flatten().any(|one| one.standing == Standing::Connecting)
-            && candidates[at].is_some_and(|chosen| chosen.standing == Standing::Ready)
+        if candidates.iter().flatten().any(|one| one.state == NodeState::Connecting)
+            && candidates[index].is_some_and(|chosen| chosen.state == NodeState::Ready)
         {
             // Connect to the other owners in the background, so that later requests have a choice.
             let targets = owners.iter().map(|owner| &table.targets[usize::from(*owner)].link);
             targets.filter(|link| matches!(link.state(), LinkState::Idle)).for_each(Link::start);
         }
 
-        self.given |= 1 << at;
-        Some(table.targets[usize::from(owners[at])].clone())
+        self.returned |= 1 << index;
+        Some(table.targets[usize::from(owners[index])].clone())
     }
 
     /// Returns the eligible nodes other than the owners, best last.
     fn others(&self) -> Vec<Arc<Target>> {
         let Some(table) = &self.table else { return self.routes.seeds().into_iter().rev().collect() };
         let owners = match self.targets {
-            Targets::One(name) => return table.named(name).cloned().into_iter().collect(),
+            Targets::One(name) => return table.target_by_name(name).cloned().into_iter().collect(),
             Targets::Owners(namespace, partition) => table.owners(namespace, partition),
-            Targets::Anyone => &[],
+            Targets::Any => &[],
         };
 
         let now_ms = self.routes.now_us() / 1_000;
-        let places = (0..table.targets.len()).filter(|at| !owners.iter().any(|owner| usize::from(*owner) == *at));
-        let mut order: Vec<(Standing, bool, u64, u64, usize)> = places
-            .map(|at| {
-                let candidate = candidate(table, at, now_ms);
-                (candidate.standing, !candidate.near, candidate.cost.ilog2().into(), self.routes.roll(), at)
+        let indices = (0..table.targets.len()).filter(|index| !owners.iter().any(|owner| usize::from(*owner) == *index));
+        let mut order: Vec<(NodeState, bool, u64, u64, usize)> = indices
+            .map(|index| {
+                let candidate = candidate(table, index, now_ms);
+                (candidate.state, !candidate.in_zone, candidate.cost.ilog2().into(), self.routes.random(), index)
             })
             .collect();
 
@@ -140,8 +140,8 @@ impl<'a> Order<'a> {
             order.truncate(limits::CLIENT_NON_OWNERS_MAX);
         }
 
-        let mut others: Vec<Arc<Target>> = order.iter().map(|found| table.targets[found.4].clone()).collect();
-        if matches!(self.targets, Targets::Anyone) {
+        let mut others: Vec<Arc<Target>> = order.iter().map(|entry| table.targets[entry.4].clone()).collect();
+        if matches!(self.targets, Targets::Any) {
             others.extend(self.routes.seeds());
         }
         others.reverse();
@@ -149,9 +149,9 @@ impl<'a> Order<'a> {
     }
 }
 
-fn candidate(table: &Table, at: usize, now_ms: u64) -> Candidate {
-    let target = &table.targets[at];
-    let near = table.near[at];
-    let trip_us = target.trip_us(now_ms);
-    Candidate { standing: target.standing(), near, trip_us, cost: target.load.cost(now_ms) }
+fn candidate(table: &RoutingTable, index: usize, now_ms: u64) -> Candidate {
+    let target = &table.targets[index];
+    let near = table.in_zone[index];
+    let rtt_us = target.rtt_us(now_ms);
+    Candidate { state: target.state(), in_zone: near, rtt_us, cost: target.load.cost(now_ms) }
 }

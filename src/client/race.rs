@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::client::error::ClientError;
-use crate::client::lives::Lives;
-use crate::client::route::{encode, encode_nothing};
+use crate::client::lives::TtlAdjuster;
+use crate::client::route::{encode, encode_noop};
 use crate::client::target::Target;
 use crate::common::env::millis;
 use crate::common::limits;
@@ -20,11 +20,11 @@ use crate::wire::rpc::{Reply, Request, Traced};
 use crate::wire::{blob, consensus};
 
 /// The indices of the batch items that a request contains. `None` means all items.
-pub(crate) type Sent = Option<Vec<usize>>;
+pub(crate) type SentItems = Option<Vec<usize>>;
 
 /// The reason for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum AttemptReason {
     First,
     /// Another node is slow.
     Hedge,
@@ -33,13 +33,13 @@ pub(crate) enum Reason {
     /// Another attempt failed.
     Retry,
     /// A write's first attempt was acknowledged, and the owners must learn that a duplicate exists.
-    Notice,
+    RetryMarker,
 }
 
 /// The failure of an attempt that got no usable reply.
-pub(crate) enum Lost {
+pub(crate) enum AttemptError {
     /// A permanent failure, which no retry can fix.
-    Never(ClientError),
+    Permanent(ClientError),
     /// A network failure, after which another attempt may succeed.
     Link(NetError),
 }
@@ -47,28 +47,28 @@ pub(crate) enum Lost {
 /// One request to one node.
 pub(crate) struct Attempt {
     pub(crate) target: Arc<Target>,
-    pub(crate) reason: Reason,
-    pub(crate) sent: Sent,
+    pub(crate) reason: AttemptReason,
+    pub(crate) sent: SentItems,
     /// Whether an earlier attempt was in flight or may have been applied when this attempt started. A write carries the
     /// retry flag in that case.
-    pub(crate) is_repeated: bool,
+    pub(crate) is_retry: bool,
     /// The start time on the client's clock.
     pub(crate) started_us: u64,
     /// The time of the last liveness sample, and the number of packets received from the node by then.
-    looked: (u64, Option<u64>),
+    sample: (u64, Option<u64>),
 }
 
 impl Attempt {
-    pub(crate) fn new(target: Arc<Target>, reason: Reason, sent: Sent, is_repeated: bool, started_us: u64) -> Self {
-        Self { target, reason, sent, is_repeated, started_us, looked: (started_us, None) }
+    pub(crate) fn new(target: Arc<Target>, reason: AttemptReason, sent: SentItems, is_retry: bool, started_us: u64) -> Self {
+        Self { target, reason, sent, is_retry, started_us, sample: (started_us, None) }
     }
 
     /// Returns whether the node has sent nothing since the last sample: no reply to any request, and not even a QUIC
     /// acknowledgement.
     fn is_silent(&self) -> bool {
-        let (looked_us, packets) = self.looked;
+        let (sampled_us, packets) = self.sample;
         let quiet = || self.packets().is_none_or(|now| packets == Some(now));
-        !self.target.heard_since(looked_us) && quiet()
+        !self.target.responded_since(sampled_us) && quiet()
     }
 
     /// Returns the number of packets received from the node, or `None` if there is no connection.
@@ -77,18 +77,18 @@ impl Attempt {
     }
 }
 
-type Answer = Result<Reply, Lost>;
+type AttemptResult = Result<Reply, AttemptError>;
 
 /// The set of attempts in flight.
 #[derive(Default)]
-pub(crate) struct Race([Option<(Attempt, BoxFuture<'static, Answer>)>; limits::CLIENT_ATTEMPTS_MAX]);
+pub(crate) struct Race([Option<(Attempt, BoxFuture<'static, AttemptResult>)>; limits::CLIENT_ATTEMPTS_MAX]);
 
 impl Race {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(Option::is_none)
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_free_slot(&self) -> bool {
         self.0.iter().any(Option::is_none)
     }
 
@@ -98,7 +98,7 @@ impl Race {
 
     /// Returns whether an attempt at this node is in flight.
     pub(crate) fn has(&self, target: &Target) -> bool {
-        self.attempts().any(|attempt| attempt.target.number == target.number)
+        self.attempts().any(|attempt| attempt.target.id == target.id)
     }
 
     /// Returns how long the most recent attempt has been in flight.
@@ -108,9 +108,9 @@ impl Race {
     }
 
     /// Samples each node's packet count, as the baseline for [`Race::is_silent`].
-    pub(crate) fn note_packets(&mut self, now_us: u64) {
+    pub(crate) fn sample_packets(&mut self, now_us: u64) {
         for (attempt, _) in self.0.iter_mut().flatten() {
-            attempt.looked = (now_us, attempt.packets());
+            attempt.sample = (now_us, attempt.packets());
         }
     }
 
@@ -123,27 +123,27 @@ impl Race {
     pub(crate) fn start(
         &mut self,
         attempt: Attempt,
-        patience: Duration,
+        timeout: Duration,
         request: Traced,
-        lives: Option<Lives>,
-        asked: Instant,
+        ttls: Option<TtlAdjuster>,
+        called_at: Instant,
     ) {
         let span = tracing::debug_span!("attempt", node = %attempt.target.label, reason = ?attempt.reason);
-        let answer = Box::pin(ask_once(attempt.target.clone(), patience, request, lives, asked).instrument(span));
-        if let Some(free) = self.0.iter_mut().find(|place| place.is_none()) {
-            *free = Some((attempt, answer));
+        let response = Box::pin(send_attempt(attempt.target.clone(), timeout, request, ttls, called_at).instrument(span));
+        if let Some(free) = self.0.iter_mut().find(|slot| slot.is_none()) {
+            *free = Some((attempt, response));
         }
     }
 
     /// Waits for the next attempt to finish and removes it. Stays pending if no attempt is in flight.
-    pub(crate) async fn next(&mut self) -> (Attempt, Answer) {
+    pub(crate) async fn next(&mut self) -> (Attempt, AttemptResult) {
         poll_fn(|cx| {
-            for place in &mut self.0 {
-                let Some((_, answer)) = place else { continue };
-                if let Poll::Ready(answer) = answer.as_mut().poll(cx)
-                    && let Some((attempt, _)) = place.take()
+            for slot in &mut self.0 {
+                let Some((_, response)) = slot else { continue };
+                if let Poll::Ready(response) = response.as_mut().poll(cx)
+                    && let Some((attempt, _)) = slot.take()
                 {
-                    return Poll::Ready((attempt, answer));
+                    return Poll::Ready((attempt, response));
                 }
             }
             Poll::Pending
@@ -153,39 +153,39 @@ impl Race {
 }
 
 /// Sends one request to one node and decodes the reply.
-async fn ask_once(
+async fn send_attempt(
     target: Arc<Target>,
-    patience: Duration,
+    timeout: Duration,
     mut request: Traced,
-    lives: Option<Lives>,
-    asked: Instant,
-) -> Answer {
-    let _under_way = target.load.begin();
-    let deadline = Instant::now() + patience;
+    ttls: Option<TtlAdjuster>,
+    called_at: Instant,
+) -> AttemptResult {
+    let _in_flight = target.load.begin();
+    let deadline = Instant::now() + timeout;
 
-    if let Some(lives) = lives {
+    if let Some(ttls) = ttls {
         // Connect before adjusting the TTLs. A handshake can be slow, and the node cannot account for that time.
-        let connection = target.link.connection(deadline).await.map_err(Lost::Link)?;
+        let connection = target.link.connection(deadline).await.map_err(AttemptError::Link)?;
         // Boxed to keep this future small, because most requests have no TTL.
-        Box::pin(connection.calibrate(deadline, encode_nothing)).await.map_err(Lost::Link)?;
-        lives.shorten(&mut request.request);
+        Box::pin(connection.calibrate(deadline, encode_noop)).await.map_err(AttemptError::Link)?;
+        ttls.shorten(&mut request.request);
     }
 
     if matches!(&request.request, Request::Put(put) | Request::Set(put) if put.retry) {
         // The node's protocol version is known only once it is connected.
-        target.link.connection(deadline).await.map_err(Lost::Link)?;
+        target.link.connection(deadline).await.map_err(AttemptError::Link)?;
         if target.link.protocol() >= Some(consensus::PROTOCOL) {
-            request.request = request.request.into_retry(millis(asked.elapsed()));
+            request.request = request.request.into_retry(millis(called_at.elapsed()));
         }
     }
 
     let protocol = request.request.protocol();
     match target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await {
         Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {
-            let text = format!("{} sent an unreadable reply ({error}): upgrade it or this client", target.label);
-            Lost::Never(ClientError::Protocol(text))
+            let text = format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);
+            AttemptError::Permanent(ClientError::Protocol(text))
         }),
-        Err(error @ NetError::TooLarge { .. }) => Err(Lost::Never(ClientError::Config(error.to_string()))),
-        Err(error) => Err(Lost::Link(error)),
+        Err(error @ NetError::TooLarge { .. }) => Err(AttemptError::Permanent(ClientError::Config(error.to_string()))),
+        Err(error) => Err(AttemptError::Link(error)),
     }
 }

@@ -75,7 +75,7 @@ impl Resolve for UnionOfSets {
         let members = siblings.iter().flat_map(|sibling| self.members(&sibling.value)).collect();
         let expires_at = siblings.iter().map(|sibling| sibling.expires_at.unwrap_or(u64::MAX)).max();
         let last = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-        let expires_at = expires_at.filter(|at| *at < u64::MAX);
+        let expires_at = expires_at.filter(|index| *index < u64::MAX);
         last.map(|last| Sibling { value: self.value(&members), expires_at, ..last }).into_iter().collect()
     }
 }
@@ -100,16 +100,16 @@ mod tests {
     }
 
     fn resolved(resolver: &impl Resolve, siblings: &[Sibling]) -> Vec<Sibling> {
-        let forth = resolver.resolve(b"k", siblings.to_vec());
-        let back = resolver.resolve(b"k", siblings.iter().rev().cloned().collect());
-        if forth.len() == 1 {
-            assert_eq!(forth, back, "the result depends on the order");
+        let forward = resolver.resolve(b"k", siblings.to_vec());
+        let reversed = resolver.resolve(b"k", siblings.iter().rev().cloned().collect());
+        if forward.len() == 1 {
+            assert_eq!(forward, reversed, "the result depends on the order");
         }
-        forth
+        forward
     }
 
     #[test]
-    fn the_built_in_resolvers_keep_all_the_last_or_the_union() {
+    fn built_in_resolvers() {
         let siblings = [sibling("milk\napples", 1, Some(7)), sibling("milk\npears\n", 2, Some(5))];
         assert_eq!(resolved(&KeepAll, &siblings), siblings);
         assert_eq!(resolved(&LastWriteWins, &siblings), siblings[1..]);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_value_is_left_as_it_is() {
+    fn single_value_is_not_resolved() {
         let found = Found { siblings: vec![sibling("b\na", 1, None)], ..Found::default() };
         assert_eq!(apply(Some(&UnionOfSets::default()), b"k", found.clone()), found);
     }

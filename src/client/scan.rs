@@ -58,15 +58,15 @@ pub struct Scan {
     started: bool,
     ready: VecDeque<(Bytes, Found)>,
     /// The page request in flight.
-    asked: Option<Page>,
+    pending: Option<PageFuture>,
 }
 
 /// A pending page request. Unlike `BoxFuture`, this type is `Sync`, which keeps `Scan` `Sync`.
-type Page = ReusableBoxFuture<'static, Result<ScanReply, ClientError>>;
+type PageFuture = ReusableBoxFuture<'static, Result<ScanReply, ClientError>>;
 
 impl Scan {
     pub(crate) fn new(client: Client, prefix: Bytes, options: ScanOptions) -> Self {
-        Self { client, prefix, options, cursor: None, started: false, ready: VecDeque::new(), asked: None }
+        Self { client, prefix, options, cursor: None, started: false, ready: VecDeque::new(), pending: None }
     }
 
     /// Returns the number of keys that [`Scan::next`] can return without sending a request.
@@ -88,7 +88,7 @@ impl Scan {
     }
 
     /// Creates the request for the next page.
-    fn ask_next_page(&self) -> Page {
+    fn request_next_page(&self) -> PageFuture {
         let page = u32::try_from(limits::SCAN_PAGE_MAX).unwrap_or(u32::MAX);
         let request = ScanRequest {
             namespace: self.client.namespace.clone(),
@@ -103,7 +103,7 @@ impl Scan {
         let timeout = self.options.timeout;
         ReusableBoxFuture::new(async move {
             let call = client.call(client.deadline(timeout));
-            match call.send(client.anyone(), Request::Scan(request)).await? {
+            match call.send(client.any_node(), Request::Scan(request)).await? {
                 Reply::Scan(done) => Ok(done),
                 _ => Err(unexpected()),
             }
@@ -132,12 +132,12 @@ impl Stream for Scan {
                 return Poll::Ready(None);
             }
 
-            let mut page = self.asked.take().unwrap_or_else(|| self.ask_next_page());
+            let mut page = self.pending.take().unwrap_or_else(|| self.request_next_page());
             match page.poll(cx) {
                 Poll::Ready(Ok(done)) => self.on_page(done),
                 Poll::Ready(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Poll::Pending => {
-                    self.asked = Some(page);
+                    self.pending = Some(page);
                     return Poll::Pending;
                 }
             }

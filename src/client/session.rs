@@ -30,12 +30,12 @@ pub struct Session {
     /// A client without the resolver, which must run only after the responses of several replicas are joined.
     client: Client,
     resolver: Option<Arc<dyn Resolve>>,
-    seen: Mutex<Seen>,
+    seen: Mutex<SessionState>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
-    keys: BTreeMap<Bytes, Known>,
+struct SessionState {
+    keys: BTreeMap<Bytes, KeyState>,
     /// Keys ordered by last use, for LRU eviction.
     uses: BTreeMap<u64, Bytes>,
     clock: u64,
@@ -43,12 +43,12 @@ struct Seen {
 
 /// The session's state for one key.
 #[derive(Debug, Default)]
-struct Known {
+struct KeyState {
     /// The versions that every later read must cover.
     min_context: Context,
     /// The context to send with the next write.
-    carry: CausalContext,
-    used: u64,
+    write_context: CausalContext,
+    last_used: u64,
 }
 
 impl Session {
@@ -75,8 +75,8 @@ impl Session {
         let min_context = self.lock().min_context(&key);
         let deadline = self.client.deadline(options.timeout);
         let r = options.r;
-        let left = Some(deadline.saturating_duration_since(Instant::now()));
-        let found = self.client.get_with(key.clone(), GetOptions { timeout: left, ..options }).await?;
+        let remaining = Some(deadline.saturating_duration_since(Instant::now()));
+        let found = self.client.get_with(key.clone(), GetOptions { timeout: remaining, ..options }).await?;
 
         let found = if found.context.0.context.includes(&min_context) {
             found
@@ -91,7 +91,7 @@ impl Session {
             }
         };
 
-        self.lock().read(&key, &found);
+        self.lock().record_read(&key, &found);
         Ok(resolve::apply(self.resolver.as_deref(), &key, found))
     }
 
@@ -127,7 +127,7 @@ impl Session {
     async fn replace(&self, key: Bytes, value: Option<Bytes>, options: SetOptions) -> Result<Written, ClientError> {
         let options = PutOptions { context: self.context(&key), ..options.into() };
         let written = self.client.write(key.clone(), value, true, options).await?;
-        self.lock().wrote(&key, &written);
+        self.lock().record_write(&key, &written);
         Ok(written)
     }
 
@@ -142,9 +142,9 @@ impl Session {
         options: PutOptions,
     ) -> Result<Written, ClientError> {
         let key = key.into();
-        let options = self.under(&key, options);
+        let options = self.with_session_context(&key, options);
         let written = self.client.put(key.clone(), value, options).await?;
-        self.lock().wrote(&key, &written);
+        self.lock().record_write(&key, &written);
         Ok(written)
     }
 
@@ -154,64 +154,63 @@ impl Session {
     /// As [`Client::delete`].
     pub async fn delete(&self, key: impl Into<Bytes>, options: PutOptions) -> Result<Written, ClientError> {
         let key = key.into();
-        let options = self.under(&key, options);
+        let options = self.with_session_context(&key, options);
         let written = self.client.delete(key.clone(), options).await?;
-        self.lock().wrote(&key, &written);
+        self.lock().record_write(&key, &written);
         Ok(written)
     }
 
     /// Returns the context that the session will send with its next write of the key.
     pub fn context(&self, key: &[u8]) -> CausalContext {
-        self.lock().keys.get(key).map(|known| known.carry.clone()).unwrap_or_default()
+        self.lock().keys.get(key).map(|entry| entry.write_context.clone()).unwrap_or_default()
     }
 
-    fn under(&self, key: &[u8], options: PutOptions) -> PutOptions {
+    fn with_session_context(&self, key: &[u8], options: PutOptions) -> PutOptions {
         let context = if options.context.is_empty() { self.context(key) } else { options.context };
         PutOptions { context, ..options }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        // Poisoning is harmless, because no panic can leave the state half updated.
+    fn lock(&self) -> MutexGuard<'_, SessionState> {
         self.seen.lock()
     }
 }
 
-impl Seen {
+impl SessionState {
     fn min_context(&self, key: &[u8]) -> Context {
-        self.keys.get(key).map(|known| known.min_context.clone()).unwrap_or_default()
+        self.keys.get(key).map(|entry| entry.min_context.clone()).unwrap_or_default()
     }
 
-    fn read(&mut self, key: &Bytes, found: &Found) {
-        let known = self.known(key);
+    fn record_read(&mut self, key: &Bytes, found: &Found) {
+        let entry = self.key_state(key);
         // A read that overlapped a write of this session may not include the write. Keep the write's context then.
-        let newer = found.context.0.context.includes(&known.min_context);
-        known.min_context.merge(&found.context.0.context);
+        let newer = found.context.0.context.includes(&entry.min_context);
+        entry.min_context.merge(&found.context.0.context);
         if newer {
-            known.carry = found.context.clone();
+            entry.write_context = found.context.clone();
         }
     }
 
     /// Stops requiring `unsatisfiable` for reads of a key. Does nothing if a concurrent operation has raised the
     /// requirement, because the newer versions must not be forgotten; a later read then resets it.
     fn reset(&mut self, key: &Bytes, unsatisfiable: &Context) {
-        let known = self.known(key);
-        if unsatisfiable.includes(&known.min_context) {
-            known.min_context = Context::new();
+        let entry = self.key_state(key);
+        if unsatisfiable.includes(&entry.min_context) {
+            entry.min_context = Context::new();
         }
     }
 
-    fn wrote(&mut self, key: &Bytes, written: &Written) {
-        let known = self.known(key);
-        known.min_context.merge(&written.context.0.context);
-        known.min_context.add(written.dot);
-        known.carry = written.context.clone();
+    fn record_write(&mut self, key: &Bytes, written: &Written) {
+        let entry = self.key_state(key);
+        entry.min_context.merge(&written.context.0.context);
+        entry.min_context.add(written.dot);
+        entry.write_context = written.context.clone();
     }
 
     /// Returns the entry for a key and marks it as most recently used. Evicts the oldest entry if the map is full.
-    fn known(&mut self, key: &Bytes) -> &mut Known {
+    fn key_state(&mut self, key: &Bytes) -> &mut KeyState {
         self.clock += 1;
-        if let Some(known) = self.keys.get(key) {
-            self.uses.remove(&known.used);
+        if let Some(entry) = self.keys.get(key) {
+            self.uses.remove(&entry.last_used);
         } else if self.keys.len() >= limits::SESSION_KEYS_MAX
             && let Some((_, oldest)) = self.uses.pop_first()
         {
@@ -219,9 +218,9 @@ impl Seen {
         }
 
         self.uses.insert(self.clock, key.clone());
-        let known = self.keys.entry(key.clone()).or_default();
-        known.used = self.clock;
-        known
+        let entry = self.keys.entry(key.clone()).or_default();
+        entry.last_used = self.clock;
+        entry
     }
 }
 
@@ -243,28 +242,28 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_holds_all_that_was_read_and_written_and_what_is_behind_does_not_cover_it() {
-        let mut seen = Seen::default();
+    fn min_context_covers_reads_and_writes() {
+        let mut seen = SessionState::default();
         let key = Bytes::from_static(b"k");
         assert!(Context::new().includes(&seen.min_context(&key)));
-        seen.wrote(&key, &Written { context: context(&[dot(1, 1)]), dot: dot(2, 1), acks: 1 });
+        seen.record_write(&key, &Written { context: context(&[dot(1, 1)]), dot: dot(2, 1), acks: 1 });
         assert!(!context(&[dot(1, 1)]).0.context.includes(&seen.min_context(&key)));
         assert!(context(&[dot(1, 1), dot(2, 3)]).0.context.includes(&seen.min_context(&key)));
-        seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
+        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1), dot(2, 3)]) });
         assert!(!context(&[dot(1, 9), dot(2, 2)]).0.context.includes(&seen.min_context(&key)));
         // A delayed, stale response does not change the context.
-        let carried = seen.keys[&key].carry.clone();
-        seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
-        assert_eq!(seen.keys[&key].carry, carried);
+        let carried = seen.keys[&key].write_context.clone();
+        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
+        assert_eq!(seen.keys[&key].write_context, carried);
     }
 
     #[test]
     fn reset_keeps_concurrent_write() {
-        let mut seen = Seen::default();
+        let mut seen = SessionState::default();
         let key = Bytes::from_static(b"k");
-        seen.read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
+        seen.record_read(&key, &Found { siblings: vec![], context: context(&[dot(1, 1)]) });
         let before_write = seen.min_context(&key);
-        seen.wrote(&key, &Written { context: context(&[]), dot: dot(2, 1), acks: 1 });
+        seen.record_write(&key, &Written { context: context(&[]), dot: dot(2, 1), acks: 1 });
         seen.reset(&key, &before_write);
         assert!(seen.min_context(&key).covers(dot(2, 1)));
 
@@ -274,14 +273,14 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_that_were_not_used_for_longest_are_forgotten() {
-        let mut seen = Seen::default();
+    fn least_recently_used_key_is_evicted() {
+        let mut seen = SessionState::default();
         let key = |number: usize| Bytes::from(number.to_string());
         for number in 0..limits::SESSION_KEYS_MAX {
-            seen.known(&key(number));
+            seen.key_state(&key(number));
         }
-        seen.known(&key(0));
-        seen.known(&key(limits::SESSION_KEYS_MAX));
+        seen.key_state(&key(0));
+        seen.key_state(&key(limits::SESSION_KEYS_MAX));
         assert_eq!((seen.keys.len(), seen.uses.len()), (limits::SESSION_KEYS_MAX, limits::SESSION_KEYS_MAX));
         assert!(seen.keys.contains_key(&key(0)) && !seen.keys.contains_key(&key(1)));
     }

@@ -9,18 +9,18 @@ use crate::placement::view::ClusterView;
 
 /// The nodes of one cluster view, and the owners of each partition as indices into `targets`.
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct RoutingTable {
     pub(crate) view: Arc<ClusterView>,
     /// The members, ordered by node ID.
     pub(crate) targets: Vec<Arc<Target>>,
     /// Whether each member is in the client's zone. All entries are true if the client has no zone.
-    pub(crate) near: Vec<bool>,
-    places: Places,
+    pub(crate) in_zone: Vec<bool>,
+    member_index: MemberIndex,
 }
 
 /// Maps member names and partition owners to indices in the member list.
 #[derive(Debug)]
-struct Places {
+struct MemberIndex {
     names: BTreeMap<NodeName, u16>,
     /// The owners for each replication factor.
     owners: BTreeMap<Copies, Owners>,
@@ -33,49 +33,49 @@ struct Owners {
     list: Box<[u16]>,
 }
 
-impl Places {
+impl MemberIndex {
     fn new(view: &ClusterView) -> Self {
         // The indices fit in a `u16`: see `limits::MEMBERS_MAX`.
-        let places: BTreeMap<NodeId, u16> = view.members().keys().copied().zip(0_u16..).collect();
+        let member_index: BTreeMap<NodeId, u16> = view.members().keys().copied().zip(0_u16..).collect();
         let names = view.members().values().map(|member| member.name.clone()).zip(0_u16..).collect();
 
         let mut owners = BTreeMap::new();
         for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
             let lists = view.partitions().iter().map(|partition| ring.preference_list(partition));
             let width = ring.preference_list(view.partitions().nth(0)).len();
-            let list = lists.flatten().filter_map(|node| places.get(node).copied()).collect();
+            let list = lists.flatten().filter_map(|node| member_index.get(node).copied()).collect();
             owners.insert(copies, Owners { width, list });
         }
         Self { names, owners }
     }
 
-    /// Returns the owners of the partition with index `at`.
-    fn owners(&self, copies: Copies, at: usize) -> &[u16] {
+    /// Returns the owners of the partition with the given index.
+    fn owners(&self, copies: Copies, index: usize) -> &[u16] {
         let Some(owners) = self.owners.get(&copies) else { return &[] };
-        let start = at.saturating_mul(owners.width);
+        let start = index.saturating_mul(owners.width);
         owners.list.get(start..start.saturating_add(owners.width)).unwrap_or(&[])
     }
 }
 
-impl Table {
+impl RoutingTable {
     /// Builds the table. `target` is called for each member, in node ID order.
     pub(crate) fn new(view: Arc<ClusterView>, zone: Option<&Zone>, target: impl Fn(&NodeName) -> Arc<Target>) -> Self {
         let members = view.members();
         let targets = members.values().map(|member| target(&member.name)).collect();
-        let near = members.values().map(|member| zone.is_none_or(|zone| *zone == member.zone)).collect();
-        let places = Places::new(&view);
-        Self { view, targets, near, places }
+        let in_zone = members.values().map(|member| zone.is_none_or(|zone| *zone == member.zone)).collect();
+        let member_index = MemberIndex::new(&view);
+        Self { view, targets, in_zone, member_index }
     }
 
     /// Returns the indices of a partition's owners in preference order, or an empty slice for an unknown namespace.
     pub(crate) fn owners(&self, namespace: &Namespace, partition: PartitionId) -> &[u16] {
-        let Some(at) = self.view.partitions().place(partition) else { return &[] };
-        self.view.copies(namespace).map_or(&[], |copies| self.places.owners(copies, at))
+        let Some(index) = self.view.partitions().place(partition) else { return &[] };
+        self.view.copies(namespace).map_or(&[], |copies| self.member_index.owners(copies, index))
     }
 
     /// Returns the target of the member with this name.
-    pub(crate) fn named(&self, name: &NodeName) -> Option<&Arc<Target>> {
-        self.places.names.get(name).and_then(|at| self.targets.get(usize::from(*at)))
+    pub(crate) fn target_by_name(&self, name: &NodeName) -> Option<&Arc<Target>> {
+        self.member_index.names.get(name).and_then(|index| self.targets.get(usize::from(*index)))
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
     use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
     #[test]
-    fn the_places_of_owners_are_those_of_the_ring_in_its_order() {
+    fn owners_match_ring_order() {
         let member = |number: u8| MemberInfo {
             name: NodeName::new(format!("n{number}")).unwrap(),
             quic: format!("127.0.0.1:{number}"),
@@ -107,19 +107,19 @@ mod tests {
         }
         .with_initial_layout();
         let view = ClusterView::new(info).unwrap();
-        let places = Places::new(&view);
+        let member_index = MemberIndex::new(&view);
         let ids: Vec<NodeId> = view.members().keys().copied().collect();
-        let both = [3, 1].map(Copies::settled);
-        for ((at, partition), copies) in
-            view.partitions().iter().enumerate().flat_map(|of| both.map(|copies| (of, copies)))
+        let replica_counts = [3, 1].map(Copies::settled);
+        for ((index, partition), copies) in
+            view.partitions().iter().enumerate().flat_map(|entry| replica_counts.map(|copies| (entry, copies)))
         {
-            let owners: Vec<NodeId> = places.owners(copies, at).iter().map(|at| ids[usize::from(*at)]).collect();
+            let owners: Vec<NodeId> = member_index.owners(copies, index).iter().map(|index| ids[usize::from(*index)]).collect();
             assert_eq!(owners, view.ring(copies).unwrap().preference_list(partition));
         }
-        let none = [(2, 0), (3, 64)].map(|(n, at)| places.owners(Copies::settled(n), at));
+        let none = [(2, 0), (3, 64)].map(|(n, index)| member_index.owners(Copies::settled(n), index));
         assert!(none.iter().all(|owners| owners.is_empty()));
-        for (at, member) in view.members().values().enumerate() {
-            assert_eq!(usize::from(places.names[&member.name]), at);
+        for (index, member) in view.members().values().enumerate() {
+            assert_eq!(usize::from(member_index.names[&member.name]), index);
         }
     }
 }

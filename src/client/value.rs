@@ -51,7 +51,7 @@ impl FromStr for CausalContext {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok();
         let context = bytes.and_then(|bytes| postcard::from_bytes::<KeyContext>(&bytes).ok());
         let context = context.filter(KeyContext::is_valid);
-        context.map(Self).ok_or_else(|| Invalid::new("causal context", text, "the text that a get or put returned"))
+        context.map(Self).ok_or_else(|| Invalid::new("causal context", text, "a context returned by a get or put"))
     }
 }
 
@@ -100,8 +100,8 @@ impl Found {
     pub fn value(&self) -> Result<Option<Bytes>, Several> {
         match &self.siblings[..] {
             [] => Ok(None),
-            [one] => Ok(Some(one.value.clone())),
-            several => Err(Several { values: several.len() }),
+            [sibling] => Ok(Some(sibling.value.clone())),
+            siblings => Err(Several { values: siblings.len() }),
         }
     }
 
@@ -109,7 +109,7 @@ impl Found {
     /// and for a key with several siblings.
     pub fn single(&self) -> Option<&Bytes> {
         match &self.siblings[..] {
-            [one] => Some(&one.value),
+            [sibling] => Some(&sibling.value),
             _ => None,
         }
     }
@@ -130,7 +130,7 @@ impl From<KeyRead> for Found {
 /// The error returned when a single value was requested but concurrent writes left several. Inspect the
 /// [siblings](Found::siblings), or use a [resolver](crate::client::Client::with_resolver) to merge them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the key has {values} values, written at the same time: set it anew, or read it with a resolver")]
+#[error("the key has {values} concurrent values; overwrite it, or read it with a resolver")]
 #[non_exhaustive]
 pub struct Several {
     /// The number of siblings.
@@ -215,7 +215,7 @@ mod tests {
     use crate::model::version::{Actor, Context};
 
     #[test]
-    fn a_plain_value_is_told_from_none_and_from_several() {
+    fn value_distinguishes_none_one_and_many() {
         let sibling = |value: &'static str| Sibling {
             value: Bytes::from_static(value.as_bytes()),
             expires_at: None,

@@ -10,8 +10,8 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::client::choose::{Pick, Standing};
-use crate::client::order::{Order, Targets};
+use crate::client::choose::{Strategy, NodeState};
+use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::{Routes, encode};
 use crate::client::target::Target;
 use crate::common::env::{Backoff, Env};
@@ -21,35 +21,35 @@ use crate::wire::blob;
 use crate::wire::rpc::{MemberInfo, Reply, Request, Traced};
 
 /// Initial backoff after a failed poll. The first poll is also delayed, so that short-lived clients never poll.
-const PAUSE: Duration = Duration::from_millis(500);
+const BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum backoff after failed polls.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Time allowed for a response beyond the long-poll duration.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Keeps the routes up to date until the scope stops.
-pub(crate) async fn follow(routes: Arc<Routes>, cluster: Option<ClusterName>, scope: Env) {
-    scope.until_stopped(follow_forever(&routes, cluster.as_ref(), &scope)).await;
+pub(crate) async fn poll_view(routes: Arc<Routes>, cluster: Option<ClusterName>, scope: Env) {
+    scope.until_stopped(poll_view_forever(&routes, cluster.as_ref(), &scope)).await;
 }
 
-async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &Env) {
+async fn poll_view_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &Env) {
     let mut rng = scope.rng("client-watch");
     let mut current: Option<Arc<Target>> = None;
-    let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
-    sleep(PAUSE.mul_f64(rng.random_range(0.5..1.0))).await;
+    let mut backoff = Backoff::new(BACKOFF, BACKOFF_MAX);
+    sleep(BACKOFF.mul_f64(rng.random_range(0.5..1.0))).await;
 
     loop {
-        let node = current.take().filter(|target| target.standing() == Standing::Ready);
-        let Some(node) = node.or_else(|| Order::new(routes, Targets::Anyone, Pick::Cheapest).next()) else { return };
-        let asked = Instant::now();
-        let news = tokio::select! {
+        let node = current.take().filter(|target| target.state() == NodeState::Ready);
+        let Some(node) = node.or_else(|| NodeOrder::new(routes, Targets::Any, Strategy::Cheapest).next()) else { return };
+        let started = Instant::now();
+        let changed_view = tokio::select! {
             biased;
-            news = ask_for_news(routes, cluster, &node) => news,
-            () = doubted(routes, &node) => None,
+            changed_view = poll_once(routes, cluster, &node) => changed_view,
+            () = until_suspect(routes, &node) => None,
         };
 
         // A node that immediately reports no change is shutting down or at capacity, so back off and choose again.
-        if news.is_some_and(|changed| changed || asked.elapsed() > PAUSE) {
+        if changed_view.is_some_and(|changed| changed || started.elapsed() > BACKOFF) {
             current = Some(node);
             backoff.reset();
         } else {
@@ -60,23 +60,23 @@ async fn follow_forever(routes: &Routes, cluster: Option<&ClusterName>, scope: &
 
 /// Long-polls a node for a new cluster view. Returns whether the view changed, or `None` if the poll failed or returned
 /// an unusable view.
-async fn ask_for_news(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
+async fn poll_once(routes: &Routes, cluster: Option<&ClusterName>, node: &Target) -> Option<bool> {
     let (known, version) = {
         let view = &routes.table()?.view;
         (view.digest(), view.version())
     };
 
-    let patience = limits::WATCH_MAX + GRACE;
-    let question = Traced::untraced(Request::Watch { known });
-    let answer = node.link.request(patience, |frame| encode(&question, frame)).await.ok()?;
-    let info = match blob::decode::<Reply>(&answer).ok()? {
+    let timeout = limits::WATCH_MAX + GRACE;
+    let request = Traced::untraced(Request::Watch { known });
+    let response = node.link.request(timeout, |frame| encode(&request, frame)).await.ok()?;
+    let info = match blob::decode::<Reply>(&response).ok()? {
         Reply::View(info) => info,
         Reply::Unchanged => return Some(false),
         _ => return None,
     };
 
     if cluster.is_some_and(|cluster| *cluster != info.cluster) {
-        tracing::warn!(node = %node.label, cluster = %info.cluster, "a node is of another cluster; it is not believed");
+        tracing::warn!(node = %node.label, cluster = %info.cluster, "ignoring a view from a node of another cluster");
         return None;
     }
 
@@ -86,23 +86,23 @@ async fn ask_for_news(routes: &Routes, cluster: Option<&ClusterName>, node: &Tar
         return None;
     }
 
-    match routes.learn(info).await {
+    match routes.install_view(info).await {
         Ok(_) => Some(true),
         Err(error) => {
-            tracing::warn!(node = %node.label, %error, "a node's description of the cluster was not taken up");
+            tracing::warn!(node = %node.label, %error, "failed to install cluster view; will retry");
             None
         }
     }
 }
 
-async fn doubted(routes: &Routes, node: &Target) {
+async fn until_suspect(routes: &Routes, node: &Target) {
     loop {
-        let mut news = std::pin::pin!(routes.news.notified());
-        news.as_mut().enable();
-        if node.is_doubted() {
+        let mut notified = std::pin::pin!(routes.changed.notified());
+        notified.as_mut().enable();
+        if node.is_suspect() {
             return;
         }
-        news.await;
+        notified.await;
     }
 }
 
@@ -132,7 +132,7 @@ pub struct MemberEvents {
 
 impl MemberEvents {
     pub(crate) fn new(client: Client) -> Self {
-        let known = now(&client);
+        let known = member_states(&client);
         Self { client, known, ready: VecDeque::new() }
     }
 
@@ -142,21 +142,21 @@ impl MemberEvents {
         let scope = self.client.inner.scope.clone();
 
         loop {
-            let mut news = std::pin::pin!(routes.news.notified());
+            let mut notified = std::pin::pin!(routes.changed.notified());
             // Register for notifications before reading the state, so that no change is missed.
-            news.as_mut().enable();
+            notified.as_mut().enable();
             if let Some(event) = self.ready.pop_front() {
                 return Some(event);
             }
 
-            let now = now(&self.client);
-            self.ready = difference(&self.known, &now);
-            self.known = now;
+            let current = member_states(&self.client);
+            self.ready = difference(&self.known, &current);
+            self.known = current;
             if self.ready.is_empty() {
                 tokio::select! {
                     biased;
                     () = scope.stopped() => return None,
-                    () = news => {}
+                    () = notified => {}
                 }
             }
         }
@@ -164,11 +164,11 @@ impl MemberEvents {
 }
 
 /// Returns the current members, each with whether it is suspect.
-fn now(client: &Client) -> BTreeMap<NodeName, (MemberInfo, bool)> {
+fn member_states(client: &Client) -> BTreeMap<NodeName, (MemberInfo, bool)> {
     let Some(table) = client.routes().table() else { return BTreeMap::new() };
-    let doubted = |name| table.named(name).is_some_and(|target| target.is_doubted());
+    let suspect = |name| table.target_by_name(name).is_some_and(|target| target.is_suspect());
     let members = table.view.members().values();
-    members.map(|member| (member.name.clone(), (member.clone(), doubted(&member.name)))).collect()
+    members.map(|member| (member.name.clone(), (member.clone(), suspect(&member.name)))).collect()
 }
 
 fn difference(
@@ -179,14 +179,14 @@ fn difference(
     let gone = before.keys().filter(|name| !after.contains_key(*name));
     events.extend(gone.cloned().map(MemberEvent::Left));
 
-    for (name, (info, doubted)) in after {
+    for (name, (info, suspect)) in after {
         match before.get(name) {
             None => events.push_back(MemberEvent::Joined(name.clone())),
             Some((known, _)) if known != info => events.push_back(MemberEvent::Changed(name.clone())),
             Some(_) => {}
         }
 
-        match (before.get(name).is_some_and(|(_, doubted)| *doubted), doubted) {
+        match (before.get(name).is_some_and(|(_, suspect)| *suspect), suspect) {
             (false, true) => events.push_back(MemberEvent::Silent(name.clone())),
             (true, false) => events.push_back(MemberEvent::Answers(name.clone())),
             _ => {}
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_difference_between_two_states_is_told_once_for_each_member() {
+    fn difference_yields_member_events() {
         let name = |name: &str| NodeName::new(name).unwrap();
         let info = |node: &str, quic: &str| MemberInfo {
             name: name(node),
@@ -209,14 +209,14 @@ mod tests {
             weight: 1,
         };
         let state = |members: &[(&str, &str, bool)]| -> BTreeMap<NodeName, (MemberInfo, bool)> {
-            members.iter().map(|(node, quic, doubted)| (name(node), (info(node, quic), *doubted))).collect()
+            members.iter().map(|(node, quic, suspect)| (name(node), (info(node, quic), *suspect))).collect()
         };
         let before = state(&[("a", "1", false), ("b", "1", true), ("c", "1", false)]);
         let after = state(&[("b", "2", false), ("c", "1", true), ("d", "1", false)]);
         let events: Vec<MemberEvent> = difference(&before, &after).into();
         use MemberEvent::{Answers, Changed, Joined, Left, Silent};
-        let told = [Left(name("a")), Changed(name("b")), Answers(name("b")), Silent(name("c")), Joined(name("d"))];
-        assert_eq!(events, told);
+        let expected = [Left(name("a")), Changed(name("b")), Answers(name("b")), Silent(name("c")), Joined(name("d"))];
+        assert_eq!(events, expected);
         assert!(difference(&after, &after).is_empty());
     }
 }

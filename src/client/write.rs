@@ -8,9 +8,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::client::batch::{AT_ONCE, BatchOperation, Puts};
+use crate::client::batch::{CONCURRENT_REQUESTS_MAX, BatchOperation, Puts};
 use crate::client::call::unexpected;
-use crate::client::choose::Pick;
+use crate::client::choose::Strategy;
 use crate::client::{
     BatchPut, BatchSet, CausalContext, Client, ClientError, GetOptions, PutOptions, SetOptions, Written,
 };
@@ -32,8 +32,8 @@ impl Client {
     /// // A lock with a TTL. At most one of several concurrent callers acquires it.
     /// let lock = PutOptions { ttl: Some(Duration::from_secs(30)), ..PutOptions::if_absent() };
     /// match client.put("lock:7", "worker 3", lock).await {
-    ///     Ok(_) => println!("it is ours"),
-    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("somebody has it"),
+    ///     Ok(_) => println!("acquired the lock"),
+    ///     Err(error) if error.kind() == ErrorKind::Condition => println!("the lock is already held"),
     ///     Err(error) => return Err(error.into()),
     /// }
     ///
@@ -85,28 +85,28 @@ impl Client {
         let send = async |context: CausalContext, replaces: bool| {
             // Send overwrites of a key to the same coordinator. The coordinator of the previous write already knows the
             // versions to replace, and one clock orders writes more reliably than several.
-            let meets = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
-            let pick = if meets { Pick::Same } else { Pick::First };
+            let overwrites = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
+            let strategy = if overwrites { Strategy::Same } else { Strategy::First };
 
             let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
             let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
             let operation = BatchOperation::new(puts, [self.item(put)]);
-            self.run_batch(operation, &key, pick, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
+            self.run_batch(operation, &key, strategy, deadline).await.pop().unwrap_or_else(|| Err(unexpected()))
         };
 
         if !replaces {
             return send(context, false).await;
         }
-        if !self.routes().meets_old_nodes() {
+        if !self.routes().has_protocol_1_nodes() {
             match send(context.clone(), true).await {
-                Err(ClientError::Refused(_)) if self.routes().meets_old_nodes() => {}
+                Err(ClientError::Refused(_)) if self.routes().has_protocol_1_nodes() => {}
                 outcome => return outcome,
             }
         }
 
         // Protocol 1 nodes have no overwrite request. Read the key, then write with the resulting context.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let read = GetOptions { timeout: Some(left), ..GetOptions::default() };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let read = GetOptions { timeout: Some(remaining), ..GetOptions::default() };
         context.merge(self.get_with(key.clone(), read).await?.context);
         send(context, false).await
     }
@@ -128,48 +128,48 @@ impl Client {
         let SetOptions { ttl, w, sloppy, timeout } = options;
         let deadline = self.deadline(timeout);
 
-        // Requests run concurrently, so duplicate keys would race. Keep only the last write of each key; `places` maps
+        // Requests run concurrently, so duplicate keys would race. Keep only the last write of each key; `slots` maps
         // each input to its entry in `puts`.
         let mut puts = Vec::new();
-        let mut places = Vec::new();
-        let mut known: BTreeMap<Bytes, usize> = BTreeMap::new();
+        let mut slots = Vec::new();
+        let mut slot_by_key: BTreeMap<Bytes, usize> = BTreeMap::new();
         for set in sets {
-            let BatchSet { key, value, ttl: own } = set.into();
-            let place = *known.entry(key.clone()).or_insert(puts.len());
+            let BatchSet { key, value, ttl: item_ttl } = set.into();
+            let slot = *slot_by_key.entry(key.clone()).or_insert(puts.len());
             let context = CausalContext::default();
-            let put = BatchPut { key, value, context, ttl: own.or(ttl), condition: None };
-            if place < puts.len() {
-                puts[place] = put
+            let put = BatchPut { key, value, context, ttl: item_ttl.or(ttl), condition: None };
+            if slot < puts.len() {
+                puts[slot] = put
             } else {
                 puts.push(put)
             }
-            places.push(place);
+            slots.push(slot);
         }
 
         let mut outcomes = BTreeMap::new();
-        if !self.routes().meets_old_nodes() {
+        if !self.routes().has_protocol_1_nodes() {
             outcomes = self.write_all(&puts, outcomes, true, w, sloppy, deadline).await;
-            if self.routes().meets_old_nodes() {
+            if self.routes().has_protocol_1_nodes() {
                 outcomes.retain(|_, outcome| !matches!(outcome, Err(ClientError::Refused(_))));
             }
         }
 
         if outcomes.len() < puts.len() {
             // Protocol 1 nodes have no overwrite request. Read the keys, then write with the resulting contexts.
-            let left: Vec<usize> = (0..puts.len()).filter(|at| !outcomes.contains_key(at)).collect();
-            let keys: Vec<Bytes> = left.iter().map(|at| puts[*at].key.clone()).collect();
+            let remaining: Vec<usize> = (0..puts.len()).filter(|index| !outcomes.contains_key(index)).collect();
+            let keys: Vec<Bytes> = remaining.iter().map(|index| puts[*index].key.clone()).collect();
             let time_left = deadline.saturating_duration_since(Instant::now());
             let read = GetOptions { timeout: Some(time_left), ..GetOptions::default() };
             let found = self.multi_get(&keys, read).await;
-            for (at, found) in left.into_iter().zip(found) {
+            for (index, found) in remaining.into_iter().zip(found) {
                 match found {
-                    Ok(found) => puts[at].context = found.context,
-                    Err(error) => drop(outcomes.insert(at, Err(error))),
+                    Ok(found) => puts[index].context = found.context,
+                    Err(error) => drop(outcomes.insert(index, Err(error))),
                 }
             }
             outcomes = self.write_all(&puts, outcomes, false, w, sloppy, deadline).await;
         }
-        places.into_iter().map(|place| outcomes[&place].clone()).collect()
+        slots.into_iter().map(|slot| outcomes[&slot].clone()).collect()
     }
 
     /// Writes the items that have no entry in `outcomes` yet, and returns the outcomes of all items by index.
@@ -183,28 +183,28 @@ impl Client {
         deadline: Instant,
     ) -> BTreeMap<usize, Result<Written, ClientError>> {
         let mut sendable = Vec::with_capacity(puts.len());
-        for (at, put) in puts.iter().enumerate() {
-            if outcomes.contains_key(&at) {
+        for (index, put) in puts.iter().enumerate() {
+            if outcomes.contains_key(&index) {
                 continue;
             }
             let value = put.value.as_ref().map_or(0, Bytes::len);
             match rpc::check_key(&put.key).and_then(|()| rpc::check_value(value)) {
-                Ok(()) => sendable.push((at, &put.key, put.key.len() + value)),
-                Err(error) => drop(outcomes.insert(at, Err(error.into()))),
+                Ok(()) => sendable.push((index, &put.key, put.key.len() + value)),
+                Err(error) => drop(outcomes.insert(index, Err(error.into()))),
             }
         }
 
         let w = w.or(self.inner.w);
-        let groups = self.by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
-        let asks = groups.into_iter().map(|group| async move {
+        let groups = self.group_by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
+        let requests = groups.into_iter().map(|group| async move {
             let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
-            let operation = BatchOperation::new(batch, group.iter().map(|at| self.item(puts[*at].clone())));
-            let written = self.run_batch(operation, &puts[group[0]].key, Pick::Same, deadline).await;
+            let operation = BatchOperation::new(batch, group.iter().map(|index| self.item(puts[*index].clone())));
+            let written = self.run_batch(operation, &puts[group[0]].key, Strategy::Same, deadline).await;
             group.into_iter().zip(written)
         });
 
-        let mut answers = stream::iter(asks).buffer_unordered(AT_ONCE);
-        while let Some(written) = answers.next().await {
+        let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        while let Some(written) = responses.next().await {
             outcomes.extend(written);
         }
         outcomes
@@ -213,7 +213,7 @@ impl Client {
     pub(super) fn item(&self, put: BatchPut) -> PutItem {
         let sequence = self.inner.sequence.fetch_add(1, Ordering::Relaxed);
         let mut context = put.context.0;
-        if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().meets_old_nodes() {
+        if context.wrote.iter().any(|name| name.is_sent_twice()) && self.routes().has_protocol_1_nodes() {
             context = context.without_retry_flags();
         }
 

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::Call;
-use crate::client::choose::Pick;
-use crate::client::order::{Order, Targets};
+use crate::client::choose::Strategy;
+use crate::client::order::{NodeOrder, Targets};
 use crate::client::{Client, ClientError, Found, Sibling};
 use crate::model::types::{ConflictPolicy, Consistency, NodeName};
 use crate::model::version::Context;
@@ -40,12 +40,12 @@ pub(super) async fn reread(
 ) -> Reread {
     let view = client.routes().table().map(|table| table.view.clone());
     let policy = view.as_ref().and_then(|view| view.policy(&client.namespace));
-    let one = policy.is_some_and(|policy| r.unwrap_or(policy.r).needed(policy.n) == Ok(1));
+    let needs_one_replica = policy.is_some_and(|policy| r.unwrap_or(policy.r).needed(policy.n) == Ok(1));
     let last_wins = policy.is_some_and(|policy| policy.conflict == ConflictPolicy::LastWriteWins);
 
     let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
     let owners = owners(client, key);
-    let mut answers: FuturesUnordered<_> = match &owners[..] {
+    let mut responses: FuturesUnordered<_> = match &owners[..] {
         // The client is pinned to one node or does not know the owners, so raise R instead.
         [] => [Consistency::Quorum, Consistency::All]
             .map(|r| read_from(client, key, None, gets(r), deadline))
@@ -58,15 +58,15 @@ pub(super) async fn reread(
 
     let mut joined = found;
     let mut all_responded = true;
-    while let Some(answer) = answers.next().await {
-        let Ok(answer) = answer else {
+    while let Some(response) = responses.next().await {
+        let Ok(response) = response else {
             all_responded = false;
             continue;
         };
-        if one && answer.context.0.context.includes(min_context) {
-            return Reread::CaughtUp(answer);
+        if needs_one_replica && response.context.0.context.includes(min_context) {
+            return Reread::CaughtUp(response);
         }
-        joined = join(joined, answer, last_wins);
+        joined = join(joined, response, last_wins);
         if joined.context.0.context.includes(min_context) {
             return Reread::CaughtUp(joined);
         }
@@ -78,8 +78,8 @@ pub(super) async fn reread(
     // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the read, and
     // a fallback node may count towards R. A strict read of all replicas needs the owners themselves.
     let confirmation = Gets { strict: true, ..gets(Consistency::All) };
-    let Ok(answer) = read_from(client, key, None, confirmation, deadline).await else { return Reread::Behind };
-    let joined = join(joined, answer, last_wins);
+    let Ok(response) = read_from(client, key, None, confirmation, deadline).await else { return Reread::Behind };
+    let joined = join(joined, response, last_wins);
     if joined.context.0.context.includes(min_context) { Reread::CaughtUp(joined) } else { Reread::VersionLost(joined) }
 }
 
@@ -101,34 +101,34 @@ async fn read_from(
     deadline: Instant,
 ) -> Result<Found, ClientError> {
     let order = match owner {
-        Some(owner) => Order::new(client.routes(), Targets::One(owner), Pick::Cheapest),
-        None => client.order(key, Pick::Cheapest),
+        Some(owner) => NodeOrder::new(client.routes(), Targets::One(owner), Strategy::Cheapest),
+        None => client.order(key, Strategy::Cheapest),
     };
-    let mut each = BatchOperation::new(gets, [Blob(key.clone())]);
-    let result = Call { once: true, ..client.call(deadline) }.run(order, &mut each).await;
-    each.finish(result).pop().unwrap_or_else(|| Err(crate::client::call::unexpected()))
+    let mut operation = BatchOperation::new(gets, [Blob(key.clone())]);
+    let result = Call { once: true, ..client.call(deadline) }.run(order, &mut operation).await;
+    operation.finish(result).pop().unwrap_or_else(|| Err(crate::client::call::unexpected()))
 }
 
 /// Joins two read results. A sibling survives if both results contain it, or if the result that lacks it has not seen
 /// it.
-fn join(one: Found, other: Found, last_wins: bool) -> Found {
+fn join(left: Found, right: Found, last_wins: bool) -> Found {
     // A write that was coordinated twice has two dots, which only its request ID links. If one result knows all request
     // IDs of the other, the other's siblings are duplicates or superseded, and are ignored.
-    let knows = |one: &Found, other: &Found| {
-        let (one, other) = (&one.context.0.wrote, &other.context.0.wrote);
-        !other.is_empty() && other.iter().all(|write| one.contains(write))
+    let knows = |left: &Found, right: &Found| {
+        let (left, right) = (&left.context.0.wrote, &right.context.0.wrote);
+        !right.is_empty() && right.iter().all(|write| left.contains(write))
     };
     let dots = |found: &Found| found.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>();
-    let (counts_one, counts_other) = match (knows(&one, &other), knows(&other, &one)) {
-        (true, true) => (dots(&one) <= dots(&other), dots(&one) > dots(&other)),
-        (one_knows, other_knows) => (!other_knows, !one_knows),
+    let (keep_left, keep_right) = match (knows(&left, &right), knows(&right, &left)) {
+        (true, true) => (dots(&left) <= dots(&right), dots(&left) > dots(&right)),
+        (left_knows, right_knows) => (!right_knows, !left_knows),
     };
 
-    let survives = |dot, at: &Found| dots(at).contains(&dot) || !at.context.0.context.covers(dot);
-    let of_one = one.siblings.iter().filter(|sibling| counts_one && survives(sibling.dot, &other));
-    let mut siblings: Vec<Sibling> = of_one.cloned().collect();
-    let of_other = other.siblings.iter().filter(|sibling| counts_other && survives(sibling.dot, &one));
-    siblings.extend(of_other.cloned());
+    let survives = |dot, peer: &Found| dots(peer).contains(&dot) || !peer.context.0.context.covers(dot);
+    let from_left = left.siblings.iter().filter(|sibling| keep_left && survives(sibling.dot, &right));
+    let mut siblings: Vec<Sibling> = from_left.cloned().collect();
+    let from_right = right.siblings.iter().filter(|sibling| keep_right && survives(sibling.dot, &left));
+    siblings.extend(from_right.cloned());
 
     siblings.sort_by_key(|sibling| sibling.dot);
     siblings.dedup_by_key(|sibling| sibling.dot);
@@ -136,9 +136,9 @@ fn join(one: Found, other: Found, last_wins: bool) -> Found {
         siblings = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot)).into_iter().collect();
     }
 
-    let mut context = one.context;
-    context.0.context.merge(&other.context.0.context);
-    other.context.0.wrote.into_iter().for_each(|write| context.0.record_write(write));
+    let mut context = left.context;
+    context.0.context.merge(&right.context.0.context);
+    right.context.0.wrote.into_iter().for_each(|write| context.0.record_write(write));
     Found { siblings, context }
 }
 
@@ -169,16 +169,16 @@ mod tests {
         Found { siblings: values.iter().map(sibling).collect(), context }
     }
 
-    fn values(one: Found, other: Found, last_wins: bool) -> Vec<String> {
-        let both = [join(one.clone(), other.clone(), last_wins), join(other, one, last_wins)];
-        assert_eq!(both[0].siblings, both[1].siblings, "the order decides");
-        assert_eq!(both[0].context.0.context, both[1].context.0.context);
+    fn values(left: Found, right: Found, last_wins: bool) -> Vec<String> {
+        let joins = [join(left.clone(), right.clone(), last_wins), join(right, left, last_wins)];
+        assert_eq!(joins[0].siblings, joins[1].siblings, "the join must be commutative");
+        assert_eq!(joins[0].context.0.context, joins[1].context.0.context);
         let text = |sibling: &Sibling| String::from_utf8(sibling.value.to_vec()).unwrap();
-        both[0].siblings.iter().map(text).collect()
+        joins[0].siblings.iter().map(text).collect()
     }
 
     #[test]
-    fn values_survive_unless_the_other_has_seen_them_and_has_them_no_more() {
+    fn join_drops_superseded_siblings() {
         let old = || found(&[(1, 1)], &[], &[1]);
         assert_eq!(values(old(), found(&[(2, 1)], &[(1, 1)], &[1, 2]), false), ["2:1"]);
         assert_eq!(values(old(), found(&[], &[(1, 1), (2, 1)], &[1, 2]), false), [""; 0], "it was deleted");
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_coordinated_twice_is_seen_once_and_not_after_it_was_replaced() {
+    fn join_deduplicates_by_request_id() {
         let cut_off = || found(&[(3, 1)], &[], &[7]);
         assert_eq!(values(cut_off(), found(&[(1, 1)], &[], &[7]), false).len(), 1);
         assert_eq!(values(cut_off(), found(&[(1, 2)], &[(1, 1)], &[7, 8]), false), ["1:2"]);
