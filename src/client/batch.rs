@@ -143,11 +143,11 @@ impl Batch for Gets {
 /// A batch in progress, with the state of each item.
 pub(crate) struct BatchOperation<B: Batch> {
     batch: B,
-    items: Vec<Item<B>>,
+    items: Vec<ItemState<B>>,
     retry: bool,
 }
 
-struct Item<B: Batch> {
+struct ItemState<B: Batch> {
     request: B::Item,
     result: Option<Result<B::Done, ClientError>>,
     /// The most recent retryable error for this item.
@@ -158,18 +158,18 @@ struct Item<B: Batch> {
 
 impl<B: Batch> BatchOperation<B> {
     pub(crate) fn new(batch: B, items: impl IntoIterator<Item = B::Item>) -> Self {
-        let item = |request| Item { request, result: None, last_error: None, may_have_applied: false };
+        let item = |request| ItemState { request, result: None, last_error: None, may_have_applied: false };
         Self { batch, items: items.into_iter().map(item).collect(), retry: false }
     }
 
     /// Returns one outcome per item, in order. Items without a final result get an error derived from `error`.
     pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Done, ClientError>> {
         let error = error.err().unwrap_or_else(unexpected);
-        let outcome = |item: Item<B>| item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)));
+        let outcome = |item: ItemState<B>| item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)));
         self.items.into_iter().map(outcome).collect()
     }
 
-    fn pending(&mut self) -> impl Iterator<Item = &mut Item<B>> {
+    fn pending(&mut self) -> impl Iterator<Item = &mut ItemState<B>> {
         self.items.iter_mut().filter(|item| item.result.is_none())
     }
 }

@@ -440,10 +440,10 @@ impl Watch {
                 self.schedule_poll(node, BACKOFF_MAX);
                 Err(error)
             }
-            Err(PollError::Transient(why)) => {
+            Err(PollError::Transient(reason)) => {
                 tracing::debug!(node = %node_poll.target.label, reason, "failed to poll node for changes; will retry");
                 let delay = node_poll.backoff.next(&mut self.poller.client.inner.env.rng("watch"));
-                node_poll.reason = why;
+                node_poll.reason = reason;
                 self.schedule_poll(node, delay);
                 self.unreachable_error().map_or(Ok(()), Err)
             }

@@ -11,7 +11,7 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, S
         databases: listener_config.databases.clone(),
         prefixes: listener_config.prefixes.clone(),
         users: listener_config.users.as_deref().map(Users::load).transpose()?,
-        patience: config.timeouts.request,
+        timeout: config.timeouts.request,
     };
 
     let listener = Redis::bind(listener_config.address, listener_config.tls.then(|| config.tls.clone())).await?;

@@ -1,7 +1,8 @@
-//! The cluster as clients of Redis Cluster want it: 16 384 slots, dealt out evenly to the nodes that answer. Every node
-//! serves every key, so a client that goes by this needs no redirection, and one that is wrong loses nothing.
+//! Redis Cluster emulation. The 16,384 slots are divided evenly among the nodes that are up. Every node serves every
+//! key, so clients are never redirected, and a stale slot map does no harm.
 //!
-//! Where the others listen is not told by them: at the same distance from their QUIC port as here.
+//! Nodes do not advertise their Redis ports. Each node is assumed to use the same offset from its QUIC port as this
+//! one.
 
 use std::ops::RangeInclusive;
 
@@ -9,17 +10,17 @@ use bytes::Bytes;
 use ring::digest;
 
 use crate::model::types::NodeName;
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::words::is;
 
-/// How many slots there are.
+/// The number of hash slots in Redis Cluster.
 const SLOTS: u16 = 16_384;
 
-/// A node as such clients see it.
-struct Seen {
+/// A node as presented to Redis Cluster clients.
+struct ClusterNode {
     id: String,
     host: String,
     port: u16,
@@ -27,16 +28,16 @@ struct Seen {
     slots: RangeInclusive<u16>,
 }
 
-pub(super) async fn cluster(scope: CommandScope, words: Words) -> Answer {
-    let what = &words[1];
-    let rest = &words[2..];
+pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
+    let subcommand = &args[1];
+    let rest = &args[2..];
     let server = &scope.server;
     match rest {
-        [] if is(what, "slots") => Ok(Reply::Array(nodes(server).iter().map(slots_row).collect())),
-        [] if is(what, "shards") => Ok(Reply::Array(nodes(server).iter().map(shard).collect())),
-        [] if is(what, "nodes") => Ok(Reply::Text(nodes(server).iter().map(line).collect())),
-        [] if is(what, "myid") => Ok(Reply::word(&id(&server.local.view().info().node))),
-        [] if is(what, "info") => {
+        [] if is(subcommand, "slots") => Ok(Reply::Array(nodes(server).iter().map(slots_row).collect())),
+        [] if is(subcommand, "shards") => Ok(Reply::Array(nodes(server).iter().map(shard).collect())),
+        [] if is(subcommand, "nodes") => Ok(Reply::Text(nodes(server).iter().map(nodes_line).collect())),
+        [] if is(subcommand, "myid") => Ok(Reply::bulk_str(&id(&server.local.view().info().node))),
+        [] if is(subcommand, "info") => {
             let nodes = nodes(server).len();
             let text = format!(
                 "cluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{nodes}\r\ncluster_current_epoch:{0}\r\ncluster_my_epoch:{0}\r\n",
@@ -44,16 +45,17 @@ pub(super) async fn cluster(scope: CommandScope, words: Words) -> Answer {
             );
             Ok(Reply::Text(text))
         }
-        [key] if is(what, "keyslot") => Ok(Reply::Integer(i64::from(slot(key)))),
-        _ => Err(Refusal::err(format!(
-            "CLUSTER {} is not known here: there are SLOTS, SHARDS, NODES, INFO, MYID and KEYSLOT; members are changed by `dynamomini cluster`",
-            String::from_utf8_lossy(what).to_uppercase()
+        [key] if is(subcommand, "keyslot") => Ok(Reply::Integer(i64::from(slot(key)))),
+        _ => Err(CommandError::err(format!(
+            "CLUSTER {} is not supported; the supported subcommands are SLOTS, SHARDS, NODES, INFO, MYID and \
+             KEYSLOT. Use `dynamomini cluster` to change membership",
+            String::from_utf8_lossy(subcommand).to_uppercase()
         ))),
     }
 }
 
-/// The nodes that answer, each with its slots.
-fn nodes(server: &Server) -> Vec<Seen> {
+/// Returns the nodes that are up, each with its slots.
+fn nodes(server: &Server) -> Vec<ClusterNode> {
     let view = server.local.view();
     let own = &view.info().node;
     let address = |quic: &str| {
@@ -69,63 +71,63 @@ fn nodes(server: &Server) -> Vec<Seen> {
         .collect();
 
     let own_port = members.iter().find(|(name, ..)| name == own).map_or(0, |(.., port)| *port);
-    let distance = server.port.wrapping_sub(own_port);
+    let port_offset = server.port.wrapping_sub(own_port);
     let count = u32::try_from(members.len()).unwrap_or(1).max(1);
 
-    // Slots are dealt out in the order of names, which all nodes know alike.
+    // Assign slots in name order, so that all nodes compute the same map.
     let mut members = members;
     members.sort();
-    let bound = |at: u32| u16::try_from(u32::from(SLOTS) * at / count).unwrap_or(SLOTS);
+    let bound = |index: u32| u16::try_from(u32::from(SLOTS) * index / count).unwrap_or(SLOTS);
 
-    let seen = (0..).zip(members).map(|(at, (name, host, port))| Seen {
+    let nodes = (0..).zip(members).map(|(index, (name, host, port))| ClusterNode {
         id: id(&name),
         host,
-        port: port.wrapping_add(distance),
+        port: port.wrapping_add(port_offset),
         is_self: name == *own,
-        slots: bound(at)..=bound(at + 1) - 1,
+        slots: bound(index)..=bound(index + 1) - 1,
     });
-    seen.collect()
+    nodes.collect()
 }
 
-/// Forty hexadecimal digits, as such clients expect, that stay the same for a node.
+/// Returns a stable node ID in Redis's format of 40 hexadecimal digits.
 fn id(name: &NodeName) -> String {
     let hash = digest::digest(&digest::SHA256, name.as_str().as_bytes());
     hash.as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn slots_row(node: &Seen) -> Reply {
+fn slots_row(node: &ClusterNode) -> Reply {
     let number = |number: u16| Reply::Integer(i64::from(number));
-    let place = vec![Reply::word(&node.host), number(node.port), Reply::word(&node.id), Reply::Array(Vec::new())];
-    Reply::Array(vec![number(*node.slots.start()), number(*node.slots.end()), Reply::Array(place)])
+    let endpoint = vec![Reply::bulk_str(&node.host), number(node.port), Reply::bulk_str(&node.id), Reply::Array(Vec::new())];
+    Reply::Array(vec![number(*node.slots.start()), number(*node.slots.end()), Reply::Array(endpoint)])
 }
 
-fn shard(node: &Seen) -> Reply {
+fn shard(node: &ClusterNode) -> Reply {
     let number = |number: u16| Reply::Integer(i64::from(number));
-    let pair = |name: &str, value: Reply| (Reply::word(name), value);
+    let pair = |name: &str, value: Reply| (Reply::bulk_str(name), value);
 
-    let about = Reply::Map(vec![
-        pair("id", Reply::word(&node.id)),
+    let description = Reply::Map(vec![
+        pair("id", Reply::bulk_str(&node.id)),
         pair("port", number(node.port)),
-        pair("ip", Reply::word(&node.host)),
-        pair("endpoint", Reply::word(&node.host)),
-        pair("role", Reply::word("master")),
+        pair("ip", Reply::bulk_str(&node.host)),
+        pair("endpoint", Reply::bulk_str(&node.host)),
+        pair("role", Reply::bulk_str("master")),
         pair("replication-offset", Reply::Integer(0)),
-        pair("health", Reply::word("online")),
+        pair("health", Reply::bulk_str("online")),
     ]);
 
     Reply::Map(vec![
         pair("slots", Reply::Array(vec![number(*node.slots.start()), number(*node.slots.end())])),
-        pair("nodes", Reply::Array(vec![about])),
+        pair("nodes", Reply::Array(vec![description])),
     ])
 }
 
-fn line(node: &Seen) -> String {
+fn nodes_line(node: &ClusterNode) -> String {
     let myself = if node.is_self { "myself," } else { "" };
-    let Seen { id, host, port, slots, .. } = node;
+    let ClusterNode { id, host, port, slots, .. } = node;
     format!("{id} {host}:{port}@{port} {myself}master - 0 0 0 connected {}-{}\n", slots.start(), slots.end())
 }
 
-/// The slot of a key: of what is between its first braces, if there is anything, else of all of it.
+/// Returns a key's slot. If the key has a non-empty hash tag (`{...}`), only the tag is hashed.
 fn slot(key: &Bytes) -> u16 {
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
         let inside = &key[open + 1..];
@@ -147,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_the_slots_that_redis_gives_them() {
+    fn slots_match_redis() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(slot(&Bytes::from("foo")), 12_182);
         assert_eq!(slot(&Bytes::from("a{foo}b")), 12_182);

@@ -1,7 +1,7 @@
-//! One connection: commands are begun as they come and answered in their order.
+//! One client connection. Commands start as they arrive, and their replies are sent in the same order.
 //!
-//! Commands on different keys are worked on at the same time, in this one task. One that touches a key which an earlier
-//! one writes, or that writes a key which an earlier one reads, waits for it, so that a client sees its own writes.
+//! Commands on different keys run concurrently within this one task. A command waits if it uses a key that an earlier
+//! command writes, or writes a key that an earlier command reads, so a client always sees its own writes.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -20,92 +20,92 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::common::limits;
-use crate::resp::parse::{ParseError, Parser, Words};
-use crate::resp::reply::{Answer, Refusal, Reply};
-use crate::resp::room::Room;
+use crate::resp::parse::{ParseError, Parser, Args};
+use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::room::MemoryBudget;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
-use crate::resp::standing::Answers;
-use crate::resp::table::{Command, Does, Run};
+use crate::resp::standing::ReplyMode;
+use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::transaction::TransactionGuard;
 use crate::resp::{refusals, table};
 
-/// Bytes that are read at a time, but for large words.
-const PIECE: usize = 16 * 1024;
+/// The size of one read from the socket, except within large arguments.
+const READ_CHUNK: usize = 16 * 1024;
 
-/// An answer, and how it is to be written.
-struct Answered {
+/// A reply, with the connection settings that were in effect when its command started.
+struct CompletedReply {
     reply: Reply,
-    /// Bytes that it takes, as [`Room`] counts them.
+    /// The size that is charged to the [`MemoryBudget`].
     bytes: usize,
     resp3: bool,
-    is_wanted: bool,
+    wants_reply: bool,
 }
 
-/// What a command touches.
+/// The keys that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Touches {
+enum KeyScope {
     Nothing,
     Key(Bytes),
-    /// Several keys, or all of them.
+    /// Several keys, or a whole namespace.
     Many,
 }
 
-/// What a command that is under way holds others up with.
+/// The keys and memory that an in-flight command holds, for deciding whether a later command must wait.
 #[derive(Debug)]
 struct Claim {
-    touches: Touches,
+    keys_used: KeyScope,
     writes: bool,
-    /// Of its words.
+    /// The total size of the command's arguments.
     bytes: usize,
 }
 
 impl Claim {
-    fn of(command: &Command, words: &Words) -> Self {
-        let mut keys = command.keys_of(words);
-        let touches = match (command.does, keys.next(), keys.next()) {
-            (Does::Nothing, ..) => Touches::Nothing,
-            (_, Some(key), None) => Touches::Key(key.clone()),
-            _ => Touches::Many,
+    fn for_command(command: &Command, args: &Args) -> Self {
+        let mut keys = command.keys_of(args);
+        let keys_used = match (command.access, keys.next(), keys.next()) {
+            (KeyAccess::Nothing, ..) => KeyScope::Nothing,
+            (_, Some(key), None) => KeyScope::Key(key.clone()),
+            _ => KeyScope::Many,
         };
-        Self { touches, writes: command.does == Does::Write, bytes: words.iter().map(Bytes::len).sum() }
+        Self { keys_used, writes: command.access == KeyAccess::Write, bytes: args.iter().map(Bytes::len).sum() }
     }
 
-    fn bars(&self, later: &Self) -> bool {
-        let meet = match (&self.touches, &later.touches) {
-            (Touches::Nothing, _) | (_, Touches::Nothing) => false,
-            (Touches::Key(one), Touches::Key(other)) => one == other,
+    fn conflicts_with(&self, later: &Self) -> bool {
+        let overlap = match (&self.keys_used, &later.keys_used) {
+            (KeyScope::Nothing, _) | (_, KeyScope::Nothing) => false,
+            (KeyScope::Key(one), KeyScope::Key(other)) => one == other,
             _ => true,
         };
-        meet && (self.writes || later.writes)
+        overlap && (self.writes || later.writes)
     }
 }
 
-/// Serves a client until it goes, or the listener ends and what is under way is answered.
+/// Serves a client until it disconnects, or until the listener stops and all in-flight commands have been answered.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session: Session) -> io::Result<()> {
     let mut connection = Connection {
         stream,
-        room: Room::new(&session.server),
+        budget: MemoryBudget::new(&session.server),
         session,
         parser: Parser::default(),
         transaction: TransactionGuard::default(),
         input: BytesMut::new(),
         output: Vec::new(),
-        under_way: FuturesOrdered::new(),
+        in_flight: FuturesOrdered::new(),
         claims: VecDeque::new(),
-        held_up: None,
-        answered: 0,
-        unread: 0,
+        blocked: None,
+        completed: 0,
+        partial_bytes: 0,
         pipeline_len: 0,
     };
 
-    let ended = connection.run().await;
-    // What a client began that has gone is brought to its end, as with any other client.
-    while let Some(answered) = connection.under_way.next().await {
-        connection.write_first(answered);
+    let result = connection.run().await;
+    // Commands that have started run to completion even if the client has disconnected.
+    while let Some(completed) = connection.in_flight.next().await {
+        connection.write_first(completed);
         connection.output.clear();
     }
-    ended
+    result
 }
 
 struct Connection<S> {
@@ -115,18 +115,18 @@ struct Connection<S> {
     transaction: TransactionGuard,
     input: BytesMut,
     output: Vec<u8>,
-    under_way: FuturesOrdered<BoxFuture<'static, Answered>>,
-    /// Of the commands under way, in their order.
+    in_flight: FuturesOrdered<BoxFuture<'static, CompletedReply>>,
+    /// The claims of the in-flight commands, in the same order.
     claims: VecDeque<Claim>,
-    /// A command that waits for one of them.
-    held_up: Option<(&'static Command, Words, Claim)>,
-    /// Commands that were under way and are not any more.
-    answered: u64,
-    /// Bytes of commands that have not come to their end.
-    unread: usize,
+    /// The next command, while it waits for a conflicting command or for memory.
+    blocked: Option<(&'static Command, Args, Claim)>,
+    /// The number of in-flight commands that have completed.
+    completed: u64,
+    /// The bytes of partly received commands that are charged to the memory budget.
+    partial_bytes: usize,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
-    room: Arc<Room>,
+    budget: Arc<MemoryBudget>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -135,11 +135,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut stopped = std::pin::pin!(env.stopped());
 
         loop {
-            self.begin();
-            self.count_unread();
-            if self.under_way.is_empty() {
+            self.start_commands();
+            self.charge_partial_input();
+            if self.in_flight.is_empty() {
                 self.flush().await?;
-                if self.session.closes {
+                if self.session.closing {
                     return self.finish().await;
                 }
                 if self.is_drained() {
@@ -147,14 +147,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
 
-            let has_room = self.under_way.len() < limits::REDIS_IN_FLIGHT_MAX;
-            let reads = has_room && self.held_up.is_none() && !self.session.closes;
-            let Self { stream, input, under_way, .. } = self;
+            let has_capacity = self.in_flight.len() < limits::REDIS_IN_FLIGHT_MAX;
+            let can_read = has_capacity && self.blocked.is_none() && !self.session.closing;
+            let Self { stream, input, in_flight, .. } = self;
 
             tokio::select! {
                 biased;
-                Some(answered) = under_way.next() => self.take(answered).await?,
-                read = read(stream, input), if reads => {
+                Some(completed) = in_flight.next() => self.send_completed(completed).await?,
+                read = read(stream, input), if can_read => {
                     if read? == 0 {
                         return self.finish().await;
                     }
@@ -164,163 +164,163 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Begins what has come, as far as it may.
-    fn begin(&mut self) {
-        while self.under_way.len() < limits::REDIS_IN_FLIGHT_MAX && !self.session.closes {
-            if let Some((command, words, claim)) = self.held_up.take() {
-                let has_room = self.under_way.is_empty() || self.room.has(claim.bytes);
-                if !has_room || self.claims.iter().any(|earlier| earlier.bars(&claim)) {
-                    self.held_up = Some((command, words, claim));
+    /// Parses buffered input and starts commands, until one has to wait or the input runs out.
+    fn start_commands(&mut self) {
+        while self.in_flight.len() < limits::REDIS_IN_FLIGHT_MAX && !self.session.closing {
+            if let Some((command, args, claim)) = self.blocked.take() {
+                let has_capacity = self.in_flight.is_empty() || self.budget.fits(claim.bytes);
+                if !has_capacity || self.claims.iter().any(|earlier| earlier.conflicts_with(&claim)) {
+                    self.blocked = Some((command, args, claim));
                     return;
                 }
-                self.start(command, words, claim);
+                self.start(command, args, claim);
                 continue;
             }
 
-            match self.parser.next(&mut self.input, self.session.standing.party.is_some()) {
+            match self.parser.next(&mut self.input, self.session.state.principal.is_some()) {
                 Ok(None) => {
-                    // A connection at rest keeps no room of what has passed.
-                    if self.input.is_empty() && !self.parser.is_within() {
+                    // Release the input buffer, so that an idle connection holds no memory.
+                    if self.input.is_empty() && !self.parser.is_mid_command() {
                         self.input = BytesMut::new();
                     }
                     return;
                 }
-                Ok(Some(words)) => self.look_up(words),
+                Ok(Some(args)) => self.look_up(args),
                 Err(error) => {
                     if error == ParseError::Http {
-                        self.session.server.warn_of_http_request(self.session.standing.address);
+                        self.session.server.warn_about_http_request(self.session.state.address);
                     }
-                    self.answer(Reply::Refusal(Refusal::err(error)));
-                    self.session.closes = true;
+                    self.queue_reply(Reply::Error(CommandError::err(error)));
+                    self.session.closing = true;
                 }
             }
         }
     }
 
-    fn look_up(&mut self, words: Words) {
+    fn look_up(&mut self, args: Args) {
         self.pipeline_len = self.pipeline_len.saturating_add(1);
-        if let Some(reply) = self.transaction.intercept(&words) {
-            return self.answer(reply);
+        if let Some(reply) = self.transaction.intercept(&args) {
+            return self.queue_reply(reply);
         }
 
-        let name = &words[0];
-        let Some(command) = table::find(name) else { return self.answer(Reply::Refusal(unknown(&words))) };
-        if !command.takes(words.len()) {
+        let name = &args[0];
+        let Some(command) = table::find(name) else { return self.queue_reply(Reply::Error(unknown_command(&args))) };
+        if !command.accepts_arity(args.len()) {
             let text = format!("wrong number of arguments for '{}' command", command.name);
-            return self.answer(Reply::Refusal(Refusal::err(text)));
+            return self.queue_reply(Reply::Error(CommandError::err(text)));
         }
 
-        let needs_nobody = ["auth", "hello", "quit", "reset"].contains(&command.name);
-        if self.session.standing.party.is_none() && !needs_nobody {
-            return self.answer(Reply::Refusal(Refusal::of("NOAUTH Authentication required.")));
+        let allowed_without_auth = ["auth", "hello", "quit", "reset"].contains(&command.name);
+        if self.session.state.principal.is_none() && !allowed_without_auth {
+            return self.queue_reply(Reply::Error(CommandError::from_static("NOAUTH Authentication required.")));
         }
 
-        let claim = Claim::of(command, &words);
-        self.held_up = Some((command, words, claim));
+        let claim = Claim::for_command(command, &args);
+        self.blocked = Some((command, args, claim));
     }
 
-    fn start(&mut self, command: &Command, words: Words, claim: Claim) {
+    fn start(&mut self, command: &Command, args: Args, claim: Claim) {
         match command.run {
-            Run::Now(run) => {
-                let answer = run(&mut self.session, &words);
-                self.answer(answer.into());
+            Run::Immediate(run) => {
+                let result = run(&mut self.session, &args);
+                self.queue_reply(result.into());
             }
-            Run::Later(run) | Run::Composite(run, _) => self.submit(claim, |scope| run(scope, words)),
+            Run::Async(run) | Run::Composite(run, _) => self.submit(claim, |scope| run(scope, args)),
             // Argument errors are reported without contacting an owner.
-            Run::Update(parse) => match parse(&words).map(drop) {
-                Ok(()) => self.submit(claim, |scope| async move { scope.update(&words[1], &words).await }),
-                Err(refusal) => self.answer(Reply::Refusal(refusal)),
+            Run::Update(parse) => match parse(&args).map(drop) {
+                Ok(()) => self.submit(claim, |scope| async move { scope.update(&args[1], &args).await }),
+                Err(error) => self.queue_reply(Reply::Error(error)),
             },
         }
     }
 
     /// Adds a command that uses the store to the commands in progress.
-    fn submit<F: Future<Output = Answer> + Send + 'static>(
+    fn submit<F: Future<Output = CommandResult> + Send + 'static>(
         &mut self,
         claim: Claim,
         run: impl FnOnce(CommandScope) -> F,
     ) {
         let server = self.session.server.clone();
-        let standing = self.session.standing.clone();
-        let deadline = Instant::now() + server.settings.patience;
-        let resp3 = standing.resp3;
-        let is_wanted = self.is_wanted();
-        let room = self.room.clone();
-        let number = self.answered + self.claims.len() as u64;
+        let state = self.session.state.clone();
+        let deadline = Instant::now() + server.settings.timeout;
+        let resp3 = state.resp3;
+        let wants_reply = self.wants_reply();
+        let budget = self.budget.clone();
+        let sequence = self.completed + self.claims.len() as u64;
 
-        room.add(claim.bytes);
-        let answer = run(CommandScope { server, standing, deadline, room: room.clone(), number });
-        let answered = answer.map(move |answer| {
-            let (reply, bytes) = Reply::from(answer).within_bounds();
-            room.add(bytes);
-            Answered { reply, bytes, resp3, is_wanted }
+        budget.add(claim.bytes);
+        let result = run(CommandScope { server, state, deadline, budget: budget.clone(), sequence });
+        let completed = result.map(move |result| {
+            let (reply, bytes) = Reply::from(result).enforce_size_limit();
+            budget.add(bytes);
+            CompletedReply { reply, bytes, resp3, wants_reply }
         });
 
-        self.under_way.push_back(answered.boxed());
+        self.in_flight.push_back(completed.boxed());
         self.claims.push_back(claim);
     }
 
-    /// Answers at once, after what came before.
-    fn answer(&mut self, reply: Reply) {
-        let resp3 = self.session.standing.resp3;
-        let is_wanted = self.is_wanted();
-        if self.under_way.is_empty() {
-            return self.write(&Answered { reply, bytes: 0, resp3, is_wanted });
+    /// Queues a reply that is already known, behind the replies of earlier commands.
+    fn queue_reply(&mut self, reply: Reply) {
+        let resp3 = self.session.state.resp3;
+        let wants_reply = self.wants_reply();
+        if self.in_flight.is_empty() {
+            return self.write(&CompletedReply { reply, bytes: 0, resp3, wants_reply });
         }
-        self.under_way.push_back(ready(Answered { reply, bytes: 0, resp3, is_wanted }).boxed());
-        self.claims.push_back(Claim { touches: Touches::Nothing, writes: false, bytes: 0 });
+        self.in_flight.push_back(ready(CompletedReply { reply, bytes: 0, resp3, wants_reply }).boxed());
+        self.claims.push_back(Claim { keys_used: KeyScope::Nothing, writes: false, bytes: 0 });
     }
 
-    /// Whether the client wants to hear of the present command.
-    fn is_wanted(&mut self) -> bool {
-        match self.session.standing.answers {
-            Answers::All => true,
-            Answers::None => false,
-            Answers::AllBut(more) => {
-                let answers = if more > 1 { Answers::AllBut(more - 1) } else { Answers::All };
-                Arc::make_mut(&mut self.session.standing).answers = answers;
+    /// Returns whether the current command gets a reply, according to `CLIENT REPLY`. Counts down skipped replies.
+    fn wants_reply(&mut self) -> bool {
+        match self.session.state.reply_mode {
+            ReplyMode::On => true,
+            ReplyMode::Off => false,
+            ReplyMode::Skip(remaining) => {
+                let mode = if remaining > 1 { ReplyMode::Skip(remaining - 1) } else { ReplyMode::On };
+                Arc::make_mut(&mut self.session.state).reply_mode = mode;
                 false
             }
         }
     }
 
-    fn write(&mut self, answered: &Answered) {
+    fn write(&mut self, completed: &CompletedReply) {
         self.session.server.commands.fetch_add(1, Ordering::Relaxed);
-        if answered.is_wanted {
-            answered.reply.write(&mut self.output, answered.resp3);
+        if completed.wants_reply {
+            completed.reply.write(&mut self.output, completed.resp3);
         }
     }
 
-    /// Writes the answer of the first command that is under way.
-    fn write_first(&mut self, answered: Answered) {
-        self.write(&answered);
-        let words = self.claims.pop_front().map_or(0, |claim| claim.bytes);
-        self.room.remove(words);
-        self.room.remove(answered.bytes);
-        self.answered += 1;
-        self.room.moves_to(self.answered);
+    /// Writes the reply of the oldest in-flight command and releases its claim.
+    fn write_first(&mut self, completed: CompletedReply) {
+        self.write(&completed);
+        let args_bytes = self.claims.pop_front().map_or(0, |claim| claim.bytes);
+        self.budget.remove(args_bytes);
+        self.budget.remove(completed.bytes);
+        self.completed += 1;
+        self.budget.advance_to(self.completed);
     }
 
-    /// Takes an answer and those that are ready behind it, and sends them.
-    async fn take(&mut self, mut answered: Answered) -> io::Result<()> {
+    /// Sends a completed reply, together with any later replies that are also ready.
+    async fn send_completed(&mut self, mut completed: CompletedReply) -> io::Result<()> {
         // Client libraries resend a whole pipeline after `TRYAGAIN`, which would repeat its other writes.
-        if let Reply::Refusal(refusal) = &mut answered.reply
-            && let Some(try_again) = refusal.as_try_again()
+        if let Reply::Error(error) = &mut completed.reply
+            && let Some(try_again) = error.as_try_again()
             && self.is_only_command().await?
         {
-            *refusal = try_again;
+            *error = try_again;
         }
 
-        self.write_first(answered);
-        if !self.under_way.is_empty() {
-            // Those that were begun together mostly end together: they go out in one piece.
+        self.write_first(completed);
+        if !self.in_flight.is_empty() {
+            // Commands that started together usually finish together. Yield, so that their replies share one write.
             tokio::task::yield_now().await;
         }
 
         while self.output.len() < limits::REDIS_FLUSH_BYTES
-            && let Some(Some(answered)) = self.under_way.next().now_or_never()
+            && let Some(Some(completed)) = self.in_flight.next().now_or_never()
         {
-            self.write_first(answered);
+            self.write_first(completed);
         }
 
         if self.pipeline_len > 1 {
@@ -343,7 +343,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns whether nothing remains of the received input: every command is complete and none is partly read.
     fn is_drained(&self) -> bool {
-        self.under_way.is_empty() && self.held_up.is_none() && self.input.is_empty() && !self.parser.is_within()
+        self.in_flight.is_empty() && self.blocked.is_none() && self.input.is_empty() && !self.parser.is_mid_command()
     }
 
     /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input, and
@@ -367,68 +367,69 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Answers what is under way, and ends the connection.
+    /// Sends the replies of all in-flight commands and closes the connection.
     async fn finish(&mut self) -> io::Result<()> {
-        while let Some(answered) = self.under_way.next().await {
-            self.take(answered).await?;
+        while let Some(completed) = self.in_flight.next().await {
+            self.send_completed(completed).await?;
         }
         self.flush().await?;
         self.stream.shutdown().await
     }
 
-    /// Keeps count of what was sent of commands that have not come to their end.
-    fn count_unread(&mut self) {
-        // What every connection may have is not worth counting.
-        let bytes = Some(self.input.capacity() + self.parser.held()).filter(|bytes| *bytes > 2 * PIECE).unwrap_or(0);
-        if bytes == self.unread {
+    /// Charges partly received commands to the memory budget, and closes the connection if the node's limit is
+    /// exceeded.
+    fn charge_partial_input(&mut self) {
+        // Small buffers are not counted, since every connection may have one.
+        let bytes = Some(self.input.capacity() + self.parser.buffered_bytes()).filter(|bytes| *bytes > 2 * READ_CHUNK).unwrap_or(0);
+        if bytes == self.partial_bytes {
             return;
         }
 
-        self.room.remove(self.unread);
-        self.unread = bytes;
-        self.room.add(bytes);
+        self.budget.remove(self.partial_bytes);
+        self.partial_bytes = bytes;
+        self.budget.add(bytes);
 
-        if self.session.server.held.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
-            let most = limits::REDIS_BUFFERS_MAX;
-            let text = format!("all connections together hold over {most} bytes of commands and answers");
-            self.answer(Reply::Refusal(Refusal::err(text)));
-            self.session.closes = true;
+        if self.session.server.state.load(Ordering::Relaxed) > limits::REDIS_BUFFERS_MAX {
+            let limit = limits::REDIS_BUFFERS_MAX;
+            let text = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
+            self.queue_reply(Reply::Error(CommandError::err(text)));
+            self.session.closing = true;
         }
     }
 }
 
-fn unknown(words: &Words) -> Refusal {
-    if refusals::find(&words[0]).is_some() {
-        return refusals::refuse(&words[0]);
+fn unknown_command(args: &Args) -> CommandError {
+    if refusals::reason_for(&args[0]).is_some() {
+        return refusals::error(&args[0]);
     }
 
-    let name = String::from_utf8_lossy(&words[0]);
-    let mut shown = String::new();
-    for word in &words[1..] {
-        if shown.len() >= 128 {
+    let name = String::from_utf8_lossy(&args[0]);
+    let mut preview = String::new();
+    for arg in &args[1..] {
+        if preview.len() >= 128 {
             break;
         }
-        let word: String = String::from_utf8_lossy(word).chars().take(128 - shown.len()).collect();
-        shown.push_str(&format!("'{word}' "));
+        let arg: String = String::from_utf8_lossy(arg).chars().take(128 - preview.len()).collect();
+        preview.push_str(&format!("'{arg}' "));
     }
 
     let name: String = name.chars().take(128).collect();
-    Refusal::err(format!("unknown command '{name}', with args beginning with: {shown}"))
+    CommandError::err(format!("unknown command '{name}', with args beginning with: {preview}"))
 }
 
-/// Reads what has come; 0 at the end. A connection that is silent has no buffer: bytes are read beside it first, unless
-/// room was made for a large word.
+/// Reads available input, and returns 0 at the end of the stream. Data goes through a stack buffer, so that an idle
+/// connection needs no heap buffer. If space was reserved for a large argument, data is read directly into it.
 async fn read<S: AsyncRead + Unpin>(stream: &mut S, input: &mut BytesMut) -> io::Result<usize> {
-    if input.capacity() - input.len() > PIECE {
+    if input.capacity() - input.len() > READ_CHUNK {
         return tokio::io::AsyncReadExt::read_buf(stream, input).await;
     }
 
     poll_fn(|context| {
-        let mut piece = [const { MaybeUninit::uninit() }; PIECE];
-        let mut piece = ReadBuf::uninit(&mut piece);
-        Pin::new(&mut *stream).poll_read(context, &mut piece).map_ok(|()| {
-            input.extend_from_slice(piece.filled());
-            piece.filled().len()
+        let mut chunk = [const { MaybeUninit::uninit() }; READ_CHUNK];
+        let mut chunk = ReadBuf::uninit(&mut chunk);
+        Pin::new(&mut *stream).poll_read(context, &mut chunk).map_ok(|()| {
+            input.extend_from_slice(chunk.filled());
+            chunk.filled().len()
         })
     })
     .await

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
-use crate::resp::parse::Words;
-use crate::resp::reply::Refusal;
+use crate::resp::parse::Args;
+use crate::resp::reply::CommandError;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 
 /// The reply to a command that would write a value although [`Caller::may_put`] is false.
-pub(super) const PUT_DENIED: Refusal = Refusal::of("NOPERM put");
+pub(super) const PUT_DENIED: CommandError = CommandError::from_static("NOPERM put");
 /// The reply to a command that would delete its key although [`Caller::may_delete`] is false.
-pub(super) const DELETE_DENIED: Refusal = Refusal::of("NOPERM delete");
+pub(super) const DELETE_DENIED: CommandError = CommandError::from_static("NOPERM delete");
 
 /// The properties of the client that affect the outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,31 +35,31 @@ enum Header {
 }
 
 /// Encodes a command.
-pub(super) fn encode(caller: Caller, arguments: &[Bytes]) -> Result<Bytes, postcard::Error> {
+pub(super) fn encode(caller: Caller, args: &[Bytes]) -> Result<Bytes, postcard::Error> {
     /// Upper bound for the size of the header and of an argument's length prefix.
     const OVERHEAD: usize = 4;
 
-    let size: usize = arguments.iter().map(|argument| OVERHEAD + argument.len()).sum();
+    let size: usize = args.iter().map(|argument| OVERHEAD + argument.len()).sum();
     let mut encoded = postcard::to_extend(&Header::V1(caller), Vec::with_capacity(OVERHEAD + size))?;
-    for argument in arguments {
+    for argument in args {
         encoded = postcard::to_extend(argument, encoded)?;
     }
     Ok(encoded.into())
 }
 
 /// Decodes a command. Returns `None` if it is malformed or has an unknown format.
-pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Words)> {
+pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Args)> {
     let (Header::V1(caller), mut rest) = blob::decode_prefix(encoded).ok()?;
-    let mut arguments = Words::new();
+    let mut args = Args::new();
     while !rest.is_empty() {
-        if arguments.len() == limits::REDIS_ARGS_MAX {
+        if args.len() == limits::REDIS_ARGS_MAX {
             return None;
         }
         let (Blob(argument), tail) = blob::decode_prefix(&rest).ok()?;
-        arguments.push(argument);
+        args.push(argument);
         rest = tail;
     }
-    Some((caller, arguments))
+    Some((caller, args))
 }
 
 #[cfg(test)]
@@ -69,9 +69,9 @@ mod tests {
     #[test]
     fn format_is_stable() {
         let caller = Caller { resp3: false, may_put: true, may_delete: false };
-        let arguments = vec![Bytes::from("append"), Bytes::from("k"), Bytes::new()];
+        let args = vec![Bytes::from("append"), Bytes::from("k"), Bytes::new()];
         let encoded = Bytes::from_static(b"\x00\x00\x01\x00\x06append\x01k\x00");
-        assert_eq!(encode(caller, &arguments).unwrap(), encoded);
-        assert_eq!(decode(&encoded), Some((caller, arguments)));
+        assert_eq!(encode(caller, &args).unwrap(), encoded);
+        assert_eq!(decode(&encoded), Some((caller, args)));
     }
 }

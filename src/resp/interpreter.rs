@@ -3,33 +3,33 @@
 use bytes::Bytes;
 
 use crate::resp::envelope::Caller;
-use crate::resp::reply::{Refusal, Reply};
+use crate::resp::reply::{CommandError, Reply};
 use crate::resp::update::{KeyState, UpdateContext, Write};
 use crate::resp::{envelope, table};
 use crate::wire::command::{Effect, Inputs, KeyChange};
 use crate::wire::rpc::check_value;
 
-const UNSUPPORTED: Refusal =
-    Refusal::of("ERR the node that owns this key does not support the command; it may run an older version");
+const UNSUPPORTED: CommandError =
+    CommandError::from_static("ERR the node that owns this key does not support the command; it may run an older version");
 
 /// The [`Interpreter`](crate::wire::command::Interpreter) for Redis commands. Every node needs it, with or without a
 /// listener, because a command runs at an owner of its key.
 pub fn interpret(inputs: Inputs<'_>) -> Effect {
     let decoded = envelope::decode(inputs.command);
     let resp3 = decoded.as_ref().is_some_and(|(caller, _)| caller.resp3);
-    let outcome = decoded.ok_or(UNSUPPORTED).and_then(|(caller, arguments)| run(caller, &arguments, inputs));
-    let (change, reply) = outcome.unwrap_or_else(|refusal| (KeyChange::Keep, Reply::Refusal(refusal)));
+    let outcome = decoded.ok_or(UNSUPPORTED).and_then(|(caller, args)| run(caller, &args, inputs));
+    let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
 
     let mut encoded = Vec::new();
     reply.write(&mut encoded, resp3);
     Effect { change, reply: encoded.into() }
 }
 
-fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyChange, Reply), Refusal> {
-    let command = arguments.first().and_then(|name| table::find(name));
-    let command = command.filter(|command| command.takes(arguments.len()));
+fn run(caller: Caller, args: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyChange, Reply), CommandError> {
+    let command = args.first().and_then(|name| table::find(name));
+    let command = command.filter(|command| command.accepts_arity(args.len()));
     let parse = command.and_then(|command| command.run.update()).ok_or(UNSUPPORTED)?;
-    let update = parse(arguments)?;
+    let update = parse(args)?;
 
     let current = KeyState::new(inputs.current.cloned())?;
     let (stored, expiry) = (current.stored.clone(), current.expiry());
@@ -48,7 +48,7 @@ fn run(caller: Caller, arguments: &[Bytes], inputs: Inputs<'_>) -> Result<(KeyCh
     match &change {
         KeyChange::Delete if !caller.may_delete => return Err(envelope::DELETE_DENIED),
         KeyChange::Put { .. } if !caller.may_put => return Err(envelope::PUT_DENIED),
-        KeyChange::Put { value, .. } => check_value(value.len()).map_err(Refusal::err)?,
+        KeyChange::Put { value, .. } => check_value(value.len()).map_err(CommandError::err)?,
         KeyChange::Keep | KeyChange::Delete => {}
     }
     Ok((change, reply))
@@ -66,8 +66,8 @@ mod tests {
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
 
     fn encode(caller: Caller, line: &str) -> Bytes {
-        let arguments: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
-        envelope::encode(caller, &arguments).unwrap()
+        let args: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
+        envelope::encode(caller, &args).unwrap()
     }
 
     fn effect(caller: Caller, line: &str, current: Option<&LiveValue>) -> Effect {

@@ -1,4 +1,4 @@
-//! The TCP listener: plain for clients of this machine, TLS for all others, and bounded in connections.
+//! The TCP listener. It limits the number of connections, and requires TLS unless it is bound to a loopback address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,26 +20,26 @@ use crate::node::{Local, Party};
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
-use crate::resp::standing::{Answers, Standing};
-use crate::resp::tls::Material;
+use crate::resp::standing::{ReplyMode, ConnectionState};
+use crate::resp::tls::ReloadingTls;
 use crate::resp::{connection, tls};
 
-/// Pause after the system refused a connection, as when no file is left to open.
-const REFUSED_PAUSE: Duration = Duration::from_millis(200);
-/// Who comes to a listener that asks nobody.
-const ANYBODY: &str = "redis";
+/// The delay after `accept` fails, for example because the process has run out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The identity name of clients on a listener without authentication.
+const ANONYMOUS_NAME: &str = "redis";
 
-/// Why there is no listener for Redis clients.
+/// An error from starting the Redis listener.
 #[derive(Debug, thiserror::Error)]
 pub enum RedisError {
-    /// Something else listens there.
-    #[error("TCP port {0} is in use: stop what listens there, or set listen.redis to another address")]
+    /// The port is in use.
+    #[error("TCP port {0} is in use; stop the process that uses it, or set listen.redis to another address")]
     InUse(SocketAddr),
-    /// The system does not allow it.
+    /// Binding the socket failed.
     #[error("listen.redis {address}: {source}")]
     Socket {
         address: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The certificates cannot be used.
@@ -47,20 +47,20 @@ pub enum RedisError {
     Tls(String),
 }
 
-/// A listener that does not answer yet.
+/// A Redis listener that is bound but not serving yet.
 #[derive(Debug)]
 pub struct Redis {
     listener: TcpListener,
     address: SocketAddr,
-    /// `None` where connections are plain.
-    tls: Option<Arc<Material>>,
+    /// `None` if connections are unencrypted.
+    tls: Option<Arc<ReloadingTls>>,
 }
 
 impl Redis {
-    /// Takes the address. Beyond this machine, and wherever certificates are given, connections are encrypted.
+    /// Binds to `address`. Connections use TLS if `tls` is given, which is required unless the address is loopback.
     ///
     /// # Errors
-    /// [`RedisError`] says what to do.
+    /// Fails if the address cannot be bound, or if the TLS files are missing or unusable.
     pub async fn bind(address: SocketAddr, tls: Option<TlsFiles>) -> Result<Self, RedisError> {
         let socket = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => RedisError::InUse(address),
@@ -71,14 +71,14 @@ impl Redis {
         let listener = TcpListener::bind(address).await.map_err(socket)?;
         let address = listener.local_addr().map_err(socket)?;
         if tls.is_none() && !address.ip().is_loopback() {
-            return Err(RedisError::Tls("an address that others reach needs certificates".to_owned()));
+            return Err(RedisError::Tls("certificates are required unless the address is a loopback address".to_owned()));
         }
 
-        let tls = tls.map(Material::load).transpose().map_err(RedisError::Tls)?.map(Arc::new);
+        let tls = tls.map(ReloadingTls::load).transpose().map_err(RedisError::Tls)?.map(Arc::new);
         Ok(Self { listener, address, tls })
     }
 
-    /// The address it is bound to.
+    /// Returns the bound address.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
@@ -104,10 +104,10 @@ impl StreamListener {
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, address: SocketAddr) {
         let server = &self.0;
         let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
-        let session = session(server, address, id, anybody(server));
+        let session = session(server, address, id, loopback_identity(server));
         server.env.spawn("redis/connection", async move {
             if let Err(error) = connection::serve(stream, session).await {
-                tracing::debug!(%address, %error, "a connection of a Redis client ended");
+                tracing::debug!(%address, %error, "Redis connection closed with an error");
             }
         });
     }
@@ -137,8 +137,8 @@ async fn accept(redis: Redis, server: Arc<Server>) {
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the listener for Redis clients cannot accept a connection");
-                sleep(REFUSED_PAUSE).await;
+                tracing::warn!(%error, "failed to accept a Redis connection; will retry");
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -147,19 +147,19 @@ async fn accept(redis: Redis, server: Arc<Server>) {
         let tls = redis.tls.clone();
         let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
         env.spawn("redis/connection", async move {
-            if let Err(error) = welcome(stream, address, id, tls, &server).await {
-                tracing::debug!(%address, %error, "a connection of a Redis client ended");
+            if let Err(error) = handle_connection(stream, address, id, tls, &server).await {
+                tracing::debug!(%address, %error, "Redis connection closed with an error");
             }
         });
     }
 }
 
-/// Finds out who a client is, and serves it.
-async fn welcome(
+/// Enforces the connection limit, performs the TLS handshake if needed, and serves the client.
+async fn handle_connection(
     mut stream: TcpStream,
     address: SocketAddr,
     id: u64,
-    tls: Option<Arc<Material>>,
+    tls: Option<Arc<ReloadingTls>>,
     server: &Arc<Server>,
 ) -> io::Result<()> {
     let Some(_open) = server.connections.hold_within(limits::REDIS_CONNECTIONS_MAX, 1) else {
@@ -168,36 +168,36 @@ async fn welcome(
     stream.set_nodelay(true)?;
 
     let Some(tls) = tls else {
-        let session = session(server, address, id, anybody(server));
+        let session = session(server, address, id, loopback_identity(server));
         return connection::serve(stream, session).await;
     };
 
     let accepted = timeout(limits::HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await;
-    let stream = accepted.map_err(|_| io::Error::other("the handshake took too long"))??;
-    let shown = tls::identity(stream.get_ref().1).map_err(io::Error::other)?;
+    let stream = accepted.map_err(|_| io::Error::other("TLS handshake timed out"))??;
+    let presented = tls::identity(stream.get_ref().1).map_err(io::Error::other)?;
 
-    // Whoever comes from elsewhere without a certificate is nobody, unless the users allow that.
-    let identity = shown.or_else(|| server.settings.users.as_ref()?.nobody().cloned());
+    // A TLS client without a certificate is unauthenticated, unless the `default` user has no password.
+    let identity = presented.or_else(|| server.settings.users.as_ref()?.anonymous().cloned());
     let session = session(server, address, id, identity);
     Box::pin(connection::serve(stream, session)).await
 }
 
-/// Who comes from this machine: where there are users, the one without a password, if there is one; else somebody who
-/// may do everything.
-fn anybody(server: &Server) -> Option<Identity> {
+/// Returns the initial identity of an unencrypted connection. With a users file, this is the `default` user if it has
+/// no password. Without a users file, the client has full access.
+fn loopback_identity(server: &Server) -> Option<Identity> {
     match &server.settings.users {
-        Some(users) => users.nobody().cloned(),
+        Some(users) => users.anonymous().cloned(),
         None => {
             let everything = Grant { namespace: None, verbs: Verbs::ALL, prefix: Vec::new() };
-            Identity::client(ANYBODY, Grants::new(vec![everything]).ok()?).ok()
+            Identity::client(ANONYMOUS_NAME, Grants::new(vec![everything]).ok()?).ok()
         }
     }
 }
 
 fn session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<Identity>) -> Session {
-    let party = identity.map(|identity| Party::new(identity, address));
-    let standing = Standing {
-        party: party.clone(),
+    let principal = identity.map(|identity| Party::new(identity, address));
+    let state = ConnectionState {
+        principal: principal.clone(),
         resp3: false,
         database: 0,
         r: None,
@@ -206,8 +206,8 @@ fn session(server: &Arc<Server>, address: SocketAddr, id: u64, identity: Option<
         id,
         name: Bytes::new(),
         library: [Bytes::new(), Bytes::new()],
-        since: Instant::now(),
-        answers: Answers::All,
+        connected_at: Instant::now(),
+        reply_mode: ReplyMode::On,
     };
-    Session { server: server.clone(), standing: Arc::new(standing), came_as: party, closes: false }
+    Session { server: server.clone(), state: Arc::new(state), initial_principal: principal, closing: false }
 }

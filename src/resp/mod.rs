@@ -1,5 +1,4 @@
-//! The node as a Redis server: a listener for clients of Redis's protocol, whose commands go to this node's
-//! coordinator.
+//! The Redis protocol (RESP) listener, which translates Redis commands into requests to this node's coordinator.
 //!
 //! `parse` decodes commands, `reply` encodes responses, and `connection` keeps both in order. `table` maps each command
 //! to its handler: `session` has those that concern the connection, and `commands` those that need the store, which

@@ -1,15 +1,14 @@
-//! Reads commands out of the bytes of a connection: arrays of strings with their lengths, and lines as a person types
-//! them.
+//! Parses commands from a connection's input, as RESP arrays of bulk strings or as inline commands.
 //!
-//! A reader of our own, since it faces strangers: it keeps what it has read of a command that comes in pieces, nests
-//! nothing, believes no length before it is within its limits, and says what is wrong in Redis's words.
+//! The parser is hand-written because it handles untrusted input. It is incremental, rejects nested values, checks
+//! every length against a limit before allocating, and reports errors with the same text as Redis.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::common::limits;
 
-/// The words of a command, its name first. Never empty.
-pub(super) type Words = Vec<Bytes>;
+/// The arguments of a command, starting with its name. Never empty.
+pub(super) type Args = Vec<Bytes>;
 
 /// Input that is not a Redis command. The connection must be closed without parsing the rest of its input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,122 +21,122 @@ pub(super) enum ParseError {
     Http,
 }
 
-fn malformed<T>(what: impl Into<String>) -> Result<T, ParseError> {
-    Err(ParseError::Malformed(what.into()))
+fn malformed<T>(message: impl Into<String>) -> Result<T, ParseError> {
+    Err(ParseError::Malformed(message.into()))
 }
 
-/// Longest line that has a length in it.
+/// The maximum length of a line that holds an array or bulk string length.
 const LENGTH_LINE_MAX: usize = 64 * 1024;
 
-/// Reads one command after the other.
+/// An incremental command parser.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
-    words: Words,
-    /// Words that are still to come.
+    args: Args,
+    /// The number of arguments still to be read.
     missing: usize,
-    /// The length of the next one, once it is known.
+    /// The length of the next argument, once its header has been read.
     length: Option<usize>,
-    /// Bytes of the words that are there.
+    /// The total length of the current command's arguments so far.
     bytes: usize,
 }
 
 impl Parser {
-    /// The next command, if it is there as a whole; its words are slices of `from`. `known` is whether the client has
-    /// said who it is: others may not send much.
-    pub(super) fn next(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, ParseError> {
+    /// Returns the next command, or `None` if it is incomplete. The arguments are slices of `input`. Clients that are
+    /// not `authenticated` have much lower size limits.
+    pub(super) fn next(&mut self, input: &mut BytesMut, authenticated: bool) -> Result<Option<Args>, ParseError> {
         while self.missing == 0 {
-            match from.first() {
+            match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {
-                    let Some(line) = take_line(from, LENGTH_LINE_MAX, "too big mbulk count string")? else {
+                    let Some(line) = take_line(input, LENGTH_LINE_MAX, "too big mbulk count string")? else {
                         return Ok(None);
                     };
 
-                    let most = if known { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
-                    self.missing = match number(&line[1..]) {
+                    let limit = if authenticated { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
+                    self.missing = match parse_integer(&line[1..]) {
                         Some(count) if count <= 0 => 0,
                         Some(count) => match usize::try_from(count) {
-                            Ok(count) if count <= most => count,
-                            _ if !known => return malformed("unauthenticated multibulk length"),
+                            Ok(count) if count <= limit => count,
+                            _ if !authenticated => return malformed("unauthenticated multibulk length"),
                             _ => return malformed("invalid multibulk length"),
                         },
                         None => return malformed("invalid multibulk length"),
                     };
 
-                    self.words = Vec::with_capacity(self.missing.min(64));
+                    self.args = Vec::with_capacity(self.missing.min(64));
                     self.bytes = 0;
                 }
-                Some(_) => match take_line(from, limits::REDIS_INLINE_MAX, "too big inline request")? {
+                Some(_) => match take_line(input, limits::REDIS_INLINE_MAX, "too big inline request")? {
                     None => return Ok(None),
                     Some(line) if is_http(&line) => return Err(ParseError::Http),
-                    Some(line) => match split(&line) {
+                    Some(line) => match split_inline(&line) {
                         None => return malformed("unbalanced quotes in request"),
-                        Some(words) if words.is_empty() => {}
-                        Some(words) => return Ok(Some(words)),
+                        Some(args) if args.is_empty() => {}
+                        Some(args) => return Ok(Some(args)),
                     },
                 },
             }
         }
 
-        self.rest(from, known)
+        self.read_args(input, authenticated)
     }
 
-    /// The words that are missing of a command, if they are there.
-    fn rest(&mut self, from: &mut BytesMut, known: bool) -> Result<Option<Words>, ParseError> {
+    /// Reads the remaining arguments of the current command. Returns `None` if more input is needed.
+    fn read_args(&mut self, input: &mut BytesMut, authenticated: bool) -> Result<Option<Args>, ParseError> {
         while self.missing > 0 {
             let length = match self.length {
                 Some(length) => length,
                 None => {
-                    let Some(first) = from.first() else { return Ok(None) };
+                    let Some(first) = input.first() else { return Ok(None) };
                     if *first != b'$' {
                         return malformed(format!("expected '$', got '{}'", char::from(*first)));
                     }
-                    let Some(line) = take_line(from, LENGTH_LINE_MAX, "too big bulk count string")? else {
+                    let Some(line) = take_line(input, LENGTH_LINE_MAX, "too big bulk count string")? else {
                         return Ok(None);
                     };
-                    let length = self.length_of(&line[1..], known)?;
+                    let length = self.parse_bulk_length(&line[1..], authenticated)?;
                     self.length = Some(length);
                     length
                 }
             };
 
-            if from.len() < length + 2 {
-                // What comes of a large one is read into its place.
-                from.reserve(length + 2 - from.len());
+            if input.len() < length + 2 {
+                // Reserve space for the whole argument, so that a large one is read directly into place.
+                input.reserve(length + 2 - input.len());
                 return Ok(None);
             }
 
-            self.words.push(from.split_to(length).freeze());
-            from.advance(2);
+            self.args.push(input.split_to(length).freeze());
+            input.advance(2);
             self.length = None;
             self.missing -= 1;
         }
-        Ok(Some(std::mem::take(&mut self.words)))
+        Ok(Some(std::mem::take(&mut self.args)))
     }
 
-    fn length_of(&mut self, digits: &[u8], known: bool) -> Result<usize, ParseError> {
-        let length = number(digits).and_then(|length| usize::try_from(length).ok());
+    fn parse_bulk_length(&mut self, digits: &[u8], authenticated: bool) -> Result<usize, ParseError> {
+        let length = parse_integer(digits).and_then(|length| usize::try_from(length).ok());
         let Some(length) = length.filter(|length| *length <= limits::VALUE_MAX) else {
             return malformed("invalid bulk length");
         };
-        if !known && length > limits::REDIS_UNAUTHENTICATED_ARG_MAX {
+        if !authenticated && length > limits::REDIS_UNAUTHENTICATED_ARG_MAX {
             return malformed("unauthenticated bulk length");
         }
 
         self.bytes += length;
         if self.bytes > limits::REDIS_COMMAND_MAX {
-            return malformed(format!("a command of over {} bytes: send several", limits::REDIS_COMMAND_MAX));
+            return malformed(format!("command exceeds {} bytes; split it into several commands", limits::REDIS_COMMAND_MAX));
         }
         Ok(length)
     }
 
-    /// Whether a command has begun and not come to its end.
-    pub(super) fn is_within(&self) -> bool {
+    /// Returns whether a command is partly parsed.
+    pub(super) fn is_mid_command(&self) -> bool {
         self.missing > 0
     }
 
-    /// Bytes that the words take of a command that has not come to its end.
-    pub(super) fn held(&self) -> usize {
+    /// Returns the size of the arguments of a partly parsed command.
+    pub(super) fn buffered_bytes(&self) -> usize {
         if self.missing > 0 { self.bytes } else { 0 }
     }
 }
@@ -160,13 +159,13 @@ fn is_http(line: &[u8]) -> bool {
         && matches!(version.strip_prefix(b"HTTP/"), Some([b'0'..=b'9', b'.', b'0'..=b'9']))
 }
 
-/// Takes a line without its end; `None` while it has none.
-fn take_line(from: &mut BytesMut, most: usize, too_long: &str) -> Result<Option<Bytes>, ParseError> {
-    let Some(end) = from.iter().take(most + 2).position(|byte| *byte == b'\n') else {
-        return if from.len() > most { malformed(too_long) } else { Ok(None) };
+/// Removes a line from the input and returns it without its terminator. Returns `None` if the line is incomplete.
+fn take_line(input: &mut BytesMut, limit: usize, too_long: &str) -> Result<Option<Bytes>, ParseError> {
+    let Some(end) = input.iter().take(limit + 2).position(|byte| *byte == b'\n') else {
+        return if input.len() > limit { malformed(too_long) } else { Ok(None) };
     };
 
-    let mut line = from.split_to(end + 1).freeze();
+    let mut line = input.split_to(end + 1).freeze();
     line.truncate(end);
     if line.ends_with(b"\r") {
         line.truncate(end - 1);
@@ -174,8 +173,8 @@ fn take_line(from: &mut BytesMut, most: usize, too_long: &str) -> Result<Option<
     Ok(Some(line))
 }
 
-/// A whole number in decimal digits and nothing else.
-pub(super) fn number(digits: &[u8]) -> Option<i64> {
+/// Parses a decimal integer strictly, as Redis does: no plus sign, leading zeros or whitespace.
+pub(super) fn parse_integer(digits: &[u8]) -> Option<i64> {
     let (negative, rest) = match digits {
         [b'-', rest @ ..] => (true, rest),
         rest => (false, rest),
@@ -190,37 +189,37 @@ pub(super) fn number(digits: &[u8]) -> Option<i64> {
         return None;
     }
 
-    // Below zero there is one more than above.
-    let below = rest.iter().try_fold(0_i64, |sum, digit| sum.checked_mul(10)?.checked_sub(i64::from(digit - b'0')))?;
-    if negative { Some(below) } else { below.checked_neg() }
+    // Accumulate as a negative number, because `i64::MIN` has no positive counterpart.
+    let negated = rest.iter().try_fold(0_i64, |sum, digit| sum.checked_mul(10)?.checked_sub(i64::from(digit - b'0')))?;
+    if negative { Some(negated) } else { negated.checked_neg() }
 }
 
-/// The words of a line, with quotes as in a shell: `"..."` with escapes, `'...'` without. `None` when quotes are not
-/// closed, or a word goes on behind them.
-fn split(line: &[u8]) -> Option<Words> {
-    let mut words = Vec::new();
+/// Splits an inline command into arguments, with shell-like quoting: `"..."` allows escapes and `'...'` does not.
+/// Returns `None` if a quote is not closed, or a closing quote is not followed by whitespace.
+fn split_inline(line: &[u8]) -> Option<Args> {
+    let mut args = Vec::new();
     let mut rest = line;
     loop {
         rest = rest.trim_ascii_start();
-        let Some(first) = rest.first() else { return Some(words) };
+        let Some(first) = rest.first() else { return Some(args) };
 
-        let mut word = Vec::new();
+        let mut arg = Vec::new();
         if matches!(first, b'"' | b'\'') {
-            rest = quoted(*first, &rest[1..], &mut word)?;
+            rest = read_quoted(*first, &rest[1..], &mut arg)?;
             if rest.first().is_some_and(|next| !next.is_ascii_whitespace()) {
                 return None;
             }
         } else {
             let end = rest.iter().position(|byte| byte.is_ascii_whitespace() || *byte == 0).unwrap_or(rest.len());
-            word.extend_from_slice(&rest[..end]);
+            arg.extend_from_slice(&rest[..end]);
             rest = &rest[end + usize::from(rest.get(end) == Some(&0))..];
         }
-        words.push(word.into());
+        args.push(arg.into());
     }
 }
 
-/// Reads up to the closing quote; returns what follows it.
-fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Appends a quoted string to `arg`, and returns the input after the closing quote.
+fn read_quoted<'a>(quote: u8, mut rest: &'a [u8], arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     loop {
         let (byte, after) = rest.split_first()?;
@@ -228,15 +227,15 @@ fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
         match (*byte, rest) {
             (byte, _) if byte == quote => return Some(rest),
             (b'\\', [b'\'', after @ ..]) if quote == b'\'' => {
-                word.push(b'\'');
+                arg.push(b'\'');
                 rest = after;
             }
             (b'\\', [b'x', high, low, after @ ..]) if quote == b'"' && hex(*high).is_some() && hex(*low).is_some() => {
-                word.push(hex(*high)? << 4 | hex(*low)?);
+                arg.push(hex(*high)? << 4 | hex(*low)?);
                 rest = after;
             }
             (b'\\', [escaped, after @ ..]) if quote == b'"' => {
-                word.push(match escaped {
+                arg.push(match escaped {
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
@@ -246,7 +245,7 @@ fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
                 });
                 rest = after;
             }
-            (byte, _) => word.push(byte),
+            (byte, _) => arg.push(byte),
         }
     }
 }
@@ -257,28 +256,28 @@ mod tests {
 
     use super::*;
 
-    fn all(bytes: &[u8], known: bool) -> Result<Vec<Vec<String>>, ParseError> {
+    fn parse_all(bytes: &[u8], authenticated: bool) -> Result<Vec<Vec<String>>, ParseError> {
         let mut parser = Parser::default();
-        let mut from = BytesMut::from(bytes);
+        let mut input = BytesMut::from(bytes);
         let mut commands = Vec::new();
-        while let Some(words) = parser.next(&mut from, known)? {
-            commands.push(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect());
+        while let Some(args) = parser.next(&mut input, authenticated)? {
+            commands.push(args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect());
         }
         Ok(commands)
     }
 
-    fn error(bytes: &[u8], known: bool) -> String {
-        all(bytes, known).unwrap_err().to_string()
+    fn error(bytes: &[u8], authenticated: bool) -> String {
+        parse_all(bytes, authenticated).unwrap_err().to_string()
     }
 
     #[test]
-    fn commands_come_as_arrays_and_as_lines() {
-        let read = all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*0\r\nping\n set a \"b\\x41 \\n\" 'c d'\r\n", true).unwrap();
+    fn parses_arrays_and_inline_commands() {
+        let read = parse_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*0\r\nping\n set a \"b\\x41 \\n\" 'c d'\r\n", true).unwrap();
         assert_eq!(read, [vec!["GET", "k"], vec!["ping"], vec!["set", "a", "bA \n", "c d"]]);
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_redis_says_it() {
+    fn errors_match_redis() {
         assert_eq!(error(b"*3000000\r\n", true), "Protocol error: invalid multibulk length");
         assert_eq!(error(b"*x\r\n", true), "Protocol error: invalid multibulk length");
         assert_eq!(error(b"*11\r\n", false), "Protocol error: unauthenticated multibulk length");
@@ -291,39 +290,39 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_digits_and_nothing_else() {
-        for (text, is) in [("0", Some(0)), ("-7", Some(-7)), ("9223372036854775807", Some(i64::MAX))] {
-            assert_eq!(number(text.as_bytes()), is);
+    fn integers_are_parsed_strictly() {
+        for (text, expected) in [("0", Some(0)), ("-7", Some(-7)), ("9223372036854775807", Some(i64::MAX))] {
+            assert_eq!(parse_integer(text.as_bytes()), expected);
         }
-        assert_eq!(number(b"-9223372036854775808"), Some(i64::MIN));
+        assert_eq!(parse_integer(b"-9223372036854775808"), Some(i64::MIN));
         for text in ["", "-", "-0", "01", "+1", " 1", "1 ", "9223372036854775808", "99999999999999999999", "1.0"] {
-            assert_eq!(number(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_command_in_pieces_is_the_same_command(
-            words in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6), at in any::<prop::sample::Index>()
+        fn split_input_parses_identically(
+            args in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6), split_at in any::<prop::sample::Index>()
         ) {
-            let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-            for word in &words {
-                bytes.extend(format!("${}\r\n", word.len()).into_bytes());
-                bytes.extend(word);
+            let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+            for arg in &args {
+                bytes.extend(format!("${}\r\n", arg.len()).into_bytes());
+                bytes.extend(arg);
                 bytes.extend(b"\r\n");
             }
-            let at = at.index(bytes.len());
+            let split_at = split_at.index(bytes.len());
             let mut parser = Parser::default();
-            let mut from = BytesMut::from(&bytes[..at]);
-            prop_assert_eq!(parser.next(&mut from, true).unwrap(), None);
-            from.extend_from_slice(&bytes[at..]);
-            prop_assert_eq!(parser.next(&mut from, true).unwrap().unwrap(), words);
-            prop_assert!(from.is_empty());
+            let mut input = BytesMut::from(&bytes[..split_at]);
+            prop_assert_eq!(parser.next(&mut input, true).unwrap(), None);
+            input.extend_from_slice(&bytes[split_at..]);
+            prop_assert_eq!(parser.next(&mut input, true).unwrap().unwrap(), args);
+            prop_assert!(input.is_empty());
         }
 
         #[test]
         fn junk_never_panics(bytes in prop::collection::vec(prop_oneof![any::<u8>(), Just(b'*'), Just(b'$'), Just(b'\n'), Just(b'1')], 0..300)) {
-            drop(all(&bytes, true));
+            drop(parse_all(&bytes, true));
         }
     }
 }

@@ -1,17 +1,17 @@
-//! What Redis has and cannot be had here, with what to use instead.
+//! Redis commands that are deliberately unsupported, each with the reason and an alternative.
 
-use crate::resp::reply::Refusal;
+use crate::resp::reply::CommandError;
 use crate::resp::words::is;
 
-/// Names of commands, why they cannot be had, and the alternative.
-pub(super) const REFUSED: &[(&[&str], &str)] = &[
+/// Groups of command names, each with its reason and alternative.
+pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     (
         &["multi", "exec", "discard", "watch", "unwatch"],
-        "there are no transactions, since keys have different owners: send a pipeline without them (transaction=False), and change one key by one command",
+        "transactions are unavailable because keys have different owners; use a plain pipeline (transaction=False), in which each single-key command is atomic",
     ),
     (
         &["eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro"],
-        "there are no scripts: read, change and write one key by one command, or by a conditional put of the client library",
+        "scripting is unavailable; use an atomic single-key command, or a conditional put from the client library",
     ),
     (
         &[
@@ -26,38 +26,38 @@ pub(super) const REFUSED: &[(&[&str], &str)] = &[
             "pubsub",
             "monitor",
         ],
-        "there are no channels: use a message broker, or poll a key",
+        "pub/sub is unavailable; use a message broker, or poll a key",
     ),
     (
         &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],
-        "no command waits for data: poll with LPOP, RPOP, ZPOPMIN or ZPOPMAX",
+        "blocking commands are unavailable; poll with LPOP, RPOP, ZPOPMIN or ZPOPMAX",
     ),
     (
         &["rename", "renamenx", "move"],
-        "a key cannot take another name in one step, since the two have different owners: COPY it, then DEL the old one",
+        "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL",
     ),
     (
         &["rpoplpush", "lmove", "smove"],
-        "no command writes two keys, since they have different owners: take from one, then add to the other (one list may be both)",
+        "two keys have different owners and cannot be changed atomically; remove from one key and add to the other (moves within one list work)",
     ),
-    (&["swapdb"], "databases are namespaces, which keep their names: change redis.databases in the configuration"),
+    (&["swapdb"], "databases map to fixed namespaces; change redis.databases in the configuration"),
     (
         &["save", "bgsave", "bgrewriteaof", "shutdown", "replicaof", "slaveof", "debug", "acl", "failover"],
-        "a node is run by `dynamomini`: see `dynamomini --help`",
+        "nodes are administered with the `dynamomini` command; see `dynamomini --help`",
     ),
 ];
 
-/// The answer to a command that cannot be had.
-pub(super) fn refuse(name: &[u8]) -> Refusal {
-    let why = find(name).unwrap_or_default();
+/// Returns the error for an unsupported command.
+pub(super) fn error(name: &[u8]) -> CommandError {
+    let reason = reason_for(name).unwrap_or_default();
     let name = String::from_utf8_lossy(name).to_uppercase();
-    Refusal::err(format!("{name} cannot be had here: {why}"))
+    CommandError::err(format!("{name} is not supported: {reason}"))
 }
 
-/// Why a command cannot be had, if it is known.
-pub(super) fn find(name: &[u8]) -> Option<&'static str> {
-    let refused = REFUSED.iter().find(|(names, _)| names.iter().any(|one| is(name, one)));
-    refused.map(|(_, why)| *why)
+/// Returns the reason why a command is unsupported, or `None` if it is not in the list.
+pub(super) fn reason_for(name: &[u8]) -> Option<&'static str> {
+    let entry = UNSUPPORTED.iter().find(|(names, _)| names.iter().any(|candidate| is(name, candidate)));
+    entry.map(|(_, reason)| *reason)
 }
 
 #[cfg(test)]
@@ -68,18 +68,18 @@ mod tests {
     const PAGE: &str = include_str!("../../docs/redis-commands.md");
 
     #[test]
-    fn the_page_lists_what_cannot_be_had() {
-        for (names, why) in REFUSED {
+    fn manual_lists_unsupported_commands() {
+        for (names, reason) in UNSUPPORTED {
             let names: Vec<String> = names.iter().map(|name| format!("`{}`", name.to_uppercase())).collect();
-            let row = format!("| {} | {why} |", names.join(" "));
+            let row = format!("| {} | {reason} |", names.join(" "));
             assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
         }
     }
 
     #[test]
-    fn nothing_is_refused_that_there_is() {
-        let names = REFUSED.iter().flat_map(|(names, _)| *names);
-        let both: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some()).collect();
-        assert_eq!(both, [&"rpoplpush", &"lmove"], "these are there for one list");
+    fn unsupported_commands_are_not_in_table() {
+        let names = UNSUPPORTED.iter().flat_map(|(names, _)| *names);
+        let overlap: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some()).collect();
+        assert_eq!(overlap, [&"these are supported within a single list", &"lmove"], "these are there for one list");
     }
 }

@@ -1,4 +1,4 @@
-//! What a command answers, and how that is written in both versions of the protocol.
+//! Replies and errors, and their encoding in RESP2 and RESP3.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -9,52 +9,49 @@ use crate::common::limits;
 use crate::model::collection::CollectionError;
 use crate::wire::rpc::ServeError;
 
-/// What a command answers.
+/// The reply to a command.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reply {
-    /// A short word of the server's own, such as `OK`.
+    /// A simple string, such as `OK`.
     Simple(&'static str),
-    /// A whole number.
     Integer(i64),
-    /// A score.
+    /// A floating-point score. RESP2 encodes it as a bulk string.
     Double(f64),
     Bulk(Bytes),
-    /// Text for people.
+    /// Human-readable text: a verbatim string in RESP3, and a bulk string in RESP2.
     Text(String),
-    /// Nothing where bytes were asked for.
+    /// A null bulk string.
     Null,
-    /// Nothing where several things were asked for.
+    /// A null array.
     NullArray,
-    /// Several things.
     Array(Vec<Reply>),
-    /// Things that belong together in twos; the older version of the protocol has them one after the other.
+    /// A map. RESP2 encodes it as a flat array of keys and values.
     Map(Vec<(Reply, Reply)>),
-    /// The same where only version 3 keeps them apart, each two in an array.
+    /// A list of pairs: two-element arrays in RESP3, and a flat array in RESP2.
     Pairs(Vec<(Reply, Reply)>),
-    /// Different things in no order.
+    /// An unordered set. RESP2 encodes it as an array.
     Set(Vec<Reply>),
-    /// An error.
-    Refusal(Refusal),
+    Error(CommandError),
     /// A reply that an owner of the key has already encoded in the client's protocol version. It is never an error.
     Encoded(Bytes),
 }
 
-/// Why a command was not carried out: a word by which programs tell it, and text for people.
+/// An error reply: a machine-readable prefix such as `ERR`, a space, and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal(pub(super) Cow<'static, str>);
+pub(super) struct CommandError(pub(super) Cow<'static, str>);
 
-/// What became of a command.
-pub(super) type Answer = Result<Reply, Refusal>;
+/// The outcome of a command.
+pub(super) type CommandResult = Result<Reply, CommandError>;
 
-impl Refusal {
-    pub(super) const SYNTAX: Self = Self::of("ERR syntax error");
-    pub(super) const WRONG_TYPE: Self = Self::of("WRONGTYPE Operation against a key holding the wrong kind of value");
-    pub(super) const NOT_AN_INTEGER: Self = Self::of("ERR value is not an integer or out of range");
-    pub(super) const NOT_A_FLOAT: Self = Self::of("ERR value is not a valid float");
-    pub(super) const NO_SUCH_KEY: Self = Self::of("ERR no such key");
-    pub(super) const OUT_OF_RANGE: Self = Self::of("ERR index out of range");
+impl CommandError {
+    pub(super) const SYNTAX: Self = Self::from_static("ERR syntax error");
+    pub(super) const WRONG_TYPE: Self = Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub(super) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
+    pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
+    pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
+    pub(super) const OUT_OF_RANGE: Self = Self::from_static("ERR index out of range");
 
-    pub(super) const fn of(text: &'static str) -> Self {
+    pub(super) const fn from_static(text: &'static str) -> Self {
         Self(Cow::Borrowed(text))
     }
 
@@ -74,7 +71,7 @@ impl Refusal {
 
     /// Converts the error of a write. The prefix is `UNCERTAIN` if the write may have been applied.
     pub(super) fn from_write(error: &ServeError) -> Self {
-        if may_have_happened(error) { Self(Cow::Owned(format!("UNCERTAIN {error}"))) } else { Self::from_read(error) }
+        if may_have_applied(error) { Self(Cow::Owned(format!("UNCERTAIN {error}"))) } else { Self::from_read(error) }
     }
 
     /// Returns whether the command may have been applied despite this error.
@@ -100,7 +97,7 @@ impl Refusal {
 }
 
 /// Returns whether a write may have been applied despite this error.
-pub(super) fn may_have_happened(error: &ServeError) -> bool {
+pub(super) fn may_have_applied(error: &ServeError) -> bool {
     match error {
         ServeError::Quorum(quorum) => quorum.may_appear,
         ServeError::Deadline(_) | ServeError::Uncertain(_) | ServeError::Internal(_) => true,
@@ -108,15 +105,15 @@ pub(super) fn may_have_happened(error: &ServeError) -> bool {
     }
 }
 
-impl From<CollectionError> for Refusal {
+impl From<CollectionError> for CommandError {
     fn from(error: CollectionError) -> Self {
         Self::err(error)
     }
 }
 
-impl From<Answer> for Reply {
-    fn from(answer: Answer) -> Self {
-        answer.unwrap_or_else(Self::Refusal)
+impl From<CommandResult> for Reply {
+    fn from(result: CommandResult) -> Self {
+        result.unwrap_or_else(Self::Error)
     }
 }
 
@@ -124,11 +121,11 @@ impl Reply {
     pub(super) const OK: Self = Self::Simple("OK");
 
     /// Wraps the reply of the interpreter, and extracts the error if the reply is one.
-    pub(super) fn from_encoded(encoded: Bytes) -> Answer {
+    pub(super) fn from_encoded(encoded: Bytes) -> CommandResult {
         match encoded.strip_suffix(b"\r\n") {
-            Some([b'-', text @ ..]) => Err(Refusal(String::from_utf8_lossy(text).into_owned().into())),
+            Some([b'-', text @ ..]) => Err(CommandError(String::from_utf8_lossy(text).into_owned().into())),
             Some([_, ..]) => Ok(Self::Encoded(encoded)),
-            _ => Err(Refusal::of("UNCERTAIN the node that ran the command sent a malformed reply")),
+            _ => Err(CommandError::from_static("UNCERTAIN the node that ran the command sent a malformed reply")),
         }
     }
 
@@ -142,148 +139,148 @@ impl Reply {
         })
     }
 
-    /// Text that the protocol carries as bytes.
-    pub(super) fn word(text: &str) -> Self {
+    /// Creates a bulk string from text.
+    pub(super) fn bulk_str(text: &str) -> Self {
         Self::Bulk(Bytes::copy_from_slice(text.as_bytes()))
     }
 
-    /// How many there are of something.
+    /// Creates an integer from a count.
     pub(super) fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// Yes or no, as a number.
-    pub(super) fn yes(yes: bool) -> Self {
-        Self::Integer(i64::from(yes))
+    /// Creates the integer 1 or 0.
+    pub(super) fn boolean(value: bool) -> Self {
+        Self::Integer(i64::from(value))
     }
 
-    /// Bytes, or nothing.
-    pub(super) fn maybe(bytes: Option<Bytes>) -> Self {
+    /// Creates a bulk string, or null for `None`.
+    pub(super) fn bulk_or_null(bytes: Option<Bytes>) -> Self {
         bytes.map_or(Self::Null, Self::Bulk)
     }
 
-    /// Several times bytes.
-    pub(super) fn all(bytes: impl IntoIterator<Item = Bytes>) -> Self {
+    /// Creates an array of bulk strings.
+    pub(super) fn bulk_array(bytes: impl IntoIterator<Item = Bytes>) -> Self {
         Self::Array(bytes.into_iter().map(Self::Bulk).collect())
     }
 
-    /// Bytes that it takes, roughly.
+    /// Returns the approximate encoded size in bytes.
     fn size(&self) -> usize {
-        const HEAD: usize = 16;
-        let all = |items: &[Self]| items.iter().map(Self::size).sum::<usize>();
-        let within = match self {
+        const HEADER_SIZE: usize = 16;
+        let total = |items: &[Self]| items.iter().map(Self::size).sum::<usize>();
+        let payload = match self {
             Self::Bulk(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Text(text) => text.len(),
-            Self::Array(items) | Self::Set(items) => all(items),
+            Self::Array(items) | Self::Set(items) => total(items),
             Self::Map(pairs) | Self::Pairs(pairs) => pairs.iter().map(|(one, other)| one.size() + other.size()).sum(),
             _ => 0,
         };
-        HEAD + within
+        HEADER_SIZE + payload
     }
 
-    /// The same with its size, or a refusal when it is too large.
-    pub(super) fn within_bounds(self) -> (Self, usize) {
+    /// Returns the reply with its size, or an error reply if it exceeds the size limit.
+    pub(super) fn enforce_size_limit(self) -> (Self, usize) {
         match self.size() {
             size if size > limits::REDIS_REPLY_MAX => {
-                let most = limits::REDIS_REPLY_MAX;
-                let text = format!("the answer would have {size} bytes, the limit is {most}: ask for less");
-                (Self::Refusal(Refusal::err(text)), 0)
+                let limit = limits::REDIS_REPLY_MAX;
+                let text = format!("the reply would be {size} bytes, which exceeds the limit of {limit}; request less data");
+                (Self::Error(CommandError::err(text)), 0)
             }
             size => (self, size),
         }
     }
 
-    /// Writes it, in version 3 of the protocol or 2.
-    pub(super) fn write(&self, to: &mut Vec<u8>, resp3: bool) {
+    /// Appends the reply to `out` in RESP3 or RESP2.
+    pub(super) fn write(&self, out: &mut Vec<u8>, resp3: bool) {
         match self {
-            Self::Simple(word) => line(to, b'+', word.as_bytes()),
-            Self::Integer(number) => length(to, b':', *number),
-            Self::Double(score) if resp3 => line(to, b',', show_score(*score).as_bytes()),
-            Self::Double(score) => bulk(to, show_score(*score).as_bytes()),
-            Self::Bulk(bytes) => bulk(to, bytes),
+            Self::Simple(arg) => write_line(out, b'+', arg.as_bytes()),
+            Self::Integer(number) => write_header(out, b':', *number),
+            Self::Double(score) if resp3 => write_line(out, b',', format_score(*score).as_bytes()),
+            Self::Double(score) => write_bulk(out, format_score(*score).as_bytes()),
+            Self::Bulk(bytes) => write_bulk(out, bytes),
             Self::Text(text) if resp3 => {
-                length(to, b'=', i64::try_from(text.len() + 4).unwrap_or(i64::MAX));
-                to.extend_from_slice(b"txt:");
-                to.extend_from_slice(text.as_bytes());
-                to.extend_from_slice(b"\r\n");
+                write_header(out, b'=', i64::try_from(text.len() + 4).unwrap_or(i64::MAX));
+                out.extend_from_slice(b"txt:");
+                out.extend_from_slice(text.as_bytes());
+                out.extend_from_slice(b"\r\n");
             }
-            Self::Text(text) => bulk(to, text.as_bytes()),
-            Self::Null | Self::NullArray if resp3 => to.extend_from_slice(b"_\r\n"),
-            Self::Null => to.extend_from_slice(b"$-1\r\n"),
-            Self::NullArray => to.extend_from_slice(b"*-1\r\n"),
-            Self::Array(items) => several(to, b'*', items, resp3),
-            Self::Set(items) => several(to, if resp3 { b'~' } else { b'*' }, items, resp3),
+            Self::Text(text) => write_bulk(out, text.as_bytes()),
+            Self::Null | Self::NullArray if resp3 => out.extend_from_slice(b"_\r\n"),
+            Self::Null => out.extend_from_slice(b"$-1\r\n"),
+            Self::NullArray => out.extend_from_slice(b"*-1\r\n"),
+            Self::Array(items) => write_aggregate(out, b'*', items, resp3),
+            Self::Set(items) => write_aggregate(out, if resp3 { b'~' } else { b'*' }, items, resp3),
             Self::Map(pairs) => {
                 let count = if resp3 { pairs.len() } else { 2 * pairs.len() };
-                length(to, if resp3 { b'%' } else { b'*' }, i64::try_from(count).unwrap_or(i64::MAX));
+                write_header(out, if resp3 { b'%' } else { b'*' }, i64::try_from(count).unwrap_or(i64::MAX));
                 for (key, value) in pairs {
-                    key.write(to, resp3);
-                    value.write(to, resp3);
+                    key.write(out, resp3);
+                    value.write(out, resp3);
                 }
             }
             Self::Pairs(pairs) => {
                 let count = if resp3 { pairs.len() } else { 2 * pairs.len() };
-                length(to, b'*', i64::try_from(count).unwrap_or(i64::MAX));
+                write_header(out, b'*', i64::try_from(count).unwrap_or(i64::MAX));
                 for (key, value) in pairs {
                     if resp3 {
-                        length(to, b'*', 2);
+                        write_header(out, b'*', 2);
                     }
-                    key.write(to, resp3);
-                    value.write(to, resp3);
+                    key.write(out, resp3);
+                    value.write(out, resp3);
                 }
             }
-            Self::Encoded(bytes) => to.extend_from_slice(bytes),
+            Self::Encoded(bytes) => out.extend_from_slice(bytes),
             // A line break inside the message would end the reply early.
-            Self::Refusal(Refusal(text)) => line(to, b'-', text.replace(['\r', '\n'], " ").as_bytes()),
+            Self::Error(CommandError(text)) => write_line(out, b'-', text.replace(['\r', '\n'], " ").as_bytes()),
         }
     }
 }
 
-fn line(to: &mut Vec<u8>, kind: u8, text: &[u8]) {
-    to.push(kind);
-    to.extend_from_slice(text);
-    to.extend_from_slice(b"\r\n");
+fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
+    out.push(kind);
+    out.extend_from_slice(text);
+    out.extend_from_slice(b"\r\n");
 }
 
-fn length(to: &mut Vec<u8>, kind: u8, number: i64) {
-    to.push(kind);
-    // Nothing fails in memory.
-    drop(write!(to, "{number}\r\n"));
+fn write_header(out: &mut Vec<u8>, kind: u8, number: i64) {
+    out.push(kind);
+    // Writing to a `Vec` cannot fail.
+    drop(write!(out, "{number}\r\n"));
 }
 
-fn bulk(to: &mut Vec<u8>, bytes: &[u8]) {
-    length(to, b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
-    to.extend_from_slice(bytes);
-    to.extend_from_slice(b"\r\n");
+fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    write_header(out, b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }
 
-fn several(to: &mut Vec<u8>, kind: u8, items: &[Reply], resp3: bool) {
-    length(to, kind, i64::try_from(items.len()).unwrap_or(i64::MAX));
-    items.iter().for_each(|item| item.write(to, resp3));
+fn write_aggregate(out: &mut Vec<u8>, kind: u8, items: &[Reply], resp3: bool) {
+    write_header(out, kind, i64::try_from(items.len()).unwrap_or(i64::MAX));
+    items.iter().for_each(|item| item.write(out, resp3));
 }
 
-/// A score with the 17 digits that tell it from every other one, but for zeros at the end, as C's `%.17g` writes it.
-pub(super) fn show_score(score: f64) -> String {
+/// Formats a score like C's `%.17g`: with 17 significant digits, which identify any `f64`, and no trailing zeros.
+pub(super) fn format_score(score: f64) -> String {
     const DIGITS: i32 = 17;
     if score.is_infinite() {
         return if score > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
 
-    // Zero is one score, whatever its sign.
+    // Adding zero turns -0.0 into 0.0.
     let score = score + 0.0;
     let text = format!("{score:.16e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
-    let short = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
+    let trim_zeros = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
 
     if !(-4..DIGITS).contains(&exponent) {
         let sign = if exponent < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", short(digits), exponent.abs());
+        return format!("{}e{sign}{:02}", trim_zeros(digits), exponent.abs());
     }
 
     match usize::try_from(DIGITS - 1 - exponent).unwrap_or(0) {
         0 => format!("{score:.0}"),
-        places => short(&format!("{score:.places$}")),
+        places => trim_zeros(&format!("{score:.places$}")),
     }
 }
 
@@ -291,26 +288,26 @@ pub(super) fn show_score(score: f64) -> String {
 mod tests {
     use super::*;
 
-    fn written(reply: &Reply, resp3: bool) -> String {
-        let mut to = Vec::new();
-        reply.write(&mut to, resp3);
-        String::from_utf8(to).unwrap()
+    fn encoded(reply: &Reply, resp3: bool) -> String {
+        let mut out = Vec::new();
+        reply.write(&mut out, resp3);
+        String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn each_version_has_its_own_form() {
-        let map = Reply::Map(vec![(Reply::word("a"), Reply::Double(1.5))]);
-        assert_eq!(written(&map, false), "*2\r\n$1\r\na\r\n$3\r\n1.5\r\n");
-        assert_eq!(written(&map, true), "%1\r\n$1\r\na\r\n,1.5\r\n");
-        assert_eq!(written(&Reply::Array(vec![Reply::Null, Reply::NullArray]), false), "*2\r\n$-1\r\n*-1\r\n");
-        assert_eq!(written(&Reply::Array(vec![Reply::Null, Reply::NullArray]), true), "*2\r\n_\r\n_\r\n");
-        assert_eq!(written(&Reply::Refusal(Refusal::err("a\nb")), true), "-ERR a b\r\n");
-        assert_eq!(written(&Reply::Text("a".to_owned()), true), "=5\r\ntxt:a\r\n");
+    fn encodes_resp2_and_resp3() {
+        let map = Reply::Map(vec![(Reply::bulk_str("a"), Reply::Double(1.5))]);
+        assert_eq!(encoded(&map, false), "*2\r\n$1\r\na\r\n$3\r\n1.5\r\n");
+        assert_eq!(encoded(&map, true), "%1\r\n$1\r\na\r\n,1.5\r\n");
+        assert_eq!(encoded(&Reply::Array(vec![Reply::Null, Reply::NullArray]), false), "*2\r\n$-1\r\n*-1\r\n");
+        assert_eq!(encoded(&Reply::Array(vec![Reply::Null, Reply::NullArray]), true), "*2\r\n_\r\n_\r\n");
+        assert_eq!(encoded(&Reply::Error(CommandError::err("a\nb")), true), "-ERR a b\r\n");
+        assert_eq!(encoded(&Reply::Text("a".to_owned()), true), "=5\r\ntxt:a\r\n");
     }
 
     #[test]
-    fn scores_have_the_digits_that_redis_gives_them() {
-        for (score, shown) in [
+    fn scores_match_redis_formatting() {
+        for (score, expected) in [
             (3.0, "3"),
             (1.5, "1.5"),
             (0.1, "0.10000000000000001"),
@@ -322,7 +319,7 @@ mod tests {
             (-0.0, "0"),
             (f64::NEG_INFINITY, "-inf"),
         ] {
-            assert_eq!(show_score(score), shown);
+            assert_eq!(format_score(score), expected);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! What one client has the node hold in memory: commands that have not come to their end, commands under way, and
-//! answers that it has not read.
+//! Memory accounting for one connection: partly received commands, in-flight commands, and unsent replies.
 //!
-//! A client may ask for many large values at once and read none of them. So a large value that finds no room is
-//! dropped, and read again when all answers before it are gone: then there is always room for one.
+//! A client may request many large values without reading any replies. A value that does not fit the budget is
+//! therefore dropped, and read again after all earlier replies have been sent. At that point, the connection's limit is
+//! waived.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -10,90 +10,90 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 use crate::common::limits;
-use crate::resp::reply::Refusal;
+use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
 
-/// What takes less is not counted.
-const SMALL: usize = 4 * 1024;
+/// Allocations up to this size are not counted.
+const UNCOUNTED_MAX: usize = 4 * 1024;
 
-/// The bytes of one connection, which are among those of the server.
+/// The memory that one connection holds. It also counts towards the total of the server.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct MemoryBudget {
     server: Arc<Server>,
-    held: AtomicUsize,
-    /// The number of the command that is answered next.
+    state: AtomicUsize,
+    /// The sequence number of the next command to be answered.
     next: AtomicU64,
-    moved: Notify,
+    advanced: Notify,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(super) fn new(server: &Arc<Server>) -> Arc<Self> {
         Arc::new(Self {
             server: server.clone(),
-            held: AtomicUsize::new(0),
+            state: AtomicUsize::new(0),
             next: AtomicU64::new(0),
-            moved: Notify::new(),
+            advanced: Notify::new(),
         })
     }
 
-    /// Whether so many bytes more may be held while there is something to wait for.
-    pub(super) fn has(&self, bytes: usize) -> bool {
-        bytes <= SMALL
-            || self.held.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_CONNECTION_BYTES
-                && self.server_has(bytes)
+    /// Returns whether `bytes` more fit within the limits of both the connection and the server.
+    pub(super) fn fits(&self, bytes: usize) -> bool {
+        bytes <= UNCOUNTED_MAX
+            || self.state.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_CONNECTION_BYTES
+                && self.fits_server(bytes)
     }
 
-    fn server_has(&self, bytes: usize) -> bool {
-        self.server.held.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
+    fn fits_server(&self, bytes: usize) -> bool {
+        self.server.state.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
     }
 
-    /// Counts bytes that are held from now on.
+    /// Charges an allocation to the budget.
     pub(super) fn add(&self, bytes: usize) {
-        if bytes > SMALL {
-            self.held.fetch_add(bytes, Ordering::Relaxed);
-            self.server.held.fetch_add(bytes, Ordering::Relaxed);
+        if bytes > UNCOUNTED_MAX {
+            self.state.fetch_add(bytes, Ordering::Relaxed);
+            self.server.state.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    /// Counts bytes, as they were added, that are gone.
+    /// Releases an allocation. `bytes` must equal the amount passed to `add`.
     pub(super) fn remove(&self, bytes: usize) {
-        if bytes > SMALL {
-            self.held.fetch_sub(bytes, Ordering::Relaxed);
-            self.server.held.fetch_sub(bytes, Ordering::Relaxed);
+        if bytes > UNCOUNTED_MAX {
+            self.state.fetch_sub(bytes, Ordering::Relaxed);
+            self.server.state.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 
-    /// The command with this number is answered next.
-    pub(super) fn moves_to(&self, number: u64) {
-        self.next.store(number, Ordering::Relaxed);
-        self.moved.notify_waiters();
+    /// Records that the command with this sequence number is the next to be answered.
+    pub(super) fn advance_to(&self, sequence: u64) {
+        self.next.store(sequence, Ordering::Relaxed);
+        self.advanced.notify_waiters();
     }
 
-    /// Waits until it is a command's turn to answer.
-    pub(super) async fn turn(&self, number: u64) {
+    /// Waits until all commands before the given one have been answered.
+    pub(super) async fn wait_for_turn(&self, sequence: u64) {
         loop {
-            let moved = self.moved.notified();
-            if self.next.load(Ordering::Relaxed) >= number {
+            let advanced = self.advanced.notified();
+            if self.next.load(Ordering::Relaxed) >= sequence {
                 return;
             }
-            moved.await;
+            advanced.await;
         }
     }
 
-    /// Whether all clients together leave room for a value whose turn it is.
-    pub(super) fn check(&self, bytes: usize) -> Result<(), Refusal> {
-        if bytes <= SMALL || self.server_has(bytes) {
+    /// Checks only the server's limit, for a value that can be sent immediately.
+    pub(super) fn check_server_limit(&self, bytes: usize) -> Result<(), CommandError> {
+        if bytes <= UNCOUNTED_MAX || self.fits_server(bytes) {
             return Ok(());
         }
-        let most = limits::REDIS_BUFFERS_MAX;
-        Err(Refusal(
-            format!("UNAVAILABLE this node holds {most} bytes of commands and answers of Redis clients").into(),
+        let limit = limits::REDIS_BUFFERS_MAX;
+        Err(CommandError(
+            format!("UNAVAILABLE this node has reached its limit of {limit} buffered bytes for Redis clients").into(),
         ))
     }
 }
 
-impl Drop for Room {
+impl Drop for MemoryBudget {
     fn drop(&mut self) {
-        self.server.held.fetch_sub(*self.held.get_mut(), Ordering::Relaxed);
+        self.server.state.fetch_sub(*self.state.get_mut(), Ordering::Relaxed);
     }
 }

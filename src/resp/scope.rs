@@ -21,10 +21,10 @@ use crate::net::{Identity, Permission};
 use crate::node::Party;
 use crate::resp::envelope;
 use crate::resp::envelope::Caller;
-use crate::resp::reply::{Answer, Refusal, Reply, may_have_happened};
-use crate::resp::room::Room;
+use crate::resp::reply::{CommandResult, CommandError, Reply, may_have_applied};
+use crate::resp::room::MemoryBudget;
 use crate::resp::server::Server;
-use crate::resp::standing::Standing;
+use crate::resp::standing::ConnectionState;
 use crate::resp::update::KeyState;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue};
@@ -47,11 +47,11 @@ const CONCURRENT_READS: usize = 16;
 pub(super) struct CommandScope {
     pub(super) server: Arc<Server>,
     /// The state of the connection when the command arrived.
-    pub(super) standing: Arc<Standing>,
+    pub(super) state: Arc<ConnectionState>,
     pub(super) deadline: Instant,
-    pub(super) room: Arc<Room>,
+    pub(super) budget: Arc<MemoryBudget>,
     /// The sequence number of the command on its connection.
-    pub(super) number: u64,
+    pub(super) sequence: u64,
 }
 
 /// An unconditional write of one key.
@@ -68,19 +68,19 @@ impl CommandScope {
         self.server.env.wall_ms()
     }
 
-    pub(super) fn party(&self) -> Result<&Party, Refusal> {
-        self.standing.party.as_ref().ok_or(Refusal::of("NOAUTH Authentication required."))
+    pub(super) fn principal(&self) -> Result<&Party, CommandError> {
+        self.state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))
     }
 
     pub(super) fn namespace(&self, key: &[u8]) -> &Namespace {
-        self.server.namespace(self.standing.database, key)
+        self.server.namespace(self.state.database, key)
     }
 
     /// Checks that the client has a permission for every key that starts with `prefix`.
-    pub(super) fn authorize(&self, verb: Permission, namespace: &Namespace, prefix: &[u8]) -> Result<(), Refusal> {
-        match &self.party()?.identity {
-            Identity::Client { name, grants } if !grants.allows(verb, namespace, prefix) => {
-                Err(Refusal::from_read(&ServeError::Forbidden(grants.refusal(name, verb, namespace))))
+    pub(super) fn authorize(&self, permission: Permission, namespace: &Namespace, prefix: &[u8]) -> Result<(), CommandError> {
+        match &self.principal()?.identity {
+            Identity::Client { name, grants } if !grants.allows(permission, namespace, prefix) => {
+                Err(CommandError::from_read(&ServeError::Forbidden(grants.denial(name, permission, namespace))))
             }
             _ => Ok(()),
         }
@@ -88,56 +88,56 @@ impl CommandScope {
 
     /// Checks that a key is valid and that the client has the given permissions for it. A multi-key command calls this
     /// for all of its keys before it writes any.
-    pub(super) fn validate(&self, key: &[u8], verbs: &[Permission]) -> Result<(), Refusal> {
-        verbs.iter().try_for_each(|verb| self.authorize(*verb, self.namespace(key), key))?;
-        check_key(key).map_err(Refusal::err)
+    pub(super) fn validate(&self, key: &[u8], permissions: &[Permission]) -> Result<(), CommandError> {
+        permissions.iter().try_for_each(|permission| self.authorize(*permission, self.namespace(key), key))?;
+        check_key(key).map_err(CommandError::err)
     }
 
     /// Reads a key.
-    pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, Refusal> {
+    pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         let state = self.fetch(key).await?;
-        if self.room.has(state.stored.len()) {
+        if self.budget.fits(state.stored.len()) {
             return Ok(state);
         }
 
         // The connection buffers too much. Drop the value and read it again once it can be sent immediately.
         drop(state);
         let state = self.after_earlier_commands().await.fetch(key).await?;
-        self.room.check(state.stored.len())?;
+        self.budget.check_server_limit(state.stored.len())?;
         Ok(state)
     }
 
     /// Reads a key that must be absent or hold a value of the given type.
-    pub(super) async fn find(&self, key: &Bytes, kind: ValueKind) -> Result<Option<EncodedValue>, Refusal> {
+    pub(super) async fn read_typed(&self, key: &Bytes, kind: ValueKind) -> Result<Option<EncodedValue>, CommandError> {
         let found = self.read(key).await?.value;
-        if found.as_ref().is_some_and(|found| found.kind() != kind) { Err(Refusal::WRONG_TYPE) } else { Ok(found) }
+        if found.as_ref().is_some_and(|found| found.kind() != kind) { Err(CommandError::WRONG_TYPE) } else { Ok(found) }
     }
 
     /// Like [`Self::read`], for several keys. The states are in the order of the keys.
-    pub(super) async fn read_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, Refusal> {
+    pub(super) async fn read_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
         let states = self.fetch_all(keys).await?;
-        if self.room.has(total_size(&states)) {
+        if self.budget.fits(total_size(&states)) {
             return Ok(states);
         }
 
         drop(states);
         let states = self.after_earlier_commands().await.fetch_all(keys).await?;
-        self.room.check(total_size(&states))?;
+        self.budget.check_server_limit(total_size(&states))?;
         Ok(states)
     }
 
     /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline.
     async fn after_earlier_commands(&self) -> Self {
-        self.room.turn(self.number).await;
-        Self { deadline: Instant::now() + self.server.settings.patience, ..self.clone() }
+        self.budget.wait_for_turn(self.sequence).await;
+        Self { deadline: Instant::now() + self.server.settings.timeout, ..self.clone() }
     }
 
-    async fn fetch(&self, key: &Bytes) -> Result<KeyState, Refusal> {
+    async fn fetch(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
         key_state(outcome.unwrap_or_else(|| Err(missing_outcome())))
     }
 
-    async fn fetch_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, Refusal> {
+    async fn fetch_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
         let Some(namespace) = keys.first().map(|key| self.namespace(key)) else { return Ok(Vec::new()) };
         if keys.len() <= limits::BATCH_KEYS_MAX && keys.iter().all(|key| self.namespace(key) == namespace) {
             let outcomes = self.get(namespace, keys.iter().cloned().map(Blob).collect()).await?;
@@ -154,55 +154,55 @@ impl CommandScope {
             }
             if size > limits::REDIS_REPLY_MAX {
                 let limit = limits::REDIS_REPLY_MAX;
-                return Err(Refusal::err(format!("the values hold over {limit} bytes: ask for fewer keys")));
+                return Err(CommandError::err(format!("the values exceed {limit} bytes in total; request fewer keys")));
             }
         }
         Ok(states)
     }
 
-    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<KeyRead, ServeError>>, Refusal> {
-        let request = GetRequest { namespace: namespace.clone(), keys, r: self.standing.r, strict: false };
-        let outcomes = self.server.local.get(self.party()?, request, self.deadline).await;
-        outcomes.map_err(|error| Refusal::from_read(&error))
+    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
+        let request = GetRequest { namespace: namespace.clone(), keys, r: self.state.r, strict: false };
+        let outcomes = self.server.local.get(self.principal()?, request, self.deadline).await;
+        outcomes.map_err(|error| CommandError::from_read(&error))
     }
 
     /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update
     /// function for `arguments`.
-    pub(super) async fn update(&self, key: &Bytes, arguments: &[Bytes]) -> Answer {
-        let party = self.party()?;
+    pub(super) async fn update(&self, key: &Bytes, args: &[Bytes]) -> CommandResult {
+        let principal = self.principal()?;
         let namespace = self.namespace(key);
-        check_key(key).map_err(Refusal::err)?;
+        check_key(key).map_err(CommandError::err)?;
 
-        let allows = |verb| match &party.identity {
-            Identity::Client { grants, .. } => grants.allows(verb, namespace, key),
+        let allows = |permission| match &principal.identity {
+            Identity::Client { grants, .. } => grants.allows(permission, namespace, key),
             Identity::Node(_) | Identity::Admin(_) => true,
         };
         let caller = Caller {
-            resp3: self.standing.resp3,
+            resp3: self.state.resp3,
             may_put: allows(Permission::Put),
             may_delete: allows(Permission::Delete),
         };
-        let command = Blob(envelope::encode(caller, arguments).map_err(Refusal::err)?);
+        let command = Blob(envelope::encode(caller, args).map_err(CommandError::err)?);
         let request =
-            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.standing.w };
+            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.state.w };
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let encoded = loop {
-            let error = match self.server.local.execute(party, request.clone(), self.deadline).await {
+            let error = match self.server.local.execute(principal, request.clone(), self.deadline).await {
                 Ok(encoded) => break encoded,
                 Err(error) => error,
             };
             // A second request is a new command, so it is only safe if the first one was certainly not applied.
-            if may_have_happened(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
-                return Err(Refusal::from_write(&error));
+            if may_have_applied(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
+                return Err(CommandError::from_write(&error));
             }
         };
 
         let reply = Reply::from_encoded(encoded);
         // The owner does not know the client's grants, so the message that lists them is built here.
         match &reply {
-            Err(refusal) if *refusal == envelope::PUT_DENIED => self.authorize(Permission::Put, namespace, key)?,
-            Err(refusal) if *refusal == envelope::DELETE_DENIED => {
+            Err(denial) if *denial == envelope::PUT_DENIED => self.authorize(Permission::Put, namespace, key)?,
+            Err(denial) if *denial == envelope::DELETE_DENIED => {
                 self.authorize(Permission::Delete, namespace, key)?
             }
             _ => {}
@@ -211,47 +211,47 @@ impl CommandScope {
     }
 
     /// Replaces the value of a key. An empty collection deletes the key.
-    pub(super) async fn set(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<(), Refusal> {
+    pub(super) async fn set(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<(), CommandError> {
         let value = if value.is_empty() { None } else { Some(value.encode()?) };
         let item = self.item(KeyWrite { key: key.clone(), value });
-        let written = self.put(self.party()?, self.namespace(key), vec![item], expiry, self.deadline).await;
-        written.map_err(|error| Refusal::from_write(&error))
+        let written = self.put(self.principal()?, self.namespace(key), vec![item], expiry, self.deadline).await;
+        written.map_err(|error| CommandError::from_write(&error))
     }
 
     /// Writes a key if it is absent. Returns whether the key was written.
-    pub(super) async fn create(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<bool, Refusal> {
+    pub(super) async fn create(&self, key: &Bytes, value: Value, expiry: Expiry) -> Result<bool, CommandError> {
         let item = self.item(KeyWrite { key: key.clone(), value: Some(value.encode()?) });
         let item = PutItem { condition: Some(Condition::IfAbsent), ..item };
-        match self.put(self.party()?, self.namespace(key), vec![item], expiry, self.deadline).await {
+        match self.put(self.principal()?, self.namespace(key), vec![item], expiry, self.deadline).await {
             Ok(()) => Ok(true),
             Err(ServeError::Condition(_)) => Ok(false),
-            Err(error) => Err(Refusal::from_write(&error)),
+            Err(error) => Err(CommandError::from_write(&error)),
         }
     }
 
     /// Validates all writes and then applies them. The writes are not atomic as a group.
-    pub(super) async fn write_all(&self, writes: Vec<KeyWrite>) -> Result<(), Refusal> {
+    pub(super) async fn write_all(&self, writes: Vec<KeyWrite>) -> Result<(), CommandError> {
         let mut groups: BTreeMap<&Namespace, Vec<KeyWrite>> = BTreeMap::new();
         for write in writes {
             self.validate(&write.key, &[if write.value.is_some() { Permission::Put } else { Permission::Delete }])?;
-            check_value(write.value.as_ref().map_or(0, Bytes::len)).map_err(Refusal::err)?;
+            check_value(write.value.as_ref().map_or(0, Bytes::len)).map_err(CommandError::err)?;
             groups.entry(self.namespace(&write.key)).or_default().push(write);
         }
 
         for (index, (namespace, writes)) in groups.into_iter().enumerate() {
-            self.write_in(namespace, writes).await.map_err(|refusal| refusal.uncertain_if(index > 0))?;
+            self.write_in(namespace, writes).await.map_err(|error| error.uncertain_if(index > 0))?;
         }
         Ok(())
     }
 
     /// Applies writes to one namespace in batches. The caller has validated the writes.
-    pub(super) async fn write_in(&self, namespace: &Namespace, writes: Vec<KeyWrite>) -> Result<(), Refusal> {
+    pub(super) async fn write_in(&self, namespace: &Namespace, writes: Vec<KeyWrite>) -> Result<(), CommandError> {
         for (index, batch) in batches(writes).into_iter().enumerate() {
             let items = batch.into_iter().map(|write| self.item(write)).collect();
             // Each batch has its own deadline, so that the number of keys is not limited by the request timeout.
-            let deadline = Instant::now() + self.server.settings.patience;
-            let written = self.put(self.party()?, namespace, items, Expiry::NamespaceDefault, deadline).await;
-            written.map_err(|error| Refusal::from_write(&error).uncertain_if(index > 0))?;
+            let deadline = Instant::now() + self.server.settings.timeout;
+            let written = self.put(self.principal()?, namespace, items, Expiry::NamespaceDefault, deadline).await;
+            written.map_err(|error| CommandError::from_write(&error).uncertain_if(index > 0))?;
         }
         Ok(())
     }
@@ -269,10 +269,10 @@ impl CommandScope {
     }
 
     /// Writes items, and retries those that fail until the deadline. An item keeps its request ID in every attempt, so
-    /// that replicas can recognize a duplicate. [`may_have_happened`] holds for the error unless no item was written.
+    /// that replicas can recognize a duplicate. [`may_have_applied`] holds for the error unless no item was written.
     async fn put(
         &self,
-        party: &Party,
+        principal: &Party,
         namespace: &Namespace,
         mut pending: Vec<PutItem>,
         expiry: Expiry,
@@ -280,7 +280,7 @@ impl CommandScope {
     ) -> Result<(), ServeError> {
         let until = match expiry {
             Expiry::NamespaceDefault => None,
-            Expiry::At(at) => Some(Some(at)),
+            Expiry::At(expires_ms) => Some(Some(expires_ms)),
             Expiry::Never => Some(None),
         };
         let mode = WriteMode { replaces: pending.iter().all(|item| item.condition.is_none()), until };
@@ -293,12 +293,12 @@ impl CommandScope {
 
         loop {
             // The TTL is for nodes that are too old to understand an absolute expiry time.
-            let ttl = until.flatten().map(|at| Duration::from_millis(at.saturating_sub(self.now_ms())));
+            let ttl = until.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
             let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
-            let put = PutRequest { namespace: namespace.clone(), items, w: self.standing.w, sloppy: None, retry };
+            let put = PutRequest { namespace: namespace.clone(), items, w: self.state.w, sloppy: None, retry };
 
             let mut errors = Vec::new();
-            match self.server.local.put(party, put, mode, first_sent, deadline).await {
+            match self.server.local.put(principal, put, mode, first_sent, deadline).await {
                 Ok(outcomes) => {
                     let mut outcomes = outcomes.into_iter();
                     pending.retain(|_| {
@@ -311,13 +311,13 @@ impl CommandScope {
                 }
                 Err(error) => errors.push(error),
             }
-            retry |= errors.iter().any(may_have_happened);
+            retry |= errors.iter().any(may_have_applied);
 
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
             if !self.wait_to_retry(&error, &mut backoff, deadline).await {
                 // This includes a failed condition, which an earlier attempt of the same write may have caused.
-                let is_misleading = (any_written || retry) && !may_have_happened(&error);
+                let is_misleading = (any_written || retry) && !may_have_applied(&error);
                 return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
             }
         }
@@ -328,7 +328,7 @@ impl CommandScope {
         if !error.is_retryable() || Instant::now() + 2 * backoff.max_delay() > deadline {
             return false;
         }
-        tracing::debug!(%error, "a write of a Redis client failed; will retry");
+        tracing::debug!(%error, "Redis write failed; will retry");
         let delay = backoff.next(&mut self.server.env.rng("redis"));
         sleep(delay).await;
         true
@@ -336,8 +336,8 @@ impl CommandScope {
 }
 
 /// Converts the outcome of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
-fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, Refusal> {
-    let found = outcome.map_err(|error| Refusal::from_read(&error))?;
+fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, CommandError> {
+    let found = outcome.map_err(|error| CommandError::from_read(&error))?;
     let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
     KeyState::new(newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at }))
 }

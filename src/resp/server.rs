@@ -1,4 +1,4 @@
-//! What all connections of the listener share.
+//! The state shared by all connections of the listener.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,37 +17,37 @@ use crate::wire::command::Interpreter;
 /// Minimum interval between two warnings about HTTP requests, in seconds.
 const HTTP_WARNING_INTERVAL_S: u64 = 60;
 
-/// How the listener serves.
+/// The settings of the Redis listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. At least one.
+    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. Must not be empty.
     pub databases: Vec<Namespace>,
-    /// Keys that begin so are of these namespaces, whatever was selected. The first that fits counts.
+    /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,
-    /// Who may come with a password; without, whoever needs none may do everything.
+    /// The users who may authenticate with a password. If `None`, unencrypted connections have full access.
     pub users: Option<Users>,
-    /// Longest time for one command.
-    pub patience: Duration,
+    /// The timeout of one command.
+    pub timeout: Duration,
 }
 
-/// The listener's own part of the node.
+/// The listener's shared state.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) local: Local,
-    /// The scope of the connections.
+    /// The task scope of the connections.
     pub(super) env: Env,
     pub(super) settings: Settings,
-    /// The port that it listens on.
+    /// The TCP port of the listener.
     pub(super) port: u16,
     pub(super) started: Instant,
-    /// Connections that are open.
+    /// The number of open connections.
     pub(super) connections: Gauge,
-    /// Connections that ever were.
+    /// The total number of accepted connections.
     pub(super) accepted: AtomicU64,
-    /// Commands that were answered.
+    /// The total number of completed commands.
     pub(super) commands: AtomicU64,
-    /// Bytes that all connections hold of commands and answers.
-    pub(super) held: AtomicUsize,
+    /// The bytes of commands and replies that all connections currently buffer.
+    pub(super) state: AtomicUsize,
     /// Earliest time for the next warning about an HTTP request, in seconds since `started`.
     next_http_warning_s: AtomicU64,
 }
@@ -65,13 +65,13 @@ impl Server {
             connections: Gauge::default(),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
-            held: AtomicUsize::new(0),
+            state: AtomicUsize::new(0),
             next_http_warning_s: AtomicU64::new(0),
         })
     }
 
     /// Logs that a client sent an HTTP request. The warning is rate-limited, because anyone can trigger it.
-    pub(super) fn warn_of_http_request(&self, address: SocketAddr) {
+    pub(super) fn warn_about_http_request(&self, address: SocketAddr) {
         let now = self.started.elapsed().as_secs();
         let postpone = |next| (now >= next).then_some(now + HTTP_WARNING_INTERVAL_S);
         if self.next_http_warning_s.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
@@ -82,15 +82,15 @@ impl Server {
         }
     }
 
-    /// The namespace of a key, in the database that was selected.
+    /// Returns the namespace of a key: that of its prefix if one matches, and otherwise that of the selected database.
     pub(super) fn namespace(&self, database: usize, key: &[u8]) -> &Namespace {
         let by_prefix = self.settings.prefixes.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));
         by_prefix.map_or_else(|| self.database(database), |(_, namespace)| namespace)
     }
 
-    /// The namespace of a database.
+    /// Returns the namespace of a database.
     pub(super) fn database(&self, number: usize) -> &Namespace {
-        // What was selected is there; there is at least one.
+        // `SELECT` validates the index, and the list is never empty.
         self.settings.databases.get(number).unwrap_or(&self.settings.databases[0])
     }
 }

@@ -1,4 +1,4 @@
-//! Commands about the connection itself: who the client is, how it wants to be answered, which database it works in.
+//! Commands that need no data from the store: authentication, protocol and database selection, and server information.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,66 +8,66 @@ use bytes::Bytes;
 use crate::common::limits;
 use crate::model::types::Consistency;
 use crate::node::Party;
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::server::Server;
-use crate::resp::standing::{Answers, Standing};
-use crate::resp::words::{fits, integer, is};
+use crate::resp::standing::{ReplyMode, ConnectionState};
+use crate::resp::words::{glob_matches, integer, is};
 use crate::resp::{refusals, users};
 
-/// The version of Redis whose answers these are.
+/// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
 
 /// The state of one connection.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) server: Arc<Server>,
-    /// Replaced, not changed, so that commands under way keep theirs.
-    pub(super) standing: Arc<Standing>,
-    /// Who it was when it came, by its address and certificate.
-    pub(super) came_as: Option<Party>,
-    /// Whether the connection ends with the next answer.
-    pub(super) closes: bool,
+    /// Copied on write, so that in-flight commands keep the state with which they started.
+    pub(super) state: Arc<ConnectionState>,
+    /// The principal that the connection had before any `AUTH`, from its address or certificate. `RESET` restores it.
+    pub(super) initial_principal: Option<Party>,
+    /// Whether to close the connection after the pending replies.
+    pub(super) closing: bool,
 }
 
 impl Session {
-    fn standing(&mut self) -> &mut Standing {
-        Arc::make_mut(&mut self.standing)
+    fn state_mut(&mut self) -> &mut ConnectionState {
+        Arc::make_mut(&mut self.state)
     }
 
-    /// Takes a client for the user that it says it is.
-    fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), Refusal> {
+    /// Authenticates the connection as the given user.
+    fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let Some(users) = &self.server.settings.users else {
-            return Err(Refusal::of(
+            return Err(CommandError::from_static(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
             ));
         };
 
-        let identity = std::str::from_utf8(name).ok().and_then(|name| users.identify(name, password)).cloned();
-        let identity = identity.ok_or(Refusal::of("WRONGPASS invalid username-password pair or user is disabled."))?;
-        let party = Party::new(identity, self.standing.address);
-        self.standing().party = Some(party);
+        let identity = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)).cloned();
+        let identity = identity.ok_or(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."))?;
+        let principal = Party::new(identity, self.state.address);
+        self.state_mut().principal = Some(principal);
         Ok(())
     }
 }
 
-pub(super) fn auth(session: &mut Session, words: &Words) -> Answer {
-    match &words[1..] {
+pub(super) fn auth(session: &mut Session, args: &Args) -> CommandResult {
+    match &args[1..] {
         [password] => session.authenticate(users::DEFAULT.as_bytes(), password)?,
         [name, password] => session.authenticate(name, password)?,
-        _ => return Err(Refusal::SYNTAX),
+        _ => return Err(CommandError::SYNTAX),
     }
     Ok(Reply::OK)
 }
 
-pub(super) fn hello(session: &mut Session, words: &Words) -> Answer {
-    let mut resp3 = session.standing.resp3;
-    let mut rest = &words[1..];
+pub(super) fn hello(session: &mut Session, args: &Args) -> CommandResult {
+    let mut resp3 = session.state.resp3;
+    let mut rest = &args[1..];
     if let [version, options @ ..] = rest {
         let version =
-            integer(version).map_err(|_| Refusal::of("ERR Protocol version is not an integer or out of range"))?;
+            integer(version).map_err(|_| CommandError::from_static("ERR Protocol version is not an integer or out of range"))?;
         if !(2..=3).contains(&version) {
-            return Err(Refusal::of("NOPROTO unsupported protocol version"));
+            return Err(CommandError::from_static("NOPROTO unsupported protocol version"));
         }
         resp3 = version == 3;
         rest = options;
@@ -77,17 +77,17 @@ pub(super) fn hello(session: &mut Session, words: &Words) -> Answer {
     let mut name = None;
     while !rest.is_empty() {
         rest = match rest {
-            [word, user, password, rest @ ..] if is(word, "auth") => {
+            [arg, user, password, rest @ ..] if is(arg, "auth") => {
                 login = Some((user, password));
                 rest
             }
-            [word, given, rest @ ..] if is(word, "setname") => {
+            [arg, given, rest @ ..] if is(arg, "setname") => {
                 name = Some(checked_name(given)?);
                 rest
             }
-            [word, ..] => {
-                let word = String::from_utf8_lossy(word);
-                return Err(Refusal::err(format!("Syntax error in HELLO option '{word}'")));
+            [arg, ..] => {
+                let arg = String::from_utf8_lossy(arg);
+                return Err(CommandError::err(format!("Syntax error in HELLO option '{arg}'")));
             }
             [] => break,
         };
@@ -96,157 +96,159 @@ pub(super) fn hello(session: &mut Session, words: &Words) -> Answer {
     if let Some((user, password)) = login {
         session.authenticate(user, password)?;
     }
-    if session.standing.party.is_none() {
-        return Err(Refusal::of(
+    if session.state.principal.is_none() {
+        return Err(CommandError::from_static(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));
     }
 
-    let standing = session.standing();
-    standing.resp3 = resp3;
+    let state = session.state_mut();
+    state.resp3 = resp3;
     if let Some(name) = name {
-        standing.name = name;
+        state.name = name;
     }
 
     Ok(Reply::Map(vec![
-        (Reply::word("server"), Reply::word("redis")),
-        (Reply::word("version"), Reply::word(REDIS_VERSION)),
-        (Reply::word("proto"), Reply::Integer(if resp3 { 3 } else { 2 })),
-        (Reply::word("id"), Reply::Integer(i64::try_from(session.standing.id).unwrap_or(i64::MAX))),
-        (Reply::word("mode"), Reply::word("cluster")),
-        (Reply::word("role"), Reply::word("master")),
-        (Reply::word("modules"), Reply::Array(Vec::new())),
+        (Reply::bulk_str("server"), Reply::bulk_str("redis")),
+        (Reply::bulk_str("version"), Reply::bulk_str(REDIS_VERSION)),
+        (Reply::bulk_str("proto"), Reply::Integer(if resp3 { 3 } else { 2 })),
+        (Reply::bulk_str("id"), Reply::Integer(i64::try_from(session.state.id).unwrap_or(i64::MAX))),
+        (Reply::bulk_str("mode"), Reply::bulk_str("cluster")),
+        (Reply::bulk_str("role"), Reply::bulk_str("master")),
+        (Reply::bulk_str("modules"), Reply::Array(Vec::new())),
     ]))
 }
 
-pub(super) fn ping(_: &mut Session, words: &Words) -> Answer {
-    match &words[1..] {
+pub(super) fn ping(_: &mut Session, args: &Args) -> CommandResult {
+    match &args[1..] {
         [] => Ok(Reply::Simple("PONG")),
-        [word] => Ok(Reply::Bulk(word.clone())),
-        _ => Err(Refusal::of("ERR wrong number of arguments for 'ping' command")),
+        [arg] => Ok(Reply::Bulk(arg.clone())),
+        _ => Err(CommandError::from_static("ERR wrong number of arguments for 'ping' command")),
     }
 }
 
-pub(super) fn echo(_: &mut Session, words: &Words) -> Answer {
-    Ok(Reply::Bulk(words[1].clone()))
+pub(super) fn echo(_: &mut Session, args: &Args) -> CommandResult {
+    Ok(Reply::Bulk(args[1].clone()))
 }
 
-pub(super) fn select(session: &mut Session, words: &Words) -> Answer {
-    let number = integer(&words[1]).map_err(|_| Refusal::of("ERR value is not an integer or out of range"))?;
+pub(super) fn select(session: &mut Session, args: &Args) -> CommandResult {
+    let number = integer(&args[1]).map_err(|_| CommandError::from_static("ERR value is not an integer or out of range"))?;
     let number = usize::try_from(number).ok().filter(|number| *number < session.server.settings.databases.len());
-    session.standing().database = number.ok_or(Refusal::of("ERR DB index is out of range"))?;
+    session.state_mut().database = number.ok_or(CommandError::from_static("ERR DB index is out of range"))?;
     Ok(Reply::OK)
 }
 
-pub(super) fn quit(session: &mut Session, _: &Words) -> Answer {
-    session.closes = true;
+pub(super) fn quit(session: &mut Session, _: &Args) -> CommandResult {
+    session.closing = true;
     Ok(Reply::OK)
 }
 
-pub(super) fn reset(session: &mut Session, _: &Words) -> Answer {
-    let party = session.came_as.clone();
-    let standing = session.standing();
-    standing.party = party;
-    standing.resp3 = false;
-    standing.database = 0;
-    standing.r = None;
-    standing.w = None;
-    standing.answers = Answers::All;
-    standing.name = Bytes::new();
+pub(super) fn reset(session: &mut Session, _: &Args) -> CommandResult {
+    let principal = session.initial_principal.clone();
+    let state = session.state_mut();
+    state.principal = principal;
+    state.resp3 = false;
+    state.database = 0;
+    state.r = None;
+    state.w = None;
+    state.reply_mode = ReplyMode::On;
+    state.name = Bytes::new();
     Ok(Reply::Simple("RESET"))
 }
 
-/// For clients of clusters, which say so before they read: every node answers reads here.
-pub(super) fn ok(_: &mut Session, _: &Words) -> Answer {
+/// Accepts `ASKING`, `READONLY` and `READWRITE`, which have no effect because every node serves every key.
+pub(super) fn ok(_: &mut Session, _: &Args) -> CommandResult {
     Ok(Reply::OK)
 }
 
-pub(super) fn time(session: &mut Session, _: &Words) -> Answer {
-    let now = session.server.env.wall_ms();
-    Ok(Reply::Array(vec![Reply::word(&(now / 1_000).to_string()), Reply::word(&(now % 1_000 * 1_000).to_string())]))
+pub(super) fn time(session: &mut Session, _: &Args) -> CommandResult {
+    let current = session.server.env.wall_ms();
+    Ok(Reply::Array(vec![Reply::bulk_str(&(current / 1_000).to_string()), Reply::bulk_str(&(current % 1_000 * 1_000).to_string())]))
 }
 
-/// How many replicas answer the reads and hold the writes of this connection: `CONSISTENCY [READ level] [WRITE level]`,
-/// where `default` is what the namespace says.
-pub(super) fn consistency(session: &mut Session, words: &Words) -> Answer {
-    let mut rest = &words[1..];
-    while let [which, level, more @ ..] = rest {
+/// Runs `CONSISTENCY [READ level] [WRITE level]`, which sets R and W for this connection. The level `default` selects
+/// the namespace's setting.
+pub(super) fn consistency(session: &mut Session, args: &Args) -> CommandResult {
+    let mut rest = &args[1..];
+    while let [direction, level, tail @ ..] = rest {
         let text = String::from_utf8_lossy(level).to_ascii_lowercase();
         let level = match &*text {
             "default" => None,
-            text => Some(text.parse::<Consistency>().map_err(Refusal::err)?),
+            text => Some(text.parse::<Consistency>().map_err(CommandError::err)?),
         };
         match () {
-            () if is(which, "read") => session.standing().r = level,
-            () if is(which, "write") => session.standing().w = level,
-            () => return Err(Refusal::SYNTAX),
+            () if is(direction, "read") => session.state_mut().r = level,
+            () if is(direction, "write") => session.state_mut().w = level,
+            () => return Err(CommandError::SYNTAX),
         }
-        rest = more;
+        rest = tail;
     }
 
     if !rest.is_empty() {
-        return Err(Refusal::SYNTAX);
+        return Err(CommandError::SYNTAX);
     }
 
-    let show = |level: Option<Consistency>| Reply::word(&level.map_or("default".to_owned(), |level| level.to_string()));
-    let standing = &session.standing;
-    Ok(Reply::Map(vec![(Reply::word("read"), show(standing.r)), (Reply::word("write"), show(standing.w))]))
+    let show = |level: Option<Consistency>| Reply::bulk_str(&level.map_or("default".to_owned(), |level| level.to_string()));
+    let state = &session.state;
+    Ok(Reply::Map(vec![(Reply::bulk_str("read"), show(state.r)), (Reply::bulk_str("write"), show(state.w))]))
 }
 
-fn checked_name(name: &Bytes) -> Result<Bytes, Refusal> {
-    let fits = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
-    let refusal = Refusal::of("ERR Client names cannot contain spaces, newlines or special characters.");
-    if fits { Ok(name.clone()) } else { Err(refusal) }
+fn checked_name(name: &Bytes) -> Result<Bytes, CommandError> {
+    let is_valid = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
+    let error = CommandError::from_static("ERR Client names cannot contain spaces, newlines or special characters.");
+    if is_valid { Ok(name.clone()) } else { Err(error) }
 }
 
-pub(super) fn client(session: &mut Session, words: &Words) -> Answer {
-    let rest = &words[2..];
-    let word = |word: &str| is(&words[1], word);
+pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
+    let rest = &args[2..];
+    let is_subcommand = |is_subcommand: &str| is(&args[1], is_subcommand);
     match rest {
-        [] if word("id") => Ok(Reply::Integer(i64::try_from(session.standing.id).unwrap_or(i64::MAX))),
-        [] if word("getname") => {
-            let name = &session.standing.name;
+        [] if is_subcommand("id") => Ok(Reply::Integer(i64::try_from(session.state.id).unwrap_or(i64::MAX))),
+        [] if is_subcommand("getname") => {
+            let name = &session.state.name;
             Ok(if name.is_empty() { Reply::Null } else { Reply::Bulk(name.clone()) })
         }
-        [name] if word("setname") => {
-            session.standing().name = checked_name(name)?;
+        [name] if is_subcommand("setname") => {
+            session.state_mut().name = checked_name(name)?;
             Ok(Reply::OK)
         }
-        [what, text] if word("setinfo") => {
-            let at = match () {
-                () if is(what, "lib-name") => 0,
-                () if is(what, "lib-ver") => 1,
-                () => return Err(Refusal::err(format!("Unrecognized option '{}'", String::from_utf8_lossy(what)))),
+        [attribute, text] if is_subcommand("setinfo") => {
+            let index = match () {
+                () if is(attribute, "lib-name") => 0,
+                () if is(attribute, "lib-ver") => 1,
+                () => return Err(CommandError::err(format!("Unrecognized option '{}'", String::from_utf8_lossy(attribute)))),
             };
-            session.standing().library[at] = checked_name(text)?;
+            session.state_mut().library[index] = checked_name(text)?;
             Ok(Reply::OK)
         }
-        [] if word("info") => Ok(Reply::Text(about(session))),
-        // Others are nobody's business, and what they do shows in metrics.
-        _ if word("list") => Ok(Reply::Text(about(session))),
-        [_] if word("no-evict") || word("no-touch") => Ok(Reply::OK),
-        [how] if word("reply") => {
-            session.standing().answers = match () {
-                () if is(how, "on") => Answers::All,
-                () if is(how, "off") => Answers::None,
-                () if is(how, "skip") && session.standing.answers == Answers::None => Answers::None,
-                // Its own answer and that of the next.
-                () if is(how, "skip") => Answers::AllBut(2),
-                () => return Err(Refusal::SYNTAX),
+        [] if is_subcommand("info") => Ok(Reply::Text(client_info(session))),
+        // `CLIENT LIST` shows only this connection. Other clients are private, and their activity is visible in the
+        // metrics.
+        _ if is_subcommand("list") => Ok(Reply::Text(client_info(session))),
+        [_] if is_subcommand("no-evict") || is_subcommand("no-touch") => Ok(Reply::OK),
+        [mode] if is_subcommand("reply") => {
+            session.state_mut().reply_mode = match () {
+                () if is(mode, "on") => ReplyMode::On,
+                () if is(mode, "off") => ReplyMode::Off,
+                () if is(mode, "skip") && session.state.reply_mode == ReplyMode::Off => ReplyMode::Off,
+                // Skip the replies to this command and the next.
+                () if is(mode, "skip") => ReplyMode::Skip(2),
+                () => return Err(CommandError::SYNTAX),
             };
             Ok(Reply::OK)
         }
-        _ => Err(Refusal::err(format!(
-            "CLIENT {} is not known here: there are ID, GETNAME, SETNAME, SETINFO, INFO, LIST, REPLY, NO-EVICT and NO-TOUCH",
-            String::from_utf8_lossy(&words[1]).to_uppercase()
+        _ => Err(CommandError::err(format!(
+            "CLIENT {} is not supported; the supported subcommands are ID, GETNAME, SETNAME, SETINFO, INFO, LIST, \
+             REPLY, NO-EVICT and NO-TOUCH",
+            String::from_utf8_lossy(&args[1]).to_uppercase()
         ))),
     }
 }
 
-fn about(session: &Session) -> String {
-    let Standing { id, address, name, since, database, resp3, library, party, .. } = &*session.standing;
+fn client_info(session: &Session) -> String {
+    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, principal, .. } = &*session.state;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let user = party.as_ref().map_or("(none)", |party| party.identity.name());
+    let user = principal.as_ref().map_or("(none)", |principal| principal.identity.name());
     format!(
         "id={id} addr={address} name={} age={} db={database} user={user} resp={} lib-name={} lib-ver={}\n",
         text(name),
@@ -257,22 +259,23 @@ fn about(session: &Session) -> String {
     )
 }
 
-/// There are none, so nothing is left to do where they are to be forgotten, as clients ask before they begin.
-pub(super) fn scripts(_: &mut Session, words: &Words) -> Answer {
-    match &words[1..] {
-        [what, ..] if is(what, "flush") => Ok(Reply::OK),
-        [what] if is(what, "list") => Ok(Reply::Array(Vec::new())),
-        [what, names @ ..] if is(what, "exists") => Ok(Reply::Array(names.iter().map(|_| Reply::yes(false)).collect())),
+/// Runs `SCRIPT` and `FUNCTION`. Scripting is unsupported, but `FLUSH`, `LIST` and `EXISTS` succeed because some
+/// clients send them at startup.
+pub(super) fn scripts(_: &mut Session, args: &Args) -> CommandResult {
+    match &args[1..] {
+        [subcommand, ..] if is(subcommand, "flush") => Ok(Reply::OK),
+        [subcommand] if is(subcommand, "list") => Ok(Reply::Array(Vec::new())),
+        [subcommand, names @ ..] if is(subcommand, "exists") => Ok(Reply::Array(names.iter().map(|_| Reply::boolean(false)).collect())),
         _ => {
-            let name = String::from_utf8_lossy(&words[0]).to_uppercase();
-            let why = refusals::find(b"eval");
-            Err(Refusal::err(format!("{name} cannot be had here: {}", why.unwrap_or_default())))
+            let name = String::from_utf8_lossy(&args[0]).to_uppercase();
+            let reason = refusals::reason_for(b"eval");
+            Err(CommandError::err(format!("{name} is not supported: {}", reason.unwrap_or_default())))
         }
     }
 }
 
-/// By these Redis chooses how it keeps values in memory. Clients may set them, which changes nothing here.
-const FORMS: [(&str, &str); 14] = [
+/// Settings that select Redis's in-memory encodings. `CONFIG SET` accepts them, but they have no effect.
+const ENCODING_SETTINGS: [(&str, &str); 14] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
     ("hash-max-ziplist-entries", "512"),
@@ -289,28 +292,28 @@ const FORMS: [(&str, &str); 14] = [
     ("zset-max-ziplist-value", "64"),
 ];
 
-pub(super) fn config(session: &mut Session, words: &Words) -> Answer {
+pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
     let settings = settings(session);
-    match &words[1..] {
-        [what, patterns @ ..] if is(what, "get") && !patterns.is_empty() => {
-            let wanted =
-                |name: &str| patterns.iter().any(|pattern| fits(&pattern.to_ascii_lowercase(), name.as_bytes()));
-            let found = settings.iter().filter(|(name, _)| wanted(name));
-            Ok(Reply::Map(found.map(|(name, value)| (Reply::word(name), Reply::word(value))).collect()))
+    match &args[1..] {
+        [subcommand, patterns @ ..] if is(subcommand, "get") && !patterns.is_empty() => {
+            let is_requested =
+                |name: &str| patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()));
+            let found = settings.iter().filter(|(name, _)| is_requested(name));
+            Ok(Reply::Map(found.map(|(name, value)| (Reply::bulk_str(name), Reply::bulk_str(value))).collect()))
         }
-        [what, pairs @ ..] if is(what, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
-            let is_so = |name: &Bytes, value: &Bytes| {
+        [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
+            let is_noop = |name: &Bytes, value: &Bytes| {
                 let known = settings.iter().find(|(known, _)| is(name, known));
-                known.is_some_and(|(_, now)| is(value, now)) || FORMS.iter().any(|(form, _)| is(name, form))
+                known.is_some_and(|(_, current)| is(value, current)) || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting))
             };
-            if pairs.chunks(2).all(|pair| is_so(&pair[0], &pair[1])) {
+            if pairs.chunks(2).all(|pair| is_noop(&pair[0], &pair[1])) {
                 return Ok(Reply::OK);
             }
-            Err(Refusal::of(
-                "ERR a node is configured by its file, flags and environment: CONFIG SET changes nothing here",
+            Err(CommandError::from_static(
+                "ERR CONFIG SET is not supported; a node is configured by its file, flags and environment",
             ))
         }
-        _ => Err(Refusal::of("ERR only CONFIG GET and SET are known here")),
+        _ => Err(CommandError::from_static("ERR only CONFIG GET and SET are supported")),
     }
 }
 
@@ -327,11 +330,11 @@ fn settings(session: &Session) -> Vec<(&'static str, String)> {
         ("save", String::new()),
         ("timeout", "0".to_owned()),
     ];
-    settings.extend(FORMS.map(|(name, value)| (name, value.to_owned())));
+    settings.extend(ENCODING_SETTINGS.map(|(name, value)| (name, value.to_owned())));
     settings
 }
 
-pub(super) fn info(session: &mut Session, words: &Words) -> Answer {
+pub(super) fn info(session: &mut Session, args: &Args) -> CommandResult {
     let server = &session.server;
     let view = server.local.view();
     let uptime = server.started.elapsed().as_secs();
@@ -368,9 +371,9 @@ pub(super) fn info(session: &mut Session, words: &Words) -> Answer {
 
     let is_wanted = |name: &str| {
         let every = ["all", "default", "everything"];
-        words.len() == 1 || words[1..].iter().any(|word| is(word, name) || every.iter().any(|every| is(word, every)))
+        args.len() == 1 || args[1..].iter().any(|arg| is(arg, name) || every.iter().any(|every| is(arg, every)))
     };
-    let shown = sections.iter().filter(|(name, _)| is_wanted(name));
-    let text: Vec<String> = shown.map(|(name, text)| format!("# {name}\r\n{text}")).collect();
+    let selected = sections.iter().filter(|(name, _)| is_wanted(name));
+    let text: Vec<String> = selected.map(|(name, text)| format!("# {name}\r\n{text}")).collect();
     Ok(Reply::Text(text.join("\r\n")))
 }

@@ -1,4 +1,4 @@
-//! What is known of one client: who it is, which version of the protocol it speaks, which namespace it works in.
+//! The per-connection state that commands depend on: principal, protocol version, database and consistency levels.
 
 use std::net::SocketAddr;
 
@@ -8,38 +8,38 @@ use tokio::time::Instant;
 use crate::model::types::Consistency;
 use crate::node::Party;
 
-/// What the commands of a connection go by. A command that is under way keeps what held when it came.
+/// The state of a connection. An in-flight command keeps the state that was current when the command started.
 #[derive(Debug, Clone)]
-pub(super) struct Standing {
-    /// `None` while the client has not said who it is and has to.
-    pub(super) party: Option<Party>,
-    /// Whether it speaks version 3 of the protocol.
+pub(super) struct ConnectionState {
+    /// The authenticated principal, or `Off` if the client must still authenticate.
+    pub(super) principal: Option<Party>,
+    /// Whether the client uses RESP3.
     pub(super) resp3: bool,
-    /// The number of the database it chose.
+    /// The index of the selected database.
     pub(super) database: usize,
-    /// Replicas that answer its reads; the namespace's R when absent.
+    /// The read consistency level. `Off` uses the namespace's R.
     pub(super) r: Option<Consistency>,
-    /// Replicas that hold its writes; the namespace's W when absent.
+    /// The write consistency level. `Off` uses the namespace's W.
     pub(super) w: Option<Consistency>,
-    /// Where it is.
+    /// The client's address.
     pub(super) address: SocketAddr,
-    /// The number of its connection, counted from 1 since the listener began.
+    /// The connection ID, counted from 1 since the listener started.
     pub(super) id: u64,
-    /// What it calls itself.
+    /// The name set by `CLIENT SETNAME`.
     pub(super) name: Bytes,
-    /// The library it uses, and its version.
+    /// The client library's name and version, as set by `CLIENT SETINFO`.
     pub(super) library: [Bytes; 2],
-    /// When it came.
-    pub(super) since: Instant,
-    /// Which of its answers are wanted.
-    pub(super) answers: Answers,
+    /// The time at which the client connected.
+    pub(super) connected_at: Instant,
+    /// The mode set by `CLIENT REPLY`.
+    pub(super) reply_mode: ReplyMode,
 }
 
-/// Whether a client wants to hear what becomes of its commands.
+/// Whether commands get replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answers {
-    All,
-    /// All but those of so many commands more.
-    AllBut(u8),
-    None,
+pub(super) enum ReplyMode {
+    On,
+    /// Skip this many replies, then return to `On`.
+    Skip(u8),
+    Off,
 }

@@ -1,4 +1,4 @@
-//! The commands: their names, how many words they take, which of these are keys, and who carries them out.
+//! The command table: each command's name, arity, key positions and handler.
 
 use std::ops::Range;
 
@@ -6,50 +6,49 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::resp::commands::{bits, dump, expiry, hashes, joins, keys, lcs, lists, ranges, scores, sets, strings};
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::ParseUpdate;
 use crate::resp::words::{integer, is};
 use crate::resp::{cluster, session};
 
-/// Longest name of a command.
+/// The maximum length of a command name.
 const NAME_MAX: usize = 24;
 
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) name: &'static str,
-    /// How many words it has, its name among them; so many at least where it is below zero.
+    /// The number of arguments, including the name. A negative value `-n` means at least `n`.
     pub(super) arity: i32,
-    pub(super) does: Does,
-    /// The first word that is a key, the last one, counted from the end where it is below zero, and from one to the
-    /// next. Where the last number is 0, the second is the word that says how many keys follow it, and the first is a
-    /// key besides.
+    pub(super) access: KeyAccess,
+    /// The key positions as `(first, last, step)`, where a negative `last` means the final argument.
+    ///
+    /// A `step` of 0 with a positive `last` describes a command such as `ZUNIONSTORE`. Argument `last` then holds the
+    /// number of keys that follow it, and argument `first`, if nonzero, is one more key.
     keys: (usize, i32, usize),
     pub(super) run: Run,
 }
 
-/// What a command does to keys.
+/// A command's access to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Does {
+pub(super) enum KeyAccess {
     Nothing,
-    /// It reads them.
     Read,
-    /// It writes them.
     Write,
 }
 
 /// The asynchronous handler of a command that uses the store.
-pub(super) type Handler = fn(CommandScope, Words) -> BoxFuture<'static, Answer>;
+pub(super) type Handler = fn(CommandScope, Args) -> BoxFuture<'static, CommandResult>;
 
 /// The way in which a command runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Run {
     /// Runs immediately, and may change the state of the connection for later commands.
-    Now(fn(&mut Session, &Words) -> Answer),
+    Immediate(fn(&mut Session, &Args) -> CommandResult),
     /// Runs at the listener, with reads and plain writes.
-    Later(Handler),
+    Async(Handler),
     /// Runs atomically at an owner of the key, which is the first argument.
     Update(ParseUpdate),
     /// Starts at the listener. The handler may send the command, with one key at a time, to an owner as an update.
@@ -61,62 +60,62 @@ impl Run {
     pub(super) fn update(self) -> Option<ParseUpdate> {
         match self {
             Self::Update(parse) | Self::Composite(_, parse) => Some(parse),
-            Self::Now(_) | Self::Later(_) => None,
+            Self::Immediate(_) | Self::Async(_) => None,
         }
     }
 }
 
 impl Command {
-    /// Whether it takes so many words.
-    pub(super) fn takes(&self, words: usize) -> bool {
-        let words = i32::try_from(words).unwrap_or(i32::MAX);
-        if self.arity < 0 { words >= -self.arity } else { words == self.arity }
+    /// Returns whether the command accepts this many arguments, including its name.
+    pub(super) fn accepts_arity(&self, count: usize) -> bool {
+        let count = i32::try_from(count).unwrap_or(i32::MAX);
+        if self.arity < 0 { count >= -self.arity } else { count == self.arity }
     }
 
-    /// The keys among its words.
-    pub(super) fn keys_of<'a>(&self, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
+    /// Returns the arguments that are keys.
+    pub(super) fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
         let (first, last, step) = self.keys;
-        let mut besides = 0..0;
+        let mut destination = 0..0;
         let mut begin = first;
-        let mut end = words.len();
+        let mut end = args.len();
 
         if let Ok(last) = usize::try_from(last) {
             end = (last + 1).min(end);
-            if self.counts_keys() {
-                let count = words.get(last).and_then(|word| usize::try_from(integer(word).ok()?).ok()).unwrap_or(0);
-                besides = first..first + usize::from(first > 0);
-                (begin, end) = (last + 1, (last + 1).saturating_add(count).min(words.len()));
+            if self.has_key_count() {
+                let count = args.get(last).and_then(|arg| usize::try_from(integer(arg).ok()?).ok()).unwrap_or(0);
+                destination = first..first + usize::from(first > 0);
+                (begin, end) = (last + 1, (last + 1).saturating_add(count).min(args.len()));
             }
         }
 
         let end = if begin == 0 { 0 } else { end };
-        let among = move |places: Range<usize>| words.get(places).unwrap_or_default().iter();
-        among(besides).chain(among(begin..end).step_by(step.max(1)))
+        let slice = move |range: Range<usize>| args.get(range).unwrap_or_default().iter();
+        slice(destination).chain(slice(begin..end).step_by(step.max(1)))
     }
 
-    /// Whether one of its words says how many keys it has.
-    fn counts_keys(&self) -> bool {
+    /// Returns whether an argument gives the number of keys.
+    fn has_key_count(&self) -> bool {
         self.keys.1 > 0 && self.keys.2 == 0
     }
 
-    /// As `COMMAND` lists it.
+    /// Returns the command's entry in the reply to `COMMAND`.
     fn describe(&self) -> Reply {
-        let flag = match self.does {
-            Does::Nothing => "fast",
-            Does::Read => "readonly",
-            Does::Write => "write",
+        let flag = match self.access {
+            KeyAccess::Nothing => "fast",
+            KeyAccess::Read => "readonly",
+            KeyAccess::Write => "write",
         };
         let mut flags = vec![Reply::Simple(flag)];
 
         let (first, mut last, mut step) = self.keys;
-        if self.counts_keys() {
-            // Clients then ask `COMMAND GETKEYS`.
+        if self.has_key_count() {
+            // This flag tells clients to use `COMMAND GETKEYS`.
             flags.push(Reply::Simple("movablekeys"));
             (last, step) = (i32::from(first > 0), usize::from(first > 0));
         }
 
         Reply::Array(vec![
-            Reply::word(self.name),
+            Reply::bulk_str(self.name),
             Reply::Integer(i64::from(self.arity)),
             Reply::Set(flags),
             Reply::count(first),
@@ -130,72 +129,72 @@ impl Command {
     }
 }
 
-/// The command with this name, in letters of any case.
+/// Looks up a command by name, ignoring case.
 pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
     let mut lower = [0; NAME_MAX];
     let lower = lower.get_mut(..name.len())?;
     lower.copy_from_slice(name);
     lower.make_ascii_lowercase();
-    let at = COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(lower));
-    at.ok().map(|at| &COMMANDS[at])
+    let index = COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(lower));
+    index.ok().map(|index| &COMMANDS[index])
 }
 
-/// `COMMAND`: tells of this table.
-fn command(_: &mut Session, words: &Words) -> Answer {
-    let rest = &words[1..];
-    let known = |word: &Bytes| find(word);
+/// Runs `COMMAND`, which describes this table.
+fn command(_: &mut Session, args: &Args) -> CommandResult {
+    let rest = &args[1..];
+    let known = |arg: &Bytes| find(arg);
     match rest {
         [] => Ok(Reply::Array(COMMANDS.iter().map(Command::describe).collect())),
-        [word] if is(word, "count") => Ok(Reply::count(COMMANDS.len())),
-        [word, names @ ..] if is(word, "info") && !names.is_empty() => {
+        [arg] if is(arg, "count") => Ok(Reply::count(COMMANDS.len())),
+        [arg, names @ ..] if is(arg, "info") && !names.is_empty() => {
             Ok(Reply::Array(names.iter().map(|name| known(name).map_or(Reply::Null, Command::describe)).collect()))
         }
-        [word] if is(word, "info") => Ok(Reply::Array(COMMANDS.iter().map(Command::describe).collect())),
-        [word] if is(word, "list") => {
-            Ok(Reply::Array(COMMANDS.iter().map(|command| Reply::word(command.name)).collect()))
+        [arg] if is(arg, "info") => Ok(Reply::Array(COMMANDS.iter().map(Command::describe).collect())),
+        [arg] if is(arg, "list") => {
+            Ok(Reply::Array(COMMANDS.iter().map(|command| Reply::bulk_str(command.name)).collect()))
         }
-        // What a command does is in the documentation of Redis, and how it differs in this project's.
-        [word, ..] if is(word, "docs") => Ok(Reply::Map(Vec::new())),
-        [word, line @ ..] if is(word, "getkeys") && !line.is_empty() => {
-            let command = known(&line[0]).ok_or(Refusal::of("ERR Invalid command specified"))?;
+        // `COMMAND DOCS` is empty: Redis documents the commands, and the DynamoMini manual lists the differences.
+        [arg, ..] if is(arg, "docs") => Ok(Reply::Map(Vec::new())),
+        [arg, line @ ..] if is(arg, "getkeys") && !line.is_empty() => {
+            let command = known(&line[0]).ok_or(CommandError::from_static("ERR Invalid command specified"))?;
             let keys: Vec<Bytes> = command.keys_of(line).cloned().collect();
             if keys.is_empty() {
-                Err(Refusal::of("ERR The command has no key arguments"))
+                Err(CommandError::from_static("ERR The command has no key arguments"))
             } else {
-                Ok(Reply::all(keys))
+                Ok(Reply::bulk_array(keys))
             }
         }
-        _ => Err(Refusal::SYNTAX),
+        _ => Err(CommandError::SYNTAX),
     }
 }
 
-const fn now(name: &'static str, arity: i32, run: fn(&mut Session, &Words) -> Answer) -> Command {
-    Command { name, arity, does: Does::Nothing, keys: (0, 0, 0), run: Run::Now(run) }
+const fn immediate(name: &'static str, arity: i32, run: fn(&mut Session, &Args) -> CommandResult) -> Command {
+    Command { name, arity, access: KeyAccess::Nothing, keys: (0, 0, 0), run: Run::Immediate(run) }
 }
 
 /// Builds the row of a read-modify-write command on one key.
 const fn update(name: &'static str, arity: i32, parse: ParseUpdate) -> Command {
-    Command { name, arity, does: Does::Write, keys: (1, 1, 1), run: Run::Update(parse) }
+    Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Update(parse) }
 }
 
 /// Builds the row of a command with a [`Handler`], and optionally an update function.
 macro_rules! row {
-    ($name:literal, $arity:literal, $does:ident, $keys:tt, $run:path) => {
+    ($name:literal, $arity:literal, $access:ident, $keys:tt, $run:path) => {
         Command {
             name: $name,
             arity: $arity,
-            does: Does::$does,
+            access: KeyAccess::$access,
             keys: $keys,
-            run: Run::Later(|scope, words| Box::pin($run(scope, words))),
+            run: Run::Async(|scope, args| Box::pin($run(scope, args))),
         }
     };
-    ($name:literal, $arity:literal, $does:ident, $keys:tt, $run:path, $update:path) => {
+    ($name:literal, $arity:literal, $access:ident, $keys:tt, $run:path, $update:path) => {
         Command {
             name: $name,
             arity: $arity,
-            does: Does::$does,
+            access: KeyAccess::$access,
             keys: $keys,
-            run: Run::Composite(|scope, words| Box::pin($run(scope, words)), $update),
+            run: Run::Composite(|scope, args| Box::pin($run(scope, args)), $update),
         }
     };
 }
@@ -203,28 +202,28 @@ macro_rules! row {
 #[rustfmt::skip]
 static COMMANDS: &[Command] = &[
     update("append", 3, strings::append),
-    now("asking", 1, session::ok),
-    now("auth", -2, session::auth),
+    immediate("asking", 1, session::ok),
+    immediate("auth", -2, session::auth),
     row!("bitcount", -2, Read, (1, 1, 1), bits::bitcount),
-    now("client", -2, session::client),
+    immediate("client", -2, session::client),
     row!("cluster", -2, Nothing, (0, 0, 0), cluster::cluster),
-    now("command", -1, command),
-    now("config", -2, session::config),
-    now("consistency", -1, session::consistency),
+    immediate("command", -1, command),
+    immediate("config", -2, session::config),
+    immediate("consistency", -1, session::consistency),
     row!("copy", -3, Write, (1, 2, 1), keys::copy),
     row!("dbsize", 1, Read, (0, 0, 0), keys::dbsize),
     update("decr", 2, strings::decr),
     update("decrby", 3, strings::decrby),
     row!("del", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     row!("dump", 2, Read, (1, 1, 1), dump::dump),
-    now("echo", 2, session::echo),
+    immediate("echo", 2, session::echo),
     row!("exists", -2, Read, (1, -1, 1), keys::exists),
     update("expire", -3, expiry::expire),
     update("expireat", -3, expiry::expireat),
     row!("expiretime", 2, Read, (1, 1, 1), expiry::expiretime),
     row!("flushall", -1, Write, (0, 0, 0), keys::flushall),
     row!("flushdb", -1, Write, (0, 0, 0), keys::flushdb),
-    now("function", -2, session::scripts),
+    immediate("function", -2, session::scripts),
     row!("get", 2, Read, (1, 1, 1), strings::get),
     row!("getbit", 3, Read, (1, 1, 1), bits::getbit),
     update("getdel", 2, strings::getdel),
@@ -232,7 +231,7 @@ static COMMANDS: &[Command] = &[
     row!("getrange", 4, Read, (1, 1, 1), strings::getrange),
     update("getset", 3, strings::getset),
     update("hdel", -3, hashes::hdel),
-    now("hello", -1, session::hello),
+    immediate("hello", -1, session::hello),
     row!("hexists", 3, Read, (1, 1, 1), hashes::hexists),
     row!("hget", 3, Read, (1, 1, 1), hashes::hget),
     row!("hgetall", 2, Read, (1, 1, 1), hashes::hgetall),
@@ -251,7 +250,7 @@ static COMMANDS: &[Command] = &[
     update("incr", 2, strings::incr),
     update("incrby", 3, strings::incrby),
     update("incrbyfloat", 3, strings::incrbyfloat),
-    now("info", -1, session::info),
+    immediate("info", -1, session::info),
     row!("keys", 2, Read, (0, 0, 0), keys::keys),
     row!("lcs", -3, Read, (1, 2, 1), lcs::lcs),
     row!("lindex", 3, Read, (1, 1, 1), lists::lindex),
@@ -276,14 +275,14 @@ static COMMANDS: &[Command] = &[
     update("pexpire", -3, expiry::pexpire),
     update("pexpireat", -3, expiry::pexpireat),
     row!("pexpiretime", 2, Read, (1, 1, 1), expiry::pexpiretime),
-    now("ping", -1, session::ping),
+    immediate("ping", -1, session::ping),
     row!("psetex", 4, Write, (1, 1, 1), strings::psetex),
     row!("pttl", 2, Read, (1, 1, 1), expiry::pttl),
-    now("quit", -1, session::quit),
+    immediate("quit", -1, session::quit),
     row!("randomkey", 1, Read, (0, 0, 0), keys::randomkey),
-    now("readonly", 1, session::ok),
-    now("readwrite", 1, session::ok),
-    now("reset", 1, session::reset),
+    immediate("readonly", 1, session::ok),
+    immediate("readwrite", 1, session::ok),
+    immediate("reset", 1, session::reset),
     row!("restore", -4, Write, (1, 1, 1), dump::restore),
     update("rpop", -2, lists::rpop),
     Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rpoplpush) },
@@ -292,10 +291,10 @@ static COMMANDS: &[Command] = &[
     update("sadd", -3, sets::sadd),
     row!("scan", -2, Read, (0, 0, 0), keys::scan),
     row!("scard", 2, Read, (1, 1, 1), sets::scard),
-    now("script", -2, session::scripts),
+    immediate("script", -2, session::scripts),
     row!("sdiff", -2, Read, (1, -1, 1), sets::sdiff),
     row!("sdiffstore", -3, Write, (1, -1, 1), sets::sdiffstore),
-    now("select", 2, session::select),
+    immediate("select", 2, session::select),
     row!("set", -3, Write, (1, 1, 1), strings::set, strings::set_update),
     update("setbit", 4, bits::setbit),
     row!("setex", 4, Write, (1, 1, 1), strings::setex),
@@ -315,10 +314,10 @@ static COMMANDS: &[Command] = &[
     row!("substr", 4, Read, (1, 1, 1), strings::getrange),
     row!("sunion", -2, Read, (1, -1, 1), sets::sunion),
     row!("sunionstore", -3, Write, (1, -1, 1), sets::sunionstore),
-    now("time", 1, session::time),
+    immediate("time", 1, session::time),
     row!("touch", -2, Read, (1, -1, 1), keys::exists),
     row!("ttl", 2, Read, (1, 1, 1), expiry::ttl),
-    row!("type", 2, Read, (1, 1, 1), keys::kind),
+    row!("type", 2, Read, (1, 1, 1), keys::type_of),
     row!("unlink", -2, Write, (1, -1, 1), keys::del, keys::del_update),
     row!("wait", 3, Nothing, (0, 0, 0), keys::wait),
     update("zadd", -4, scores::zadd),
@@ -361,16 +360,16 @@ mod tests {
 
     #[test]
     fn commands_are_found_by_name() {
-        assert!(COMMANDS.is_sorted_by(|one, other| one.name < other.name), "the table is searched by halves");
+        assert!(COMMANDS.is_sorted_by(|one, other| one.name < other.name), "binary search needs a sorted table");
         assert!(COMMANDS.iter().all(|command| find(command.name.as_bytes()).is_some()));
         assert!(find(b"GeT").is_some() && find(b"nope").is_none() && find(&[b'a'; 100]).is_none());
     }
 
     #[test]
-    fn keys_are_found_among_the_words() {
+    fn extracts_keys_from_args() {
         let keys = |line: &str| {
-            let words: Words = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-            let keys = find(&words[0]).unwrap().keys_of(&words).map(|key| String::from_utf8_lossy(key).into_owned());
+            let args: Args = line.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();
+            let keys = find(&args[0]).unwrap().keys_of(&args).map(|key| String::from_utf8_lossy(key).into_owned());
             keys.collect::<Vec<_>>().join(" ")
         };
         assert_eq!(

@@ -1,5 +1,5 @@
-//! TLS as clients of Redis speak it: they may show a certificate, and may come without one and say who they are by a
-//! password.
+//! TLS for the Redis listener. Client certificates are optional, because clients may authenticate with a password
+//! instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,41 +15,41 @@ use tokio_rustls::TlsAcceptor;
 use crate::net::identity::Certificate;
 use crate::net::{Identity, TlsFiles, tls};
 
-/// After this time the files are read again, since they may have been renewed.
-const FRESH: Duration = Duration::from_secs(60);
+/// The interval after which the files are read again, to pick up renewed certificates.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Certificates from files, read again now and then.
+/// A TLS server configuration that is periodically reloaded from its files.
 #[derive(Debug)]
-pub(super) struct Material {
+pub(super) struct ReloadingTls {
     files: TlsFiles,
     latest: Mutex<(Instant, Arc<ServerConfig>)>,
 }
 
-impl Material {
-    /// Reads the files.
+impl ReloadingTls {
+    /// Loads the files.
     pub(super) fn load(files: TlsFiles) -> Result<Self, String> {
-        let config = read(&files)?;
+        let config = load_config(&files)?;
         Ok(Self { files, latest: Mutex::new((Instant::now(), config)) })
     }
 
-    /// What new connections are accepted with. Files that cannot be used leave the old ones in use.
+    /// Returns the acceptor for a new connection. If a reload fails, the previous certificates stay in use.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let mut latest = self.latest.lock();
-        if latest.0.elapsed() > FRESH {
+        if latest.0.elapsed() > RELOAD_INTERVAL {
             latest.0 = Instant::now();
-            match read(&self.files) {
+            match load_config(&self.files) {
                 Ok(config) => latest.1 = config,
-                Err(error) => tracing::warn!(error, "the certificates for Redis clients stay as they were"),
+                Err(error) => tracing::warn!(error, "failed to reload certificates for the Redis listener; keeping the current ones"),
             }
         }
         TlsAcceptor::from(latest.1.clone())
     }
 }
 
-fn read(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
+fn load_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     let certificates = |path: &std::path::Path| {
-        let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        read.map_err(|error| format!("{}: {error}", path.display()))
+        let parsed = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        parsed.map_err(|error| format!("{}: {error}", path.display()))
     };
 
     let mut roots = RootCertStore::empty();
@@ -73,7 +73,7 @@ fn read(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     Ok(Arc::new(config))
 }
 
-/// Who a client is by its certificate; `None` when it showed none.
+/// Returns the identity in the client's certificate, or `None` if the client presented no certificate.
 pub(super) fn identity(connection: &ServerConnection) -> Result<Option<Identity>, String> {
     let Some(leaf) = connection.peer_certificates().and_then(|chain| chain.first()) else { return Ok(None) };
     Certificate::parse(leaf).map(|certificate| Some(certificate.identity)).map_err(|error| error.to_string())

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::resp::refusals;
-use crate::resp::reply::{Refusal, Reply};
+use crate::resp::reply::{CommandError, Reply};
 use crate::resp::words::is;
 
 /// Tracks whether a connection is between a rejected `MULTI` and the command that ends the transaction.
@@ -18,28 +18,28 @@ pub(super) struct TransactionGuard {
 impl TransactionGuard {
     /// Returns the response to a command that must not run, or `None` if the command may run.
     pub(super) fn intercept(&mut self, command: &[Bytes]) -> Option<Reply> {
-        let (name, arguments) = command.split_first()?;
+        let (name, args) = command.split_first()?;
         if !self.open {
             self.open = is(name, "multi");
-            return self.open.then(|| Reply::Refusal(refusals::refuse(name)));
+            return self.open.then(|| Reply::Error(refusals::error(name)));
         }
 
         // As in Redis, `EXEC` ends a transaction whatever its arguments are, `DISCARD` and `RESET` do so only when they
         // are well-formed, and `QUIT` is never part of a transaction.
         if is(name, "exec") {
             self.open = false;
-            let reason = refusals::find(name).unwrap_or_default();
-            Some(Reply::Refusal(Refusal(format!("EXECABORT Transaction discarded because of: {reason}").into())))
-        } else if is(name, "discard") && arguments.is_empty() {
+            let reason = refusals::reason_for(name).unwrap_or_default();
+            Some(Reply::Error(CommandError(format!("EXECABORT Transaction discarded because of: {reason}").into())))
+        } else if is(name, "discard") && args.is_empty() {
             self.open = false;
             Some(Reply::OK)
-        } else if is(name, "reset") && arguments.is_empty() {
+        } else if is(name, "reset") && args.is_empty() {
             self.open = false;
             None
         } else if is(name, "quit") {
             None
         } else {
-            Some(Reply::Refusal(Refusal::of(
+            Some(Reply::Error(CommandError::from_static(
                 "ERR command not executed because it follows a rejected MULTI: send DISCARD to end the transaction",
             )))
         }

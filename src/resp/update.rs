@@ -9,20 +9,20 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::model::collection::{EncodedValue, Value};
-use crate::resp::reply::{Refusal, Reply};
+use crate::resp::reply::{CommandError, Reply};
 use crate::wire::command::{Expiry, LiveValue};
 
 /// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
 pub(super) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
 
 /// An update, or the error in its arguments.
-pub(super) type Parsed<'a> = Result<Update<'a>, Refusal>;
+pub(super) type Parsed<'a> = Result<Update<'a>, CommandError>;
 
 /// A command with valid arguments. An error leaves the key unchanged.
 pub(super) type Update<'a> = Box<dyn FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a>;
 
 /// The write and the reply of an update.
-pub(super) type UpdateResult = Result<(Write, Reply), Refusal>;
+pub(super) type UpdateResult = Result<(Write, Reply), CommandError>;
 
 /// Wraps the second phase of a command as the result of the first.
 pub(super) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a) -> Parsed<'a> {
@@ -57,7 +57,7 @@ pub(super) struct KeyState {
 
 impl KeyState {
     /// Decodes an entry. Fails if a later version wrote the value in a format that this version does not know.
-    pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, Refusal> {
+    pub(super) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
         Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at, stored: value })
     }
@@ -67,7 +67,7 @@ impl KeyState {
         match (&self.value, self.expires_at) {
             (None, _) => Expiry::NamespaceDefault,
             (_, None) => Expiry::Never,
-            (_, Some(at)) => Expiry::At(at),
+            (_, Some(index)) => Expiry::At(index),
         }
     }
 }

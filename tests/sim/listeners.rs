@@ -26,7 +26,7 @@ pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
 impl Listeners {
     pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
         let databases = vec![Namespace::default()];
-        let settings = Settings { databases, prefixes: Vec::new(), users: None, patience: COMMAND_TIMEOUT };
+        let settings = Settings { databases, prefixes: Vec::new(), users: None, timeout: COMMAND_TIMEOUT };
         self.open_with(number, node, settings, env);
     }
 

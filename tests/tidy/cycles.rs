@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{Source, Violation, is_within};
+use crate::source::{Source, Violation, is_mid_command};
 
 /// The files of a crate by module path.
 type Modules<'a> = BTreeMap<String, &'a Source>;
@@ -40,7 +40,7 @@ pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
     graph.into_iter().map(violation).collect()
 }
 
-/// Returns the ancestors of two modules that are siblings, or `None` if one module contains the other.
+/// Returns the ancestors of two modules that are siblings, or `Off` if one module contains the other.
 fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
     let ancestors = |path: &'a str| path.match_indices("::").map(move |(end, _)| &path[..end]).chain([path]);
     ancestors(from).zip(ancestors(to)).find(|(from, to)| from != to).filter(|_| !from.is_empty() && !to.is_empty())
@@ -49,7 +49,7 @@ fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
 /// Returns the module that defines the item at `path`, following a re-export from a directory's `mod.rs`.
 fn defining_module<'a>(path: &str, root: &str, modules: &'a Modules<'_>) -> &'a str {
     let closest =
-        |path: &str| modules.iter().filter(|(name, _)| is_within(path, name)).max_by_key(|(name, _)| name.len());
+        |path: &str| modules.iter().filter(|(name, _)| is_mid_command(path, name)).max_by_key(|(name, _)| name.len());
     let Some((name, source)) = closest(path) else { return "" };
     let item = path[name.len()..].split("::").nth(1);
 

@@ -1,68 +1,67 @@
-//! What a key holds as bytes that can be kept elsewhere and written back. They are this project's own: Redis reads none
-//! of them.
+//! `DUMP` and `RESTORE`. The payload is DynamoMini's stored encoding plus a checksum, which Redis cannot read.
 
 use ring::digest;
 
 use crate::model::collection::Value;
-use crate::resp::commands::expiry::Span;
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::commands::expiry::ExpiryUnit;
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::words::{integer, is};
 use crate::wire::command::Expiry;
 
-/// Bytes of the hash that stands behind the stored form.
-const SEAL: usize = 8;
+/// The length of the checksum that follows the encoded value, in bytes.
+const CHECKSUM_LEN: usize = 8;
 
-fn seal(stored: &[u8]) -> Vec<u8> {
-    digest::digest(&digest::SHA256, stored).as_ref()[..SEAL].to_vec()
+fn checksum(stored: &[u8]) -> Vec<u8> {
+    digest::digest(&digest::SHA256, stored).as_ref()[..CHECKSUM_LEN].to_vec()
 }
 
-pub(in crate::resp) async fn dump(scope: CommandScope, words: Words) -> Answer {
-    let Some(value) = scope.read(&words[1]).await?.value else { return Ok(Reply::Null) };
+pub(in crate::resp) async fn dump(scope: CommandScope, args: Args) -> CommandResult {
+    let Some(value) = scope.read(&args[1]).await?.value else { return Ok(Reply::Null) };
     let stored = value.read().encode()?;
-    Ok(Reply::Bulk([&stored[..], &seal(&stored)].concat().into()))
+    Ok(Reply::Bulk([&stored[..], &checksum(&stored)].concat().into()))
 }
 
-pub(in crate::resp) async fn restore(scope: CommandScope, words: Words) -> Answer {
+pub(in crate::resp) async fn restore(scope: CommandScope, args: Args) -> CommandResult {
     let mut replaces = false;
-    let mut span = Span::Millis;
-    let mut rest = &words[4..];
-    while let [word, more @ ..] = rest {
-        rest = match more {
-            more if is(word, "replace") => {
+    let mut unit = ExpiryUnit::Millis;
+    let mut rest = &args[4..];
+    while let [arg, tail @ ..] = rest {
+        rest = match tail {
+            tail if is(arg, "replace") => {
                 replaces = true;
-                more
+                tail
             }
-            more if is(word, "absttl") => {
-                span = Span::MillisAt;
-                more
+            tail if is(arg, "absttl") => {
+                unit = ExpiryUnit::MillisAt;
+                tail
             }
-            // How lately and how often a key was used is not known here.
-            [number, more @ ..] if is(word, "idletime") || is(word, "freq") => {
+            // Eviction hints are accepted but ignored, because access times and frequencies are not tracked.
+            [number, tail @ ..] if is(arg, "idletime") || is(arg, "freq") => {
                 integer(number)?;
-                more
+                tail
             }
-            _ => return Err(Refusal::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         };
     }
 
-    let expiry = match integer(&words[2])? {
+    let expiry = match integer(&args[2])? {
         0 => Expiry::Never,
-        1.. => span.expiry(scope.now_ms(), &words[2], "restore")?,
-        _ => return Err(Refusal::of("ERR Invalid TTL value, must be >= 0")),
+        1.. => unit.expiry(scope.now_ms(), &args[2], "restore")?,
+        _ => return Err(CommandError::from_static("ERR Invalid TTL value, must be >= 0")),
     };
 
-    let stored = words[3].slice(..words[3].len().saturating_sub(SEAL));
-    if seal(&stored) != words[3][stored.len()..] {
-        return Err(Refusal::of("ERR DUMP payload version or checksum are wrong"));
+    let stored = args[3].slice(..args[3].len().saturating_sub(CHECKSUM_LEN));
+    if checksum(&stored) != args[3][stored.len()..] {
+        return Err(CommandError::from_static("ERR DUMP payload version or checksum are wrong"));
     }
     let value = Value::decode(&stored)?;
 
     if replaces {
-        scope.set(&words[1], value, expiry).await?;
-    } else if !scope.create(&words[1], value, expiry).await? {
-        return Err(Refusal::of("BUSYKEY Target key name already exists."));
+        scope.set(&args[1], value, expiry).await?;
+    } else if !scope.create(&args[1], value, expiry).await? {
+        return Err(CommandError::from_static("BUSYKEY Target key name already exists."));
     }
     Ok(Reply::OK)
 }

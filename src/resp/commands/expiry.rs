@@ -1,158 +1,159 @@
-//! Commands on how long keys live.
+//! Commands that set and query key expiry.
 
 use bytes::Bytes;
 
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{integer, is};
 use crate::wire::command::Expiry;
 
-/// In which unit, and from when on, the life of a key is told.
+/// The unit of an expiry argument, and whether it is relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::resp) enum Span {
-    /// From now on.
+pub(in crate::resp) enum ExpiryUnit {
+    /// Seconds from now.
     Seconds,
-    /// From now on.
+    /// Milliseconds from now.
     Millis,
-    /// Since the Unix epoch.
+    /// Seconds since the Unix epoch.
     SecondsAt,
-    /// Since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     MillisAt,
 }
 
-impl Span {
-    /// The one that an option of this name means.
-    pub(in crate::resp) fn named(word: &[u8]) -> Option<Self> {
-        let named = [("ex", Self::Seconds), ("px", Self::Millis), ("exat", Self::SecondsAt), ("pxat", Self::MillisAt)];
-        named.into_iter().find(|(name, _)| is(word, name)).map(|(_, span)| span)
+impl ExpiryUnit {
+    /// Parses an `EX`, `PX`, `EXAT` or `PXAT` option.
+    pub(in crate::resp) fn from_option(arg: &[u8]) -> Option<Self> {
+        let options = [("ex", Self::Seconds), ("px", Self::Millis), ("exat", Self::SecondsAt), ("pxat", Self::MillisAt)];
+        options.into_iter().find(|(name, _)| is(arg, name)).map(|(_, unit)| unit)
     }
 
-    /// The moment in milliseconds since the Unix epoch, which may be past.
-    fn moment(self, now_ms: u64, amount: i64) -> Option<i64> {
+    /// Converts `amount` to milliseconds since the Unix epoch. The result may be in the past. Returns `None` on
+    /// overflow.
+    fn to_unix_ms(self, now_ms: u64, amount: i64) -> Option<i64> {
         let now = i64::try_from(now_ms).ok()?;
         let millis = if matches!(self, Self::Seconds | Self::SecondsAt) { amount.checked_mul(1_000)? } else { amount };
         if matches!(self, Self::Seconds | Self::Millis) { millis.checked_add(now) } else { Some(millis) }
     }
 
     /// Returns the expiry of a value that is written at `now_ms`.
-    pub(in crate::resp) fn expiry(self, now_ms: u64, amount: &Bytes, command: &str) -> Result<Expiry, Refusal> {
-        let invalid = || Refusal::err(format!("invalid expire time in '{command}' command"));
+    pub(in crate::resp) fn expiry(self, now_ms: u64, amount: &Bytes, command: &str) -> Result<Expiry, CommandError> {
+        let invalid = || CommandError::err(format!("invalid expire time in '{command}' command"));
         let amount = integer(amount)?;
-        let moment = self.moment(now_ms, amount).filter(|_| amount > 0).ok_or_else(invalid)?;
-        Ok(Expiry::At(u64::try_from(moment).map_err(|_| invalid())?))
+        let expires_ms = self.to_unix_ms(now_ms, amount).filter(|_| amount > 0).ok_or_else(invalid)?;
+        Ok(Expiry::At(u64::try_from(expires_ms).map_err(|_| invalid())?))
     }
 }
 
-/// When a new end of a key's life counts.
+/// The conditions under which `EXPIRE` applies a new expiry.
 #[derive(Debug, Clone, Copy, Default)]
-struct Only {
-    /// If it has none.
-    without: bool,
-    /// If it has one.
-    with: bool,
-    /// If it is later.
-    later: bool,
-    /// If it is earlier.
-    earlier: bool,
+struct ExpireConditions {
+    /// `NX`: the key has no expiry.
+    nx: bool,
+    /// `XX`: the key has an expiry.
+    xx: bool,
+    /// `GT`: the new expiry is later than the current one.
+    gt: bool,
+    /// `LT`: the new expiry is earlier than the current one.
+    lt: bool,
 }
 
-impl Only {
-    fn read(words: &[Bytes]) -> Result<Self, Refusal> {
-        let mut only = Self::default();
-        for word in words {
+impl ExpireConditions {
+    fn parse(args: &[Bytes]) -> Result<Self, CommandError> {
+        let mut conditions = Self::default();
+        for arg in args {
             let flag = match () {
-                () if is(word, "nx") => &mut only.without,
-                () if is(word, "xx") => &mut only.with,
-                () if is(word, "gt") => &mut only.later,
-                () if is(word, "lt") => &mut only.earlier,
-                () => return Err(Refusal::err(format!("Unsupported option {}", String::from_utf8_lossy(word)))),
+                () if is(arg, "nx") => &mut conditions.nx,
+                () if is(arg, "xx") => &mut conditions.xx,
+                () if is(arg, "gt") => &mut conditions.gt,
+                () if is(arg, "lt") => &mut conditions.lt,
+                () => return Err(CommandError::err(format!("Unsupported option {}", String::from_utf8_lossy(arg)))),
             };
             *flag = true;
         }
 
-        if only.without && (only.with || only.later || only.earlier) {
-            return Err(Refusal::of("ERR NX and XX, GT or LT options at the same time are not compatible"));
+        if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
+            return Err(CommandError::from_static("ERR NX and XX, GT or LT options at the same time are not compatible"));
         }
-        if only.later && only.earlier {
-            return Err(Refusal::of("ERR GT and LT options at the same time are not compatible"));
+        if conditions.gt && conditions.lt {
+            return Err(CommandError::from_static("ERR GT and LT options at the same time are not compatible"));
         }
-        Ok(only)
+        Ok(conditions)
     }
 
-    fn allows(self, before: Option<u64>, moment: i64) -> bool {
+    fn allows(self, before: Option<u64>, expires_ms: i64) -> bool {
         let before = before.map(|before| i64::try_from(before).unwrap_or(i64::MAX));
-        !(self.without && before.is_some()
-            || self.with && before.is_none()
-            || self.later && before.is_none_or(|before| moment <= before)
-            || self.earlier && before.is_some_and(|before| moment >= before))
+        !(self.nx && before.is_some()
+            || self.xx && before.is_none()
+            || self.gt && before.is_none_or(|before| expires_ms <= before)
+            || self.lt && before.is_some_and(|before| expires_ms >= before))
     }
 }
 
-pub(in crate::resp) fn expire(words: &[Bytes]) -> Parsed<'_> {
-    set_expiry(words, Span::Seconds, "expire")
+pub(in crate::resp) fn expire(args: &[Bytes]) -> Parsed<'_> {
+    set_expiry(args, ExpiryUnit::Seconds, "expire")
 }
 
-pub(in crate::resp) fn pexpire(words: &[Bytes]) -> Parsed<'_> {
-    set_expiry(words, Span::Millis, "pexpire")
+pub(in crate::resp) fn pexpire(args: &[Bytes]) -> Parsed<'_> {
+    set_expiry(args, ExpiryUnit::Millis, "pexpire")
 }
 
-pub(in crate::resp) fn expireat(words: &[Bytes]) -> Parsed<'_> {
-    set_expiry(words, Span::SecondsAt, "expireat")
+pub(in crate::resp) fn expireat(args: &[Bytes]) -> Parsed<'_> {
+    set_expiry(args, ExpiryUnit::SecondsAt, "expireat")
 }
 
-pub(in crate::resp) fn pexpireat(words: &[Bytes]) -> Parsed<'_> {
-    set_expiry(words, Span::MillisAt, "pexpireat")
+pub(in crate::resp) fn pexpireat(args: &[Bytes]) -> Parsed<'_> {
+    set_expiry(args, ExpiryUnit::MillisAt, "pexpireat")
 }
 
-fn set_expiry<'a>(words: &'a [Bytes], span: Span, name: &'static str) -> Parsed<'a> {
-    let only = Only::read(&words[3..])?;
-    let amount = integer(&words[2])?;
+fn set_expiry<'a>(args: &'a [Bytes], unit: ExpiryUnit, name: &'static str) -> Parsed<'a> {
+    let conditions = ExpireConditions::parse(&args[3..])?;
+    let amount = integer(&args[2])?;
 
     update(move |context, current| {
-        let invalid = || Refusal::err(format!("invalid expire time in '{name}' command"));
-        let moment = span.moment(context.now_ms, amount).ok_or_else(invalid)?;
+        let invalid = || CommandError::err(format!("invalid expire time in '{name}' command"));
+        let expires_ms = unit.to_unix_ms(context.now_ms, amount).ok_or_else(invalid)?;
         let before = current.expires_at;
-        if current.value.is_none() || !only.allows(before, moment) {
-            return Ok((Write::Nothing, Reply::yes(false)));
+        if current.value.is_none() || !conditions.allows(before, expires_ms) {
+            return Ok((Write::Nothing, Reply::boolean(false)));
         }
-        let until = u64::try_from(moment).ok().filter(|until| *until > context.now_ms);
+        let until = u64::try_from(expires_ms).ok().filter(|until| *until > context.now_ms);
         let write = until.map_or(Write::Delete, |until| Write::Expiry(Expiry::At(until)));
-        Ok((write, Reply::yes(true)))
+        Ok((write, Reply::boolean(true)))
     })
 }
 
 pub(in crate::resp) fn persist(_: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| match (current.value, current.expires_at) {
-        (Some(_), Some(_)) => Ok((Write::Expiry(Expiry::Never), Reply::yes(true))),
-        _ => Ok((Write::Nothing, Reply::yes(false))),
+        (Some(_), Some(_)) => Ok((Write::Expiry(Expiry::Never), Reply::boolean(true))),
+        _ => Ok((Write::Nothing, Reply::boolean(false))),
     })
 }
 
-pub(in crate::resp) async fn ttl(scope: CommandScope, words: Words) -> Answer {
-    left(&scope, &words[1], |end, now| (end - now).saturating_add(500) / 1_000).await
+pub(in crate::resp) async fn ttl(scope: CommandScope, args: Args) -> CommandResult {
+    expiry_reply(&scope, &args[1], |end, now| (end - now).saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pttl(scope: CommandScope, words: Words) -> Answer {
-    left(&scope, &words[1], |end, now| end - now).await
+pub(in crate::resp) async fn pttl(scope: CommandScope, args: Args) -> CommandResult {
+    expiry_reply(&scope, &args[1], |end, now| end - now).await
 }
 
-pub(in crate::resp) async fn expiretime(scope: CommandScope, words: Words) -> Answer {
-    left(&scope, &words[1], |end, _| end.saturating_add(500) / 1_000).await
+pub(in crate::resp) async fn expiretime(scope: CommandScope, args: Args) -> CommandResult {
+    expiry_reply(&scope, &args[1], |end, _| end.saturating_add(500) / 1_000).await
 }
 
-pub(in crate::resp) async fn pexpiretime(scope: CommandScope, words: Words) -> Answer {
-    left(&scope, &words[1], |end, _| end).await
+pub(in crate::resp) async fn pexpiretime(scope: CommandScope, args: Args) -> CommandResult {
+    expiry_reply(&scope, &args[1], |end, _| end).await
 }
 
-/// What is left of a key's life; -1 when it has no end, -2 when there is no such key.
-async fn left(scope: &CommandScope, key: &Bytes, show: fn(i64, i64) -> i64) -> Answer {
-    let held = scope.read(key).await?;
+/// Replies with `format(expiry, now)`, or -1 if the key has no expiry, or -2 if the key does not exist.
+async fn expiry_reply(scope: &CommandScope, key: &Bytes, format: fn(i64, i64) -> i64) -> CommandResult {
+    let state = scope.read(key).await?;
     let number = |millis: u64| i64::try_from(millis).unwrap_or(i64::MAX);
-    Ok(Reply::Integer(match (held.value, held.expires_at) {
+    Ok(Reply::Integer(match (state.value, state.expires_at) {
         (None, _) => -2,
         (_, None) => -1,
-        (_, Some(end)) => show(number(end), number(scope.now_ms())).max(0),
+        (_, Some(end)) => format(number(end), number(scope.now_ms())).max(0),
     }))
 }

@@ -5,22 +5,22 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
-use crate::resp::parse::Words;
+use crate::resp::parse::Args;
 use crate::resp::refusals;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{amount, integer, is, span};
+use crate::resp::words::{parse_count, integer, is, index_range};
 
-pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, Refusal> {
+pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::List(elements)) => Ok(elements),
-        Some(_) => Err(Refusal::WRONG_TYPE),
+        Some(_) => Err(CommandError::WRONG_TYPE),
     }
 }
 
-async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, Refusal> {
+async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Bytes>, CommandError> {
     elements(scope.read(key).await?.value)
 }
 
@@ -31,69 +31,69 @@ pub(super) enum End {
     Right,
 }
 
-/// Takes so many elements from an end, if there are as many.
-pub(super) fn take(all: &mut Vec<Bytes>, end: End, wanted: usize) -> Vec<Bytes> {
-    let wanted = wanted.min(all.len());
+/// Removes up to `count` elements from one end of a list.
+pub(super) fn take(list: &mut Vec<Bytes>, end: End, count: usize) -> Vec<Bytes> {
+    let count = count.min(list.len());
     match end {
-        End::Left => all.drain(..wanted).collect(),
-        End::Right => all.drain(all.len() - wanted..).rev().collect(),
+        End::Left => list.drain(..count).collect(),
+        End::Right => list.drain(list.len() - count..).rev().collect(),
     }
 }
 
-/// A place counted from the beginning, or from the end where it is below zero.
-fn place(at: i64, length: usize) -> Option<usize> {
+/// Resolves a list index, where a negative index counts from the end. Returns `None` if it is out of range.
+fn resolve_index(index: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
-    let at = if at < 0 { at.checked_add(length)? } else { at };
-    usize::try_from(at).ok().filter(|_| at < length)
+    let index = if index < 0 { index.checked_add(length)? } else { index };
+    usize::try_from(index).ok().filter(|_| index < length)
 }
 
-pub(in crate::resp) fn lpush(words: &[Bytes]) -> Parsed<'_> {
-    push(words, End::Left, true)
+pub(in crate::resp) fn lpush(args: &[Bytes]) -> Parsed<'_> {
+    push(args, End::Left, true)
 }
 
-pub(in crate::resp) fn rpush(words: &[Bytes]) -> Parsed<'_> {
-    push(words, End::Right, true)
+pub(in crate::resp) fn rpush(args: &[Bytes]) -> Parsed<'_> {
+    push(args, End::Right, true)
 }
 
-pub(in crate::resp) fn lpushx(words: &[Bytes]) -> Parsed<'_> {
-    push(words, End::Left, false)
+pub(in crate::resp) fn lpushx(args: &[Bytes]) -> Parsed<'_> {
+    push(args, End::Left, false)
 }
 
-pub(in crate::resp) fn rpushx(words: &[Bytes]) -> Parsed<'_> {
-    push(words, End::Right, false)
+pub(in crate::resp) fn rpushx(args: &[Bytes]) -> Parsed<'_> {
+    push(args, End::Right, false)
 }
 
-fn push(words: &[Bytes], end: End, creates: bool) -> Parsed<'_> {
+fn push(args: &[Bytes], end: End, creates: bool) -> Parsed<'_> {
     update(move |_, current| {
         if current.value.is_none() && !creates {
             return Ok((Write::Nothing, Reply::Integer(0)));
         }
 
-        let mut all = VecDeque::from(elements(current.value)?);
-        for element in &words[2..] {
+        let mut list = VecDeque::from(elements(current.value)?);
+        for element in &args[2..] {
             match end {
-                End::Left => all.push_front(element.clone()),
-                End::Right => all.push_back(element.clone()),
+                End::Left => list.push_front(element.clone()),
+                End::Right => list.push_back(element.clone()),
             }
         }
-        let length = Reply::count(all.len());
-        Ok((Write::Value(Value::List(all.into())), length))
+        let length = Reply::count(list.len());
+        Ok((Write::Value(Value::List(list.into())), length))
     })
 }
 
-pub(in crate::resp) fn lpop(words: &[Bytes]) -> Parsed<'_> {
-    pop(words, End::Left, "lpop")
+pub(in crate::resp) fn lpop(args: &[Bytes]) -> Parsed<'_> {
+    pop(args, End::Left, "lpop")
 }
 
-pub(in crate::resp) fn rpop(words: &[Bytes]) -> Parsed<'_> {
-    pop(words, End::Right, "rpop")
+pub(in crate::resp) fn rpop(args: &[Bytes]) -> Parsed<'_> {
+    pop(args, End::Right, "rpop")
 }
 
-fn pop<'a>(words: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
-    let count = match &words[2..] {
+fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
+    let count = match &args[2..] {
         [] => None,
-        [count] => Some(amount(count)?),
-        _ => return Err(Refusal::err(format!("wrong number of arguments for '{name}' command"))),
+        [count] => Some(parse_count(count)?),
+        _ => return Err(CommandError::err(format!("wrong number of arguments for '{name}' command"))),
     };
 
     update(move |_, current| {
@@ -101,118 +101,118 @@ fn pop<'a>(words: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
             return Ok((Write::Nothing, if count.is_some() { Reply::NullArray } else { Reply::Null }));
         }
 
-        let mut all = elements(current.value)?;
-        let popped = take(&mut all, end, count.unwrap_or(1));
-        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(all)) };
-        let answer = if count.is_some() { Reply::all(popped) } else { Reply::maybe(popped.into_iter().next()) };
-        Ok((write, answer))
+        let mut list = elements(current.value)?;
+        let popped = take(&mut list, end, count.unwrap_or(1));
+        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(list)) };
+        let reply = if count.is_some() { Reply::bulk_array(popped) } else { Reply::bulk_or_null(popped.into_iter().next()) };
+        Ok((write, reply))
     })
 }
 
-pub(in crate::resp) fn rpoplpush(words: &[Bytes]) -> Parsed<'_> {
-    carry(words, End::Right, End::Left)
+pub(in crate::resp) fn rpoplpush(args: &[Bytes]) -> Parsed<'_> {
+    rotate(args, End::Right, End::Left)
 }
 
-pub(in crate::resp) fn lmove(words: &[Bytes]) -> Parsed<'_> {
-    let end = |word: &Bytes| match () {
-        () if is(word, "left") => Ok(End::Left),
-        () if is(word, "right") => Ok(End::Right),
-        () => Err(Refusal::SYNTAX),
+pub(in crate::resp) fn lmove(args: &[Bytes]) -> Parsed<'_> {
+    let end = |arg: &Bytes| match () {
+        () if is(arg, "left") => Ok(End::Left),
+        () if is(arg, "right") => Ok(End::Right),
+        () => Err(CommandError::SYNTAX),
     };
-    carry(words, end(&words[3])?, end(&words[4])?)
+    rotate(args, end(&args[3])?, end(&args[4])?)
 }
 
-/// Carries an element from one end of a list to the other. To another list it would take two writes.
-fn carry(words: &[Bytes], from: End, to: End) -> Parsed<'_> {
-    if words[1] != words[2] {
-        return Err(refusals::refuse(&words[0]));
+/// Moves an element between the ends of one list. Two different keys are rejected, because that would need two writes.
+fn rotate(args: &[Bytes], from: End, to: End) -> Parsed<'_> {
+    if args[1] != args[2] {
+        return Err(refusals::error(&args[0]));
     }
 
     update(move |_, current| {
-        let mut all = elements(current.value)?;
-        let Some(element) = take(&mut all, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
+        let mut list = elements(current.value)?;
+        let Some(element) = take(&mut list, from, 1).pop() else { return Ok((Write::Nothing, Reply::Null)) };
         match to {
-            End::Left => all.insert(0, element.clone()),
-            End::Right => all.push(element.clone()),
+            End::Left => list.insert(0, element.clone()),
+            End::Right => list.push(element.clone()),
         }
-        Ok((Write::Value(Value::List(all)), Reply::Bulk(element)))
+        Ok((Write::Value(Value::List(list)), Reply::Bulk(element)))
     })
 }
 
-pub(in crate::resp) async fn llen(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], ValueKind::List).await?.map_or(0, |all| all.len())))
+pub(in crate::resp) async fn llen(scope: CommandScope, args: Args) -> CommandResult {
+    Ok(Reply::count(scope.read_typed(&args[1], ValueKind::List).await?.map_or(0, |list| list.len())))
 }
 
-pub(in crate::resp) async fn lrange(scope: CommandScope, words: Words) -> Answer {
-    let (first, last) = (integer(&words[2])?, integer(&words[3])?);
-    let mut all = read(&scope, &words[1]).await?;
-    let range = span(first, last, all.len());
-    Ok(Reply::all(all.drain(range)))
+pub(in crate::resp) async fn lrange(scope: CommandScope, args: Args) -> CommandResult {
+    let (first, last) = (integer(&args[2])?, integer(&args[3])?);
+    let mut list = read(&scope, &args[1]).await?;
+    let range = index_range(first, last, list.len());
+    Ok(Reply::bulk_array(list.drain(range)))
 }
 
-pub(in crate::resp) async fn lindex(scope: CommandScope, words: Words) -> Answer {
-    let Some(all) = scope.find(&words[1], ValueKind::List).await? else { return Ok(Reply::Null) };
-    let at = place(integer(&words[2])?, all.len());
-    Ok(Reply::maybe(at.and_then(|at| all.members().nth(at)).map(|element| all.part(element.name))))
+pub(in crate::resp) async fn lindex(scope: CommandScope, args: Args) -> CommandResult {
+    let Some(list) = scope.read_typed(&args[1], ValueKind::List).await? else { return Ok(Reply::Null) };
+    let index = resolve_index(integer(&args[2])?, list.len());
+    Ok(Reply::bulk_or_null(index.and_then(|index| list.members().nth(index)).map(|element| list.part(element.name))))
 }
 
-pub(in crate::resp) fn lset(words: &[Bytes]) -> Parsed<'_> {
+pub(in crate::resp) fn lset(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
         if current.value.is_none() {
-            return Err(Refusal::NO_SUCH_KEY);
+            return Err(CommandError::NO_SUCH_KEY);
         }
 
-        let mut all = elements(current.value)?;
-        let at = place(integer(&words[2])?, all.len()).ok_or(Refusal::OUT_OF_RANGE)?;
-        all[at] = words[3].clone();
-        Ok((Write::Value(Value::List(all)), Reply::OK))
+        let mut list = elements(current.value)?;
+        let index = resolve_index(integer(&args[2])?, list.len()).ok_or(CommandError::OUT_OF_RANGE)?;
+        list[index] = args[3].clone();
+        Ok((Write::Value(Value::List(list)), Reply::OK))
     })
 }
 
-pub(in crate::resp) fn lrem(words: &[Bytes]) -> Parsed<'_> {
-    let count = integer(&words[2])?;
+pub(in crate::resp) fn lrem(args: &[Bytes]) -> Parsed<'_> {
+    let count = integer(&args[2])?;
     update(move |_, current| {
-        let mut all = elements(current.value)?;
-        let most = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
+        let mut list = elements(current.value)?;
+        let max_removed = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
         let mut removed = 0;
-        let mut stays = |element: &Bytes| {
-            let goes = removed < most && *element == words[3];
-            removed += usize::from(goes);
-            !goes
+        let mut keep = |element: &Bytes| {
+            let remove = removed < max_removed && *element == args[3];
+            removed += usize::from(remove);
+            !remove
         };
 
         if count < 0 {
-            all.reverse();
-            all.retain(&mut stays);
-            all.reverse();
+            list.reverse();
+            list.retain(&mut keep);
+            list.reverse();
         } else {
-            all.retain(&mut stays);
+            list.retain(&mut keep);
         }
 
-        let write = if removed > 0 { Write::Value(Value::List(all)) } else { Write::Nothing };
+        let write = if removed > 0 { Write::Value(Value::List(list)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
     })
 }
 
-pub(in crate::resp) fn ltrim(words: &[Bytes]) -> Parsed<'_> {
-    let (first, last) = (integer(&words[2])?, integer(&words[3])?);
+pub(in crate::resp) fn ltrim(args: &[Bytes]) -> Parsed<'_> {
+    let (first, last) = (integer(&args[2])?, integer(&args[3])?);
     update(move |_, current| {
         if current.value.is_none() {
             return Ok((Write::Nothing, Reply::OK));
         }
 
-        let mut all = elements(current.value)?;
-        let range = span(first, last, all.len());
-        let kept: Vec<Bytes> = all.drain(range).collect();
+        let mut list = elements(current.value)?;
+        let range = index_range(first, last, list.len());
+        let kept: Vec<Bytes> = list.drain(range).collect();
         Ok((Write::Value(Value::List(kept)), Reply::OK))
     })
 }
 
-pub(in crate::resp) fn linsert(words: &[Bytes]) -> Parsed<'_> {
+pub(in crate::resp) fn linsert(args: &[Bytes]) -> Parsed<'_> {
     let after = match () {
-        () if is(&words[2], "before") => 0,
-        () if is(&words[2], "after") => 1,
-        () => return Err(Refusal::SYNTAX),
+        () if is(&args[2], "before") => 0,
+        () if is(&args[2], "after") => 1,
+        () => return Err(CommandError::SYNTAX),
     };
 
     update(move |_, current| {
@@ -220,74 +220,74 @@ pub(in crate::resp) fn linsert(words: &[Bytes]) -> Parsed<'_> {
             return Ok((Write::Nothing, Reply::Integer(0)));
         }
 
-        let mut all = elements(current.value)?;
-        let Some(at) = all.iter().position(|element| *element == words[3]) else {
+        let mut list = elements(current.value)?;
+        let Some(index) = list.iter().position(|element| *element == args[3]) else {
             return Ok((Write::Nothing, Reply::Integer(-1)));
         };
-        all.insert(at + after, words[4].clone());
-        let length = Reply::count(all.len());
-        Ok((Write::Value(Value::List(all)), length))
+        list.insert(index + after, args[4].clone());
+        let length = Reply::count(list.len());
+        Ok((Write::Value(Value::List(list)), length))
     })
 }
 
-/// What `LPOS` is asked for beside the element.
-struct Wanted {
+/// The options of `LPOS`.
+struct LposOptions {
     rank: i64,
     count: Option<usize>,
-    most: usize,
+    max_len: usize,
 }
 
-impl Wanted {
-    fn read(mut words: &[Bytes]) -> Result<Self, Refusal> {
-        let mut wanted = Self { rank: 1, count: None, most: usize::MAX };
-        let number = |word: &Bytes, what: &str| {
-            let number = integer(word).ok().and_then(|number| usize::try_from(number).ok());
-            number.ok_or_else(|| Refusal::err(format!("{what} can't be negative")))
+impl LposOptions {
+    fn parse(mut args: &[Bytes]) -> Result<Self, CommandError> {
+        let mut options = Self { rank: 1, count: None, max_len: usize::MAX };
+        let number = |arg: &Bytes, option: &str| {
+            let number = integer(arg).ok().and_then(|number| usize::try_from(number).ok());
+            number.ok_or_else(|| CommandError::err(format!("{option} can't be negative")))
         };
 
-        while let [name, value, rest @ ..] = words {
+        while let [name, value, rest @ ..] = args {
             match () {
                 () if is(name, "rank") => {
-                    wanted.rank = integer(value)?;
-                    if wanted.rank == 0 {
-                        return Err(Refusal::of(
+                    options.rank = integer(value)?;
+                    if options.rank == 0 {
+                        return Err(CommandError::from_static(
                             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list",
                         ));
                     }
                 }
-                () if is(name, "count") => wanted.count = Some(number(value, "COUNT")?),
+                () if is(name, "count") => options.count = Some(number(value, "COUNT")?),
                 () if is(name, "maxlen") => {
-                    wanted.most = Some(number(value, "MAXLEN")?).filter(|most| *most > 0).unwrap_or(usize::MAX)
+                    options.max_len = Some(number(value, "MAXLEN")?).filter(|max_len| *max_len > 0).unwrap_or(usize::MAX)
                 }
-                () => return Err(Refusal::SYNTAX),
+                () => return Err(CommandError::SYNTAX),
             }
-            words = rest;
+            args = rest;
         }
-        if words.is_empty() { Ok(wanted) } else { Err(Refusal::SYNTAX) }
+        if args.is_empty() { Ok(options) } else { Err(CommandError::SYNTAX) }
     }
 }
 
-pub(in crate::resp) async fn lpos(scope: CommandScope, words: Words) -> Answer {
-    let Wanted { rank, count, most } = Wanted::read(&words[3..])?;
-    let all = read(&scope, &words[1]).await?;
+pub(in crate::resp) async fn lpos(scope: CommandScope, args: Args) -> CommandResult {
+    let LposOptions { rank, count, max_len } = LposOptions::parse(&args[3..])?;
+    let list = read(&scope, &args[1]).await?;
 
-    // The lowest number has no positive one beside it, and Redis skips nothing for it.
+    // `i64::MIN` has no absolute value, and Redis skips no matches for it.
     let skipped = rank.checked_abs().and_then(|rank| usize::try_from(rank - 1).ok()).unwrap_or(0);
-    let wanted = match count {
+    let limit = match count {
         None => 1,
         Some(0) => usize::MAX,
         Some(count) => count,
     };
 
-    let fits = |at: &usize| all[*at] == words[2];
-    let places: Vec<usize> = if rank > 0 {
-        (0..all.len()).take(most).filter(fits).skip(skipped).take(wanted).collect()
+    let is_match = |index: &usize| list[*index] == args[2];
+    let indices: Vec<usize> = if rank > 0 {
+        (0..list.len()).take(max_len).filter(is_match).skip(skipped).take(limit).collect()
     } else {
-        (0..all.len()).rev().take(most).filter(fits).skip(skipped).take(wanted).collect()
+        (0..list.len()).rev().take(max_len).filter(is_match).skip(skipped).take(limit).collect()
     };
 
     Ok(match count {
-        None => places.first().map_or(Reply::Null, |at| Reply::count(*at)),
-        Some(_) => Reply::Array(places.into_iter().map(Reply::count).collect()),
+        None => indices.first().map_or(Reply::Null, |index| Reply::count(*index)),
+        Some(_) => Reply::Array(indices.into_iter().map(Reply::count).collect()),
     })
 }

@@ -1,4 +1,4 @@
-//! What commands on collections have in common: finding members, and drawing some by chance.
+//! Helpers shared by the collection commands: member lookup and random sampling.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,93 +8,93 @@ use rand::rngs::StdRng;
 use rand::seq::index;
 
 use crate::common::limits;
-use crate::resp::reply::Refusal;
+use crate::resp::reply::CommandError;
 use crate::resp::words::{integer, is};
 
-/// Members looked for up to which each is looked for by itself.
-const FEW: usize = 4;
+/// The number of lookups up to which a linear search is used instead of building an index.
+const LINEAR_SEARCH_MAX: usize = 4;
 
-/// Members with a way to find them by name.
+/// The members of a collection, with lookup by name.
 pub(super) struct Members<T> {
-    all: Vec<T>,
+    items: Vec<T>,
     name: fn(&T) -> &Bytes,
-    /// Their places, where many are looked for.
-    places: Option<BTreeMap<Bytes, usize>>,
+    /// The position of each member by name. Built only if many lookups are expected.
+    positions: Option<BTreeMap<Bytes, usize>>,
 }
 
 impl<T> Members<T> {
-    /// These, of which so many will be looked for.
-    pub(super) fn new(all: Vec<T>, wanted: usize, name: fn(&T) -> &Bytes) -> Self {
-        let places = || all.iter().enumerate().map(|(at, member)| (name(member).clone(), at)).collect();
-        let places = (wanted > FEW).then(places);
-        Self { all, name, places }
+    /// Wraps `items`. `lookups` is the expected number of calls to `find`.
+    pub(super) fn new(items: Vec<T>, lookups: usize, name: fn(&T) -> &Bytes) -> Self {
+        let positions = || items.iter().enumerate().map(|(index, member)| (name(member).clone(), index)).collect();
+        let positions = (lookups > LINEAR_SEARCH_MAX).then(positions);
+        Self { items, name, positions }
     }
 
-    /// The member with this name.
+    /// Returns the member with this name.
     pub(super) fn find(&mut self, name: &[u8]) -> Option<&mut T> {
-        let at = match &self.places {
-            Some(places) => places.get(name).copied(),
-            None => self.all.iter().position(|member| (self.name)(member) == name),
+        let index = match &self.positions {
+            Some(positions) => positions.get(name).copied(),
+            None => self.items.iter().position(|member| (self.name)(member) == name),
         };
-        self.all.get_mut(at?)
+        self.items.get_mut(index?)
     }
 
-    /// Adds one that is not there.
+    /// Appends a member. The caller must have checked that it is not present.
     pub(super) fn push(&mut self, member: T) {
-        if let Some(places) = &mut self.places {
-            places.insert((self.name)(&member).clone(), self.all.len());
+        if let Some(positions) = &mut self.positions {
+            positions.insert((self.name)(&member).clone(), self.items.len());
         }
-        self.all.push(member);
+        self.items.push(member);
     }
 
-    pub(super) fn into_all(self) -> Vec<T> {
-        self.all
+    pub(super) fn into_vec(self) -> Vec<T> {
+        self.items
     }
 }
 
-/// Removes the members with these names. Returns how many there were.
-pub(super) fn remove<T>(all: &mut Vec<T>, names: &[Bytes], name: fn(&T) -> &Bytes) -> usize {
-    let before = all.len();
-    if names.len() > FEW {
+/// Removes the members with the given names, and returns how many were removed.
+pub(super) fn remove<T>(items: &mut Vec<T>, names: &[Bytes], name: fn(&T) -> &Bytes) -> usize {
+    let before = items.len();
+    if names.len() > LINEAR_SEARCH_MAX {
         let names: BTreeSet<&Bytes> = names.iter().collect();
-        all.retain(|member| !names.contains(name(member)));
+        items.retain(|member| !names.contains(name(member)));
     } else {
-        all.retain(|member| !names.contains(name(member)));
+        items.retain(|member| !names.contains(name(member)));
     }
-    before - all.len()
+    before - items.len()
 }
 
-/// How many are to be drawn, if that is told, and whether with what belongs to them.
-pub(super) fn wanted(words: &[Bytes], with: &str) -> Result<(Option<i64>, bool), Refusal> {
-    let [count, rest @ ..] = words else { return Ok((None, false)) };
+/// Parses `[count [keyword]]` for the random-member commands. Returns the count and whether `keyword` was given.
+pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option<i64>, bool), CommandError> {
+    let [count, rest @ ..] = args else { return Ok((None, false)) };
     let count = integer(count)?;
     if count == i64::MIN {
-        return Err(Refusal::err(format!("value is out of range, value must between {} and {}", -i64::MAX, i64::MAX)));
+        return Err(CommandError::err(format!("value is out of range, value must between {} and {}", -i64::MAX, i64::MAX)));
     }
 
     match rest {
         [] => Ok((Some(count), false)),
-        // Twice as many things must still be a number.
-        [word] if is(word, with) && count.abs() > i64::MAX / 2 => Err(Refusal::of("ERR value is out of range")),
-        [word] if is(word, with) => Ok((Some(count), true)),
-        _ => Err(Refusal::SYNTAX),
+        // The reply has two elements per member, so twice the count must not overflow.
+        [arg] if is(arg, keyword) && count.abs() > i64::MAX / 2 => Err(CommandError::from_static("ERR value is out of range")),
+        [arg] if is(arg, keyword) => Ok((Some(count), true)),
+        _ => Err(CommandError::SYNTAX),
     }
 }
 
-/// Places drawn by chance: so many different ones, or, below zero, so many of which some may be the same.
-pub(super) fn draw(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, Refusal> {
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+/// Returns `count` distinct random indices below `length`. A negative count allows repeats.
+pub(super) fn sample_indices(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, CommandError> {
+    let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if length == 0 {
         return Ok(Vec::new());
     }
 
     if count >= 0 {
-        let drawn = index::sample(&mut rng, length, wanted.min(length));
-        return Ok(drawn.into_vec());
+        let sampled = index::sample(&mut rng, length, amount.min(length));
+        return Ok(sampled.into_vec());
     }
 
-    if wanted > limits::REDIS_LISTED_MAX {
-        return Err(Refusal::of("ERR value is out of range"));
+    if amount > limits::REDIS_LISTED_MAX {
+        return Err(CommandError::from_static("ERR value is out of range"));
     }
-    Ok((0..wanted).map(|_| rng.random_range(0..length)).collect())
+    Ok((0..amount).map(|_| rng.random_range(0..length)).collect())
 }

@@ -1,4 +1,4 @@
-//! The commands that need the store, by what they work on.
+//! The commands that access the store, grouped by data type. `strings` is the simplest place to start.
 
 pub(super) mod bits;
 pub(super) mod dump;

@@ -1,87 +1,88 @@
-//! The keys of a namespace, page by page, in the order of the parts of the hash space.
+//! Pages through the keys of a namespace in hash bucket order.
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::model::types::{Bucket, Namespace};
-use crate::resp::reply::Refusal;
+use crate::resp::reply::CommandError;
 use crate::resp::scope::CommandScope;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{ScanCursor, ScanRequest};
 
-/// Fewest keys of a page: asking for less costs as much.
-const PAGE: usize = 100;
+/// The minimum page size. A smaller page costs just as much.
+const PAGE_MIN: usize = 100;
 
-/// A walk over the keys that begin with some bytes.
+/// A scan over the keys with a prefix.
 pub(super) struct Pages<'a> {
     scope: &'a CommandScope,
     namespace: Namespace,
-    begins: Blob,
-    /// Where to go on; `None` at the end.
+    prefix: Blob,
+    /// The cursor of the next page, or `None` at the end.
     next: Option<ScanCursor>,
-    began: Instant,
+    started: Instant,
 }
 
 impl<'a> Pages<'a> {
-    /// All of them, or those from a part on.
-    pub(super) fn of(scope: &'a CommandScope, begins: &[u8], from: Option<u32>) -> Self {
-        // A prefix that has a namespace of its own has all its keys there.
-        let namespace = scope.namespace(begins).clone();
-        // No key is as long as some prefixes are.
+    /// Starts a scan of the keys with `prefix`, at bucket `from` or at the beginning.
+    pub(super) fn with_prefix(scope: &'a CommandScope, prefix: &[u8], from: Option<u32>) -> Self {
+        // If the prefix is mapped to a namespace, all of its keys are in that namespace.
+        let namespace = scope.namespace(prefix).clone();
+        // A prefix that is longer than any valid key matches nothing.
         let next =
-            (begins.len() <= limits::KEY_MAX).then(|| ScanCursor { bucket: Bucket(from.unwrap_or(0)), after: None });
-        Self { scope, namespace, begins: Blob::copy(begins), next, began: Instant::now() }
+            (prefix.len() <= limits::KEY_MAX).then(|| ScanCursor { bucket: Bucket(from.unwrap_or(0)), after: None });
+        Self { scope, namespace, prefix: Blob::copy(prefix), next, started: Instant::now() }
     }
 
-    /// All keys of a namespace.
+    /// Starts a scan of all keys in a namespace.
     pub(super) fn all(scope: &'a CommandScope, namespace: &Namespace) -> Self {
-        Self { namespace: namespace.clone(), ..Self::of(scope, &[], None) }
+        Self { namespace: namespace.clone(), ..Self::with_prefix(scope, &[], None) }
     }
 
-    /// The next page, which may be empty. `None` at the end.
-    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, Refusal> {
+    /// Returns the next page, which may be empty, or `None` at the end.
+    pub(super) async fn next(&mut self, limit: usize) -> Result<Option<Vec<Bytes>>, CommandError> {
         let Some(cursor) = self.next.take() else { return Ok(None) };
         let request = ScanRequest {
             namespace: self.namespace.clone(),
-            prefix: self.begins.clone(),
+            prefix: self.prefix.clone(),
             cursor: Some(cursor),
             limit: u32::try_from(limit.min(limits::SCAN_PAGE_MAX)).unwrap_or(u32::MAX),
-            r: self.scope.standing.r,
+            r: self.scope.state.r,
             keys_only: true,
         };
 
-        // Each page has a time of its own: all of them may take long.
-        let deadline = Instant::now() + self.scope.server.settings.patience;
-        let page = self.scope.server.local.scan(self.scope.party()?, request, deadline).await;
-        let page = page.map_err(|error| Refusal::from_read(&error))?;
+        // Each page has its own deadline, because a full scan may take much longer than one request.
+        let deadline = Instant::now() + self.scope.server.settings.timeout;
+        let page = self.scope.server.local.scan(self.scope.principal()?, request, deadline).await;
+        let page = page.map_err(|error| CommandError::from_read(&error))?;
         self.next = page.next;
         Ok(Some(page.items.into_iter().map(|(key, _)| key.0).collect()))
     }
 
-    /// Some keys at least, up to the end of a part, and the part to go on with; fewer when it takes long.
-    pub(super) async fn up_to_a_boundary(&mut self, least: usize) -> Result<(Vec<Bytes>, Option<u32>), Refusal> {
+    /// Reads at least `min_keys` keys and continues to the end of a bucket. Returns the keys and the next bucket. Stops
+    /// at an earlier bucket boundary if the scan is slow.
+    pub(super) async fn read_to_bucket_boundary(&mut self, min_keys: usize) -> Result<(Vec<Bytes>, Option<u32>), CommandError> {
         let local = &self.scope.server.local;
-        let patience = self.scope.server.settings.patience;
+        let timeout = self.scope.server.settings.timeout;
         let mut keys: Vec<Bytes> = Vec::new();
-        // The part with which to end, once there are enough or it takes long.
+        // The bucket at whose end to stop, once there are enough keys or time is running out.
         let mut last = None;
 
-        // A part with more than that is read in ever larger pages.
-        while let Some(page) = self.next(least.max(PAGE).max(keys.len())).await? {
+        // Grow the page size with the number of keys read, so that a large bucket needs few requests.
+        while let Some(page) = self.next(min_keys.max(PAGE_MIN).max(keys.len())).await? {
             for key in page {
                 let bucket = local.bucket(&self.namespace, &key);
                 if last.is_some_and(|last| last != bucket) {
                     return Ok((keys, Some(bucket.0)));
                 }
                 keys.push(key);
-                if keys.len() >= least || self.began.elapsed() > patience / 2 {
+                if keys.len() >= min_keys || self.started.elapsed() > timeout / 2 {
                     last = Some(bucket);
                 }
             }
 
             if let Some(ScanCursor { bucket, after: None }) = &self.next
-                && (last.is_some() || self.began.elapsed() > patience / 2)
+                && (last.is_some() || self.started.elapsed() > timeout / 2)
             {
                 return Ok((keys, Some(bucket.0)));
             }

@@ -1,4 +1,4 @@
-//! Commands on ranges of sorted sets: by rank, by score, by the order of members.
+//! Commands on ranges of a sorted set: by rank, by score, or lexicographically by member.
 
 use std::ops::Range;
 
@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use crate::model::collection::Value;
 use crate::resp::commands::scores::{Scored, members, read, scored, store};
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, integer, is, span};
+use crate::resp::words::{float, integer, is, index_range};
 
-/// By what a range is told.
+/// The ordering that a range refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RangeKind {
     Rank,
@@ -20,53 +20,53 @@ enum RangeKind {
     Member,
 }
 
-/// From where to where.
+/// The lower and upper bound of a range.
 #[derive(Debug, Clone)]
 enum Bounds {
     Rank(i64, i64),
-    /// Each with whether it is left out itself.
+    /// Each score is paired with whether the bound is exclusive.
     Score([(f64, bool); 2]),
-    Member([Edge; 2]),
+    Member([LexBound; 2]),
 }
 
-/// An edge in the order of members.
+/// A bound of a lexicographic range.
 #[derive(Debug, Clone)]
-enum Edge {
+enum LexBound {
     First,
     Last,
-    With(Bytes),
-    Without(Bytes),
+    Inclusive(Bytes),
+    Exclusive(Bytes),
 }
 
 impl Bounds {
-    fn read(by: RangeKind, first: &Bytes, last: &Bytes) -> Result<Self, Refusal> {
-        Ok(match by {
+    fn parse(kind: RangeKind, first: &Bytes, last: &Bytes) -> Result<Self, CommandError> {
+        Ok(match kind {
             RangeKind::Rank => Self::Rank(integer(first)?, integer(last)?),
-            RangeKind::Score => Self::Score([score(first)?, score(last)?]),
-            RangeKind::Member => Self::Member([edge(first)?, edge(last)?]),
+            RangeKind::Score => Self::Score([parse_score_bound(first)?, parse_score_bound(last)?]),
+            RangeKind::Member => Self::Member([parse_lex_bound(first)?, parse_lex_bound(last)?]),
         })
     }
 
-    /// The places that are meant, among members in their order.
-    fn places(&self, all: &[Scored]) -> Range<usize> {
+    /// Returns the indices of the sorted members that lie within the bounds.
+    fn indices(&self, sorted: &[Scored]) -> Range<usize> {
         let (first, last) = match self {
-            Self::Rank(first, last) => return span(*first, *last, all.len()),
-            Self::Score([(least, without_least), (most, without_most)]) => (
-                all.partition_point(|(score, _)| score < least || *without_least && score == least),
-                all.partition_point(|(score, _)| score < most || !without_most && score == most),
+            Self::Rank(first, last) => return index_range(*first, *last, sorted.len()),
+            Self::Score([(min, min_exclusive), (max, max_exclusive)]) => (
+                sorted.partition_point(|(score, _)| score < min || *min_exclusive && score == min),
+                sorted.partition_point(|(score, _)| score < max || !max_exclusive && score == max),
             ),
-            Self::Member([least, most]) => (
-                all.partition_point(|(_, member)| match least {
-                    Edge::First => false,
-                    Edge::Last => true,
-                    Edge::With(edge) => member < edge,
-                    Edge::Without(edge) => member <= edge,
+            Self::Member([min, max]) => (
+                sorted.partition_point(|(_, member)| match min {
+                    LexBound::First => false,
+                    LexBound::Last => true,
+                    LexBound::Inclusive(bound) => member < bound,
+                    LexBound::Exclusive(bound) => member <= bound,
                 }),
-                all.partition_point(|(_, member)| match most {
-                    Edge::First => false,
-                    Edge::Last => true,
-                    Edge::With(edge) => member <= edge,
-                    Edge::Without(edge) => member < edge,
+                sorted.partition_point(|(_, member)| match max {
+                    LexBound::First => false,
+                    LexBound::Last => true,
+                    LexBound::Inclusive(bound) => member <= bound,
+                    LexBound::Exclusive(bound) => member < bound,
                 }),
             ),
         };
@@ -74,166 +74,166 @@ impl Bounds {
     }
 }
 
-fn score(word: &Bytes) -> Result<(f64, bool), Refusal> {
-    let (without, number) = word.strip_prefix(b"(").map_or((false, &word[..]), |number| (true, number));
-    Ok((float(number).ok_or(Refusal::of("ERR min or max is not a float"))?, without))
+fn parse_score_bound(arg: &Bytes) -> Result<(f64, bool), CommandError> {
+    let (exclusive, number) = arg.strip_prefix(b"(").map_or((false, &arg[..]), |number| (true, number));
+    Ok((float(number).ok_or(CommandError::from_static("ERR min or max is not a float"))?, exclusive))
 }
 
-fn edge(word: &Bytes) -> Result<Edge, Refusal> {
-    match &word[..] {
-        b"-" => Ok(Edge::First),
-        b"+" => Ok(Edge::Last),
-        [b'[', ..] => Ok(Edge::With(word.slice(1..))),
-        [b'(', ..] => Ok(Edge::Without(word.slice(1..))),
-        _ => Err(Refusal::of("ERR min or max not valid string range item")),
+fn parse_lex_bound(arg: &Bytes) -> Result<LexBound, CommandError> {
+    match &arg[..] {
+        b"-" => Ok(LexBound::First),
+        b"+" => Ok(LexBound::Last),
+        [b'[', ..] => Ok(LexBound::Inclusive(arg.slice(1..))),
+        [b'(', ..] => Ok(LexBound::Exclusive(arg.slice(1..))),
+        _ => Err(CommandError::from_static("ERR min or max not valid string range item")),
     }
 }
 
-/// What is asked of a range.
+/// The options of a range query.
 #[derive(Debug)]
-struct Wanted {
-    by: RangeKind,
+struct RangeOptions {
+    kind: RangeKind,
     reversed: bool,
     with_scores: bool,
-    /// How many are left out first, and the most that are taken.
+    /// The `LIMIT` offset and count.
     limit: Option<(i64, i64)>,
 }
 
-impl Wanted {
-    fn read(by: Option<RangeKind>, reversed: bool, mut words: &[Bytes]) -> Result<Self, Refusal> {
-        // Only `ZRANGE` has all of them.
-        let free = by.is_none();
-        let mut wanted = Self { by: by.unwrap_or(RangeKind::Rank), reversed, with_scores: false, limit: None };
+impl RangeOptions {
+    fn parse(kind: Option<RangeKind>, reversed: bool, mut args: &[Bytes]) -> Result<Self, CommandError> {
+        // Only `ZRANGE` and `ZRANGESTORE` accept `REV`, `BYSCORE` and `BYLEX`.
+        let is_generic = kind.is_none();
+        let mut options = Self { kind: kind.unwrap_or(RangeKind::Rank), reversed, with_scores: false, limit: None };
 
-        while let [word, rest @ ..] = words {
-            words = match rest {
-                rest if is(word, "withscores") => {
-                    wanted.with_scores = true;
+        while let [arg, rest @ ..] = args {
+            args = match rest {
+                rest if is(arg, "withscores") => {
+                    options.with_scores = true;
                     rest
                 }
-                [skipped, most, rest @ ..] if is(word, "limit") => {
-                    wanted.limit = Some((integer(skipped)?, integer(most)?));
+                [offset, count, rest @ ..] if is(arg, "limit") => {
+                    options.limit = Some((integer(offset)?, integer(count)?));
                     rest
                 }
-                rest if free && is(word, "rev") => {
-                    wanted.reversed = true;
+                rest if is_generic && is(arg, "rev") => {
+                    options.reversed = true;
                     rest
                 }
-                rest if free && is(word, "byscore") => {
-                    wanted.by = RangeKind::Score;
+                rest if is_generic && is(arg, "byscore") => {
+                    options.kind = RangeKind::Score;
                     rest
                 }
-                rest if free && is(word, "bylex") => {
-                    wanted.by = RangeKind::Member;
+                rest if is_generic && is(arg, "bylex") => {
+                    options.kind = RangeKind::Member;
                     rest
                 }
-                _ => return Err(Refusal::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             };
         }
 
-        if wanted.limit.is_some_and(|(_, most)| most != -1) && wanted.by == RangeKind::Rank {
-            return Err(Refusal::of(
+        if options.limit.is_some_and(|(_, count)| count != -1) && options.kind == RangeKind::Rank {
+            return Err(CommandError::from_static(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
             ));
         }
-        if wanted.with_scores && wanted.by == RangeKind::Member {
-            return Err(Refusal::of("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
+        if options.with_scores && options.kind == RangeKind::Member {
+            return Err(CommandError::from_static("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
         }
-        Ok(wanted)
+        Ok(options)
     }
 }
 
-async fn range(scope: &CommandScope, words: &Words, wanted: Wanted) -> Answer {
-    let with_scores = wanted.with_scores;
-    Ok(members(select(scope, &words[1..4], wanted).await?.into_iter(), with_scores))
+async fn range(scope: &CommandScope, args: &Args, options: RangeOptions) -> CommandResult {
+    let with_scores = options.with_scores;
+    Ok(members(select(scope, &args[1..4], options).await?.into_iter(), with_scores))
 }
 
-/// The members in a range; `words` are the key and the two ends.
-async fn select(scope: &CommandScope, words: &[Bytes], wanted: Wanted) -> Result<Vec<Scored>, Refusal> {
-    let Wanted { by, reversed, limit, .. } = wanted;
-    // Backwards the greater edge comes first, but ranks count from the end that is begun at.
-    let swapped = reversed && by != RangeKind::Rank;
-    let (first, last) = if swapped { (&words[2], &words[1]) } else { (&words[1], &words[2]) };
-    let bounds = Bounds::read(by, first, last)?;
+/// Returns the members in a range. `args` holds the key and the two bounds.
+async fn select(scope: &CommandScope, args: &[Bytes], options: RangeOptions) -> Result<Vec<Scored>, CommandError> {
+    let RangeOptions { kind, reversed, limit, .. } = options;
+    // A reversed score or lexicographic range lists its upper bound first. Reversed ranks count from the end instead.
+    let swapped = reversed && kind != RangeKind::Rank;
+    let (first, last) = if swapped { (&args[2], &args[1]) } else { (&args[1], &args[2]) };
+    let bounds = Bounds::parse(kind, first, last)?;
 
-    let mut all = read(scope, &words[0]).await?;
-    if reversed && by == RangeKind::Rank {
-        all.reverse();
+    let mut sorted = read(scope, &args[0]).await?;
+    if reversed && kind == RangeKind::Rank {
+        sorted.reverse();
     }
-    let mut found: Vec<Scored> = all.drain(bounds.places(&all)).collect();
+    let mut selected: Vec<Scored> = sorted.drain(bounds.indices(&sorted)).collect();
     if swapped {
-        found.reverse();
+        selected.reverse();
     }
 
-    let (skipped, most) = limit.unwrap_or((0, -1));
-    let skipped = usize::try_from(skipped).unwrap_or(usize::MAX);
-    let most = usize::try_from(most).unwrap_or(usize::MAX);
-    Ok(found.into_iter().skip(skipped).take(most).collect())
+    let (offset, count) = limit.unwrap_or((0, -1));
+    let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    Ok(selected.into_iter().skip(offset).take(count).collect())
 }
 
-pub(in crate::resp) async fn zrangestore(scope: CommandScope, words: Words) -> Answer {
-    let wanted = Wanted::read(None, false, &words[5..])?;
-    if wanted.with_scores {
-        return Err(Refusal::SYNTAX);
+pub(in crate::resp) async fn zrangestore(scope: CommandScope, args: Args) -> CommandResult {
+    let options = RangeOptions::parse(None, false, &args[5..])?;
+    if options.with_scores {
+        return Err(CommandError::SYNTAX);
     }
-    store(&scope, &words[1], select(&scope, &words[2..5], wanted).await?).await
+    store(&scope, &args[1], select(&scope, &args[2..5], options).await?).await
 }
 
-pub(in crate::resp) async fn zrange(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(None, false, &words[4..])?).await
+pub(in crate::resp) async fn zrange(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(None, false, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrange(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(Some(RangeKind::Rank), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrange(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Rank), true, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebyscore(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(Some(RangeKind::Score), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebyscore(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Score), false, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebyscore(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(Some(RangeKind::Score), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebyscore(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Score), true, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zrangebylex(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(Some(RangeKind::Member), false, &words[4..])?).await
+pub(in crate::resp) async fn zrangebylex(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Member), false, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zrevrangebylex(scope: CommandScope, words: Words) -> Answer {
-    range(&scope, &words, Wanted::read(Some(RangeKind::Member), true, &words[4..])?).await
+pub(in crate::resp) async fn zrevrangebylex(scope: CommandScope, args: Args) -> CommandResult {
+    range(&scope, &args, RangeOptions::parse(Some(RangeKind::Member), true, &args[4..])?).await
 }
 
-pub(in crate::resp) async fn zcount(scope: CommandScope, words: Words) -> Answer {
-    count(&scope, &words, RangeKind::Score).await
+pub(in crate::resp) async fn zcount(scope: CommandScope, args: Args) -> CommandResult {
+    count(&scope, &args, RangeKind::Score).await
 }
 
-pub(in crate::resp) async fn zlexcount(scope: CommandScope, words: Words) -> Answer {
-    count(&scope, &words, RangeKind::Member).await
+pub(in crate::resp) async fn zlexcount(scope: CommandScope, args: Args) -> CommandResult {
+    count(&scope, &args, RangeKind::Member).await
 }
 
-async fn count(scope: &CommandScope, words: &Words, by: RangeKind) -> Answer {
-    let bounds = Bounds::read(by, &words[2], &words[3])?;
-    Ok(Reply::count(bounds.places(&read(scope, &words[1]).await?).len()))
+async fn count(scope: &CommandScope, args: &Args, kind: RangeKind) -> CommandResult {
+    let bounds = Bounds::parse(kind, &args[2], &args[3])?;
+    Ok(Reply::count(bounds.indices(&read(scope, &args[1]).await?).len()))
 }
 
-pub(in crate::resp) fn zremrangebyrank(words: &[Bytes]) -> Parsed<'_> {
-    remove(words, RangeKind::Rank)
+pub(in crate::resp) fn zremrangebyrank(args: &[Bytes]) -> Parsed<'_> {
+    remove(args, RangeKind::Rank)
 }
 
-pub(in crate::resp) fn zremrangebyscore(words: &[Bytes]) -> Parsed<'_> {
-    remove(words, RangeKind::Score)
+pub(in crate::resp) fn zremrangebyscore(args: &[Bytes]) -> Parsed<'_> {
+    remove(args, RangeKind::Score)
 }
 
-pub(in crate::resp) fn zremrangebylex(words: &[Bytes]) -> Parsed<'_> {
-    remove(words, RangeKind::Member)
+pub(in crate::resp) fn zremrangebylex(args: &[Bytes]) -> Parsed<'_> {
+    remove(args, RangeKind::Member)
 }
 
-fn remove(words: &[Bytes], by: RangeKind) -> Parsed<'_> {
-    let bounds = Bounds::read(by, &words[2], &words[3])?;
+fn remove(args: &[Bytes], kind: RangeKind) -> Parsed<'_> {
+    let bounds = Bounds::parse(kind, &args[2], &args[3])?;
     update(move |_, current| {
-        let mut all = scored(current.value)?;
-        let removed = all.drain(bounds.places(&all)).count();
-        let write = if removed > 0 { Write::Value(Value::SortedSet(all)) } else { Write::Nothing };
+        let mut sorted = scored(current.value)?;
+        let removed = sorted.drain(bounds.indices(&sorted)).count();
+        let write = if removed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
     })
 }

@@ -1,25 +1,25 @@
-//! Commands on sorted sets, but for those that take a range of them.
+//! Commands on sorted sets, except for the range commands.
 
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
-use crate::resp::commands::hashes::{scan_options, whole};
-use crate::resp::commands::members::{Members, draw, remove, wanted};
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply, show_score};
+use crate::resp::commands::hashes::{scan_options, single_page};
+use crate::resp::commands::members::{Members, sample_indices, remove, parse_sample_args};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply, format_score};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{amount, float, is};
+use crate::resp::words::{parse_count, float, is};
 use crate::wire::command::Expiry;
 
 /// A member with its score.
 pub(super) type Scored = (f64, Bytes);
 
-pub(super) fn scored(value: Option<EncodedValue>) -> Result<Vec<Scored>, Refusal> {
+pub(super) fn scored(value: Option<EncodedValue>) -> Result<Vec<Scored>, CommandError> {
     match value.map(|value| value.read()) {
         None => Ok(Vec::new()),
         Some(Value::SortedSet(members)) => Ok(members),
-        Some(_) => Err(Refusal::WRONG_TYPE),
+        Some(_) => Err(CommandError::WRONG_TYPE),
     }
 }
 
@@ -27,81 +27,81 @@ fn name(member: &Scored) -> &Bytes {
     &member.1
 }
 
-pub(super) async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, Refusal> {
+pub(super) async fn read(scope: &CommandScope, key: &Bytes) -> Result<Vec<Scored>, CommandError> {
     scored(scope.read(key).await?.value)
 }
 
-/// What is asked of a `ZADD` beside scores and members.
+/// The options of `ZADD`.
 #[derive(Debug, Clone, Copy, Default)]
 struct AddOptions {
     only_new: bool,
-    only_old: bool,
+    only_existing: bool,
     only_greater: bool,
     only_less: bool,
     counts_changed: bool,
-    adds_up: bool,
+    increments: bool,
 }
 
 impl AddOptions {
-    /// The options, and the words behind them.
-    fn read(mut words: &[Bytes]) -> Result<(Self, &[Bytes]), Refusal> {
+    /// Parses the options, and returns them with the remaining score-member pairs.
+    fn parse(mut args: &[Bytes]) -> Result<(Self, &[Bytes]), CommandError> {
         let mut options = Self::default();
-        while let [word, rest @ ..] = words {
+        while let [arg, rest @ ..] = args {
             let flag = match () {
-                () if is(word, "nx") => &mut options.only_new,
-                () if is(word, "xx") => &mut options.only_old,
-                () if is(word, "gt") => &mut options.only_greater,
-                () if is(word, "lt") => &mut options.only_less,
-                () if is(word, "ch") => &mut options.counts_changed,
-                () if is(word, "incr") => &mut options.adds_up,
+                () if is(arg, "nx") => &mut options.only_new,
+                () if is(arg, "xx") => &mut options.only_existing,
+                () if is(arg, "gt") => &mut options.only_greater,
+                () if is(arg, "lt") => &mut options.only_less,
+                () if is(arg, "ch") => &mut options.counts_changed,
+                () if is(arg, "incr") => &mut options.increments,
                 () => break,
             };
             *flag = true;
-            words = rest;
+            args = rest;
         }
 
-        if words.is_empty() || words.len() % 2 == 1 {
-            return Err(Refusal::SYNTAX);
+        if args.is_empty() || args.len() % 2 == 1 {
+            return Err(CommandError::SYNTAX);
         }
-        if options.only_new && options.only_old {
-            return Err(Refusal::of("ERR XX and NX options at the same time are not compatible"));
-        }
-
-        let ways = [options.only_greater, options.only_less, options.only_new];
-        if ways.into_iter().filter(|way| *way).count() > 1 {
-            return Err(Refusal::of("ERR GT, LT, and/or NX options at the same time are not compatible"));
+        if options.only_new && options.only_existing {
+            return Err(CommandError::from_static("ERR XX and NX options at the same time are not compatible"));
         }
 
-        if options.adds_up && words.len() > 2 {
-            return Err(Refusal::of("ERR INCR option supports a single increment-element pair"));
+        let exclusive = [options.only_greater, options.only_less, options.only_new];
+        if exclusive.into_iter().filter(|is_set| *is_set).count() > 1 {
+            return Err(CommandError::from_static("ERR GT, LT, and/or NX options at the same time are not compatible"));
         }
-        Ok((options, words))
+
+        if options.increments && args.len() > 2 {
+            return Err(CommandError::from_static("ERR INCR option supports a single increment-element pair"));
+        }
+        Ok((options, args))
     }
 
-    /// The score that a member gets. `None` when it stays as it is.
-    fn score(self, old: Option<f64>, given: f64) -> Result<Option<f64>, Refusal> {
-        let Some(old) = old else { return Ok((!self.only_old).then_some(given)) };
-        let new = if self.adds_up { old + given } else { given };
+    /// Returns a member's new score, or `None` if the options leave the member unchanged.
+    fn score(self, old: Option<f64>, given: f64) -> Result<Option<f64>, CommandError> {
+        let Some(old) = old else { return Ok((!self.only_existing).then_some(given)) };
+        let new = if self.increments { old + given } else { given };
         if new.is_nan() {
-            return Err(Refusal::of("ERR resulting score is not a number (NaN)"));
+            return Err(CommandError::from_static("ERR resulting score is not a number (NaN)"));
         }
-        let stays = self.only_new || self.only_greater && new <= old || self.only_less && new >= old;
-        Ok((!stays).then_some(new))
+        let unchanged = self.only_new || self.only_greater && new <= old || self.only_less && new >= old;
+        Ok((!unchanged).then_some(new))
     }
 }
 
-pub(in crate::resp) fn zadd(words: &[Bytes]) -> Parsed<'_> {
-    let (options, pairs) = AddOptions::read(&words[2..])?;
+pub(in crate::resp) fn zadd(args: &[Bytes]) -> Parsed<'_> {
+    let (options, pairs) = AddOptions::parse(&args[2..])?;
     add(options, pairs)
 }
 
-pub(in crate::resp) fn zincrby(words: &[Bytes]) -> Parsed<'_> {
-    add(AddOptions { adds_up: true, ..AddOptions::default() }, &words[2..])
+pub(in crate::resp) fn zincrby(args: &[Bytes]) -> Parsed<'_> {
+    add(AddOptions { increments: true, ..AddOptions::default() }, &args[2..])
 }
 
 fn add(options: AddOptions, pairs: &[Bytes]) -> Parsed<'_> {
-    let given = pairs.chunks(2).map(|pair| Ok((float(&pair[0]).ok_or(Refusal::NOT_A_FLOAT)?, &pair[1])));
-    let given: Vec<(f64, &Bytes)> = given.collect::<Result<_, Refusal>>()?;
+    let given = pairs.chunks(2).map(|pair| Ok((float(&pair[0]).ok_or(CommandError::NOT_A_FLOAT)?, &pair[1])));
+    let given: Vec<(f64, &Bytes)> = given.collect::<Result<_, CommandError>>()?;
 
     update(move |_, current| {
         let mut members = Members::new(scored(current.value)?, given.len(), name);
@@ -125,122 +125,122 @@ fn add(options: AddOptions, pairs: &[Bytes]) -> Parsed<'_> {
             }
         }
 
-        let mut all = members.into_all();
-        all.sort_by(by_score);
-        let write = if added + changed > 0 { Write::Value(Value::SortedSet(all)) } else { Write::Nothing };
+        let mut sorted = members.into_vec();
+        sorted.sort_by(by_score);
+        let write = if added + changed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
         let count = if options.counts_changed { added + changed } else { added };
-        let answer = if options.adds_up { last.map_or(Reply::Null, Reply::Double) } else { Reply::count(count) };
-        Ok((write, answer))
+        let reply = if options.increments { last.map_or(Reply::Null, Reply::Double) } else { Reply::count(count) };
+        Ok((write, reply))
     })
 }
 
-pub(in crate::resp) fn zrem(words: &[Bytes]) -> Parsed<'_> {
+pub(in crate::resp) fn zrem(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
-        let mut all = scored(current.value)?;
-        let removed = remove(&mut all, &words[2..], name);
-        let write = if removed > 0 { Write::Value(Value::SortedSet(all)) } else { Write::Nothing };
+        let mut sorted = scored(current.value)?;
+        let removed = remove(&mut sorted, &args[2..], name);
+        let write = if removed > 0 { Write::Value(Value::SortedSet(sorted)) } else { Write::Nothing };
         Ok((write, Reply::count(removed)))
     })
 }
 
-pub(in crate::resp) async fn zcard(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(scope.find(&words[1], ValueKind::SortedSet).await?.map_or(0, |all| all.len())))
+pub(in crate::resp) async fn zcard(scope: CommandScope, args: Args) -> CommandResult {
+    Ok(Reply::count(scope.read_typed(&args[1], ValueKind::SortedSet).await?.map_or(0, |sorted| sorted.len())))
 }
 
-pub(in crate::resp) async fn zscore(scope: CommandScope, words: Words) -> Answer {
-    let all = scope.find(&words[1], ValueKind::SortedSet).await?;
-    let member = all.as_ref().and_then(|all| all.member(&words[2]));
+pub(in crate::resp) async fn zscore(scope: CommandScope, args: Args) -> CommandResult {
+    let sorted = scope.read_typed(&args[1], ValueKind::SortedSet).await?;
+    let member = sorted.as_ref().and_then(|sorted| sorted.member(&args[2]));
     Ok(member.map_or(Reply::Null, |member| Reply::Double(member.score)))
 }
 
-pub(in crate::resp) async fn zmscore(scope: CommandScope, words: Words) -> Answer {
-    let mut members = Members::new(read(&scope, &words[1]).await?, words.len() - 2, name);
-    let mut score = |word: &Bytes| members.find(word).map_or(Reply::Null, |member| Reply::Double(member.0));
-    Ok(Reply::Array(words[2..].iter().map(&mut score).collect()))
+pub(in crate::resp) async fn zmscore(scope: CommandScope, args: Args) -> CommandResult {
+    let mut members = Members::new(read(&scope, &args[1]).await?, args.len() - 2, name);
+    let mut score = |arg: &Bytes| members.find(arg).map_or(Reply::Null, |member| Reply::Double(member.0));
+    Ok(Reply::Array(args[2..].iter().map(&mut score).collect()))
 }
 
-pub(in crate::resp) async fn zrank(scope: CommandScope, words: Words) -> Answer {
-    let rank = rank(&scope, &words).await?;
+pub(in crate::resp) async fn zrank(scope: CommandScope, args: Args) -> CommandResult {
+    let rank = rank(&scope, &args).await?;
     Ok(rank.map_or(Reply::Null, |(rank, _)| Reply::count(rank)))
 }
 
-pub(in crate::resp) async fn zrevrank(scope: CommandScope, words: Words) -> Answer {
-    let rank = rank(&scope, &words).await?;
+pub(in crate::resp) async fn zrevrank(scope: CommandScope, args: Args) -> CommandResult {
+    let rank = rank(&scope, &args).await?;
     Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members - 1 - rank)))
 }
 
-/// How many members stand before one, and how many there are.
-async fn rank(scope: &CommandScope, words: &Words) -> Result<Option<(usize, usize)>, Refusal> {
-    let Some(all) = scope.find(&words[1], ValueKind::SortedSet).await? else { return Ok(None) };
-    let rank = all.members().position(|member| member.name == words[2]);
-    Ok(rank.map(|rank| (rank, all.len())))
+/// Returns a member's rank and the size of the set.
+async fn rank(scope: &CommandScope, args: &Args) -> Result<Option<(usize, usize)>, CommandError> {
+    let Some(sorted) = scope.read_typed(&args[1], ValueKind::SortedSet).await? else { return Ok(None) };
+    let rank = sorted.members().position(|member| member.name == args[2]);
+    Ok(rank.map(|rank| (rank, sorted.len())))
 }
 
-pub(in crate::resp) fn zpopmin(words: &[Bytes]) -> Parsed<'_> {
-    pop(words, false)
+pub(in crate::resp) fn zpopmin(args: &[Bytes]) -> Parsed<'_> {
+    pop(args, false)
 }
 
-pub(in crate::resp) fn zpopmax(words: &[Bytes]) -> Parsed<'_> {
-    pop(words, true)
+pub(in crate::resp) fn zpopmax(args: &[Bytes]) -> Parsed<'_> {
+    pop(args, true)
 }
 
-/// Takes so many members from an end, if there are as many.
-pub(super) fn take(all: &mut Vec<Scored>, from_end: bool, wanted: usize) -> Vec<Scored> {
-    let wanted = wanted.min(all.len());
-    if from_end { all.drain(all.len() - wanted..).rev().collect() } else { all.drain(..wanted).collect() }
+/// Removes up to `count` members from one end of a sorted set.
+pub(super) fn take(sorted: &mut Vec<Scored>, from_end: bool, count: usize) -> Vec<Scored> {
+    let count = count.min(sorted.len());
+    if from_end { sorted.drain(sorted.len() - count..).rev().collect() } else { sorted.drain(..count).collect() }
 }
 
-fn pop(words: &[Bytes], from_end: bool) -> Parsed<'_> {
-    let count = match &words[2..] {
+fn pop(args: &[Bytes], from_end: bool) -> Parsed<'_> {
+    let count = match &args[2..] {
         [] => None,
-        [count] => Some(amount(count)?),
-        _ => return Err(Refusal::SYNTAX),
+        [count] => Some(parse_count(count)?),
+        _ => return Err(CommandError::SYNTAX),
     };
 
     update(move |_, current| {
-        let mut all = scored(current.value)?;
-        let popped = take(&mut all, from_end, count.unwrap_or(1));
-        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(all)) };
+        let mut sorted = scored(current.value)?;
+        let popped = take(&mut sorted, from_end, count.unwrap_or(1));
+        let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::SortedSet(sorted)) };
 
         let pairs = popped.into_iter().map(|(score, member)| (Reply::Bulk(member), Reply::Double(score)));
-        let answer = match count {
+        let reply = match count {
             Some(_) => Reply::Pairs(pairs.collect()),
             None => Reply::Array(pairs.flat_map(|(member, score)| [member, score]).collect()),
         };
-        Ok((write, answer))
+        Ok((write, reply))
     })
 }
 
-pub(in crate::resp) async fn zrandmember(scope: CommandScope, words: Words) -> Answer {
-    let (count, with_scores) = wanted(&words[2..], "withscores")?;
-    let all = read(&scope, &words[1]).await?;
-    let drawn = draw(scope.server.env.rng("draw"), all.len(), count.unwrap_or(1))?;
-    let mut drawn = drawn.into_iter().map(|at| all[at].clone());
+pub(in crate::resp) async fn zrandmember(scope: CommandScope, args: Args) -> CommandResult {
+    let (count, with_scores) = parse_sample_args(&args[2..], "withscores")?;
+    let sorted = read(&scope, &args[1]).await?;
+    let sampled = sample_indices(scope.server.env.rng("draw"), sorted.len(), count.unwrap_or(1))?;
+    let mut sampled = sampled.into_iter().map(|index| sorted[index].clone());
     Ok(match count {
-        None => Reply::maybe(drawn.next().map(|(_, member)| member)),
-        Some(_) => members(drawn, with_scores),
+        None => Reply::bulk_or_null(sampled.next().map(|(_, member)| member)),
+        Some(_) => members(sampled, with_scores),
     })
 }
 
-/// Writes members in place of whatever a key holds. Answers with their number.
-pub(super) async fn store(scope: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> Answer {
+/// Overwrites a key with a sorted set, and replies with the set's size.
+pub(super) async fn store(scope: &CommandScope, key: &Bytes, mut members: Vec<Scored>) -> CommandResult {
     members.sort_by(by_score);
     let count = Reply::count(members.len());
     scope.set(key, Value::SortedSet(members), Expiry::NamespaceDefault).await?;
     Ok(count)
 }
 
-/// Members as an answer, with their scores or without.
+/// Builds a reply that lists members, optionally with their scores.
 pub(super) fn members(members: impl Iterator<Item = Scored>, with_scores: bool) -> Reply {
     if with_scores {
         return Reply::Pairs(members.map(|(score, member)| (Reply::Bulk(member), Reply::Double(score))).collect());
     }
-    Reply::all(members.map(|(_, member)| member))
+    Reply::bulk_array(members.map(|(_, member)| member))
 }
 
-pub(in crate::resp) async fn zscan(scope: CommandScope, words: Words) -> Answer {
-    let all = read(&scope, &words[1]).await?;
-    let options = scan_options(&words, !all.is_empty())?;
-    let all = all.into_iter().filter(|(_, member)| options.fits(member));
-    Ok(whole(all.flat_map(|(score, member)| [member, show_score(score).into()])))
+pub(in crate::resp) async fn zscan(scope: CommandScope, args: Args) -> CommandResult {
+    let sorted = read(&scope, &args[1]).await?;
+    let options = scan_options(&args, !sorted.is_empty())?;
+    let sorted = sorted.into_iter().filter(|(_, member)| options.matches(member));
+    Ok(single_page(sorted.flat_map(|(score, member)| [member, format_score(score).into()])))
 }

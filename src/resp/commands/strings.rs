@@ -1,4 +1,4 @@
-//! Commands on strings, the numbers in them among those.
+//! Commands on strings, including the numeric ones.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,58 +7,58 @@ use bytes::{Bytes, BytesMut};
 
 use crate::common::limits;
 use crate::model::collection::{EncodedValue, Value};
-use crate::resp::commands::expiry::Span;
+use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::decimal;
-use crate::resp::parse::Words;
-use crate::resp::reply::{Answer, Refusal, Reply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandResult, CommandError, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, integer, is, span};
+use crate::resp::words::{float, integer, is, index_range};
 use crate::wire::command::Expiry;
 
-const TOO_LONG: Refusal = Refusal::of("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
+const TOO_LONG: CommandError = CommandError::from_static("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
-/// The string that a key holds.
-pub(super) fn string(value: Option<EncodedValue>) -> Result<Option<Bytes>, Refusal> {
-    value.map(|value| value.into_string().ok_or(Refusal::WRONG_TYPE)).transpose()
+/// Extracts a string value. Fails if the key holds another type.
+pub(super) fn string(value: Option<EncodedValue>) -> Result<Option<Bytes>, CommandError> {
+    value.map(|value| value.into_string().ok_or(CommandError::WRONG_TYPE)).transpose()
 }
 
-pub(in crate::resp) async fn get(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::maybe(string(scope.read(&words[1]).await?.value)?))
+pub(in crate::resp) async fn get(scope: CommandScope, args: Args) -> CommandResult {
+    Ok(Reply::bulk_or_null(string(scope.read(&args[1]).await?.value)?))
 }
 
-pub(in crate::resp) async fn strlen(scope: CommandScope, words: Words) -> Answer {
-    Ok(Reply::count(string(scope.read(&words[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
+pub(in crate::resp) async fn strlen(scope: CommandScope, args: Args) -> CommandResult {
+    Ok(Reply::count(string(scope.read(&args[1]).await?.value)?.map_or(0, |bytes| bytes.len())))
 }
 
-pub(in crate::resp) async fn getrange(scope: CommandScope, words: Words) -> Answer {
-    let (first, last) = (integer(&words[2])?, integer(&words[3])?);
-    let bytes = string(scope.read(&words[1]).await?.value)?.unwrap_or_default();
-    let part = part(first, last, bytes.len());
-    Ok(Reply::Bulk(bytes.slice(part)))
+pub(in crate::resp) async fn getrange(scope: CommandScope, args: Args) -> CommandResult {
+    let (first, last) = (integer(&args[2])?, integer(&args[3])?);
+    let bytes = string(scope.read(&args[1]).await?.value)?.unwrap_or_default();
+    let range = byte_range(first, last, bytes.len());
+    Ok(Reply::Bulk(bytes.slice(range)))
 }
 
-/// A part of a string. As in Redis, a last place before the beginning is the first one, but of two places from the end
-/// in the wrong order nothing is taken.
-pub(super) fn part(first: i64, last: i64, length: usize) -> Range<usize> {
+/// Resolves the byte range of `GETRANGE`. As in Redis, an end before the start of the string is clamped to 0, but two
+/// negative offsets in the wrong order give an empty range.
+pub(super) fn byte_range(first: i64, last: i64, length: usize) -> Range<usize> {
     let is_before = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
-    if first < 0 && last < 0 && first > last { 0..0 } else { span(first, if is_before { 0 } else { last }, length) }
+    if first < 0 && last < 0 && first > last { 0..0 } else { index_range(first, if is_before { 0 } else { last }, length) }
 }
 
-pub(in crate::resp) async fn mget(scope: CommandScope, words: Words) -> Answer {
-    let held = scope.read_all(&words[1..]).await?;
-    // What is no string is as good as missing.
-    Ok(Reply::Array(held.into_iter().map(|held| Reply::maybe(string(held.value).unwrap_or(None))).collect()))
+pub(in crate::resp) async fn mget(scope: CommandScope, args: Args) -> CommandResult {
+    let states = scope.read_all(&args[1..]).await?;
+    // `MGET` reports a key of another type as missing.
+    Ok(Reply::Array(states.into_iter().map(|state| Reply::bulk_or_null(string(state.value).unwrap_or(None))).collect()))
 }
 
-/// What is asked of a `SET` beside the value.
+/// The options of `SET`.
 #[derive(Debug, Default)]
 struct SetOptions {
     only_if: Option<OnlyIf>,
-    answers_old: bool,
+    returns_old: bool,
     keeps_ttl: bool,
     /// The unit and the amount of the expiry option.
-    ttl: Option<(Span, Bytes)>,
+    ttl: Option<(ExpiryUnit, Bytes)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,59 +68,59 @@ enum OnlyIf {
 }
 
 impl SetOptions {
-    fn read(mut words: &[Bytes]) -> Result<Self, Refusal> {
+    fn parse(mut args: &[Bytes]) -> Result<Self, CommandError> {
         let mut options = Self::default();
-        while let [word, rest @ ..] = words {
-            words = rest;
+        while let [arg, rest @ ..] = args {
+            args = rest;
             let condition =
-                if is(word, "nx") { Some(OnlyIf::Absent) } else { is(word, "xx").then_some(OnlyIf::Present) };
+                if is(arg, "nx") { Some(OnlyIf::Absent) } else { is(arg, "xx").then_some(OnlyIf::Present) };
             if let Some(condition) = condition {
                 if options.only_if.is_some_and(|other| other != condition) {
-                    return Err(Refusal::SYNTAX);
+                    return Err(CommandError::SYNTAX);
                 }
                 options.only_if = Some(condition);
-            } else if is(word, "get") {
-                options.answers_old = true;
-            } else if is(word, "keepttl") && options.ttl.is_none() {
+            } else if is(arg, "get") {
+                options.returns_old = true;
+            } else if is(arg, "keepttl") && options.ttl.is_none() {
                 options.keeps_ttl = true;
-            } else if let (Some(span), [amount, rest @ ..], false) = (Span::named(word), rest, options.keeps_ttl)
-                && options.ttl.as_ref().is_none_or(|(before, _)| *before == span)
+            } else if let (Some(unit), [amount, rest @ ..], false) = (ExpiryUnit::from_option(arg), rest, options.keeps_ttl)
+                && options.ttl.as_ref().is_none_or(|(before, _)| *before == unit)
             {
-                options.ttl = Some((span, amount.clone()));
-                words = rest;
+                options.ttl = Some((unit, amount.clone()));
+                args = rest;
             } else {
-                return Err(Refusal::SYNTAX);
+                return Err(CommandError::SYNTAX);
             }
         }
         Ok(options)
     }
 
-    fn expiry(&self, now_ms: u64) -> Result<Expiry, Refusal> {
-        self.ttl.as_ref().map_or(Ok(Expiry::NamespaceDefault), |(span, amount)| span.expiry(now_ms, amount, "set"))
+    fn expiry(&self, now_ms: u64) -> Result<Expiry, CommandError> {
+        self.ttl.as_ref().map_or(Ok(Expiry::NamespaceDefault), |(unit, amount)| unit.expiry(now_ms, amount, "set"))
     }
 }
 
 /// Runs `SET`, as a plain write if its outcome does not depend on the current value.
-pub(in crate::resp) async fn set(scope: CommandScope, words: Words) -> Answer {
-    let key = &words[1];
-    let value = Value::String(words[2].clone());
-    let options = SetOptions::read(&words[3..])?;
+pub(in crate::resp) async fn set(scope: CommandScope, args: Args) -> CommandResult {
+    let key = &args[1];
+    let value = Value::String(args[2].clone());
+    let options = SetOptions::parse(&args[3..])?;
     let expiry = options.expiry(scope.now_ms())?;
 
     match options {
-        SetOptions { only_if: None, answers_old: false, keeps_ttl: false, .. } => {
+        SetOptions { only_if: None, returns_old: false, keeps_ttl: false, .. } => {
             scope.set(key, value, expiry).await?;
             Ok(Reply::OK)
         }
-        SetOptions { only_if: Some(OnlyIf::Absent), answers_old: false, keeps_ttl: false, .. } => {
+        SetOptions { only_if: Some(OnlyIf::Absent), returns_old: false, keeps_ttl: false, .. } => {
             Ok(if scope.create(key, value, expiry).await? { Reply::OK } else { Reply::Null })
         }
-        _ => scope.update(key, &words).await,
+        _ => scope.update(key, &args).await,
     }
 }
 
-pub(in crate::resp) fn set_update(words: &[Bytes]) -> Parsed<'_> {
-    replace(&words[2], SetOptions::read(&words[3..])?)
+pub(in crate::resp) fn set_update(args: &[Bytes]) -> Parsed<'_> {
+    replace(&args[2], SetOptions::parse(&args[3..])?)
 }
 
 fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
@@ -132,8 +132,8 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
         };
         let expiry = if options.keeps_ttl { current.expiry() } else { options.expiry(context.now_ms)? };
 
-        let reply = match (options.answers_old, applies) {
-            (true, _) => Reply::maybe(string(current.value)?),
+        let reply = match (options.returns_old, applies) {
+            (true, _) => Reply::bulk_or_null(string(current.value)?),
             (false, true) => Reply::OK,
             (false, false) => Reply::Null,
         };
@@ -143,56 +143,57 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
     })
 }
 
-pub(in crate::resp) async fn setnx(scope: CommandScope, words: Words) -> Answer {
-    let created = scope.create(&words[1], Value::String(words[2].clone()), Expiry::NamespaceDefault).await?;
-    Ok(Reply::yes(created))
+pub(in crate::resp) async fn setnx(scope: CommandScope, args: Args) -> CommandResult {
+    let created = scope.create(&args[1], Value::String(args[2].clone()), Expiry::NamespaceDefault).await?;
+    Ok(Reply::boolean(created))
 }
 
-pub(in crate::resp) async fn setex(scope: CommandScope, words: Words) -> Answer {
-    set_for(&scope, &words, Span::Seconds, "setex").await
+pub(in crate::resp) async fn setex(scope: CommandScope, args: Args) -> CommandResult {
+    set_with_ttl(&scope, &args, ExpiryUnit::Seconds, "setex").await
 }
 
-pub(in crate::resp) async fn psetex(scope: CommandScope, words: Words) -> Answer {
-    set_for(&scope, &words, Span::Millis, "psetex").await
+pub(in crate::resp) async fn psetex(scope: CommandScope, args: Args) -> CommandResult {
+    set_with_ttl(&scope, &args, ExpiryUnit::Millis, "psetex").await
 }
 
-async fn set_for(scope: &CommandScope, words: &Words, span: Span, name: &str) -> Answer {
-    let expiry = span.expiry(scope.now_ms(), &words[2], name)?;
-    scope.set(&words[1], Value::String(words[3].clone()), expiry).await?;
+async fn set_with_ttl(scope: &CommandScope, args: &Args, unit: ExpiryUnit, name: &str) -> CommandResult {
+    let expiry = unit.expiry(scope.now_ms(), &args[2], name)?;
+    scope.set(&args[1], Value::String(args[3].clone()), expiry).await?;
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn mset(scope: CommandScope, words: Words) -> Answer {
-    if words.len().is_multiple_of(2) {
-        return Err(Refusal::of("ERR wrong number of arguments for 'mset' command"));
+pub(in crate::resp) async fn mset(scope: CommandScope, args: Args) -> CommandResult {
+    if args.len().is_multiple_of(2) {
+        return Err(CommandError::from_static("ERR wrong number of arguments for 'mset' command"));
     }
 
-    // Of a key that is named twice the last value stays.
+    // If a key is listed twice, its last value wins.
     let mut pairs = BTreeMap::new();
-    for pair in words[1..].chunks(2) {
+    for pair in args[1..].chunks(2) {
         pairs.insert(pair[0].clone(), Some(Value::String(pair[1].clone()).encode()?));
     }
     scope.write_all(pairs.into_iter().map(|(key, value)| KeyWrite { key, value }).collect()).await?;
     Ok(Reply::OK)
 }
 
-pub(in crate::resp) async fn msetnx(scope: CommandScope, words: Words) -> Answer {
-    if words.len().is_multiple_of(2) {
-        return Err(Refusal::of("ERR wrong number of arguments for 'msetnx' command"));
+pub(in crate::resp) async fn msetnx(scope: CommandScope, args: Args) -> CommandResult {
+    if args.len().is_multiple_of(2) {
+        return Err(CommandError::from_static("ERR wrong number of arguments for 'msetnx' command"));
     }
-    if words[1..].chunks(2).any(|pair| pair[0] != words[1]) {
-        return Err(Refusal::of(
-            "ERR MSETNX takes one key here: several keys have different owners, and no write covers them all; use SET with NX for each",
+    if args[1..].chunks(2).any(|pair| pair[0] != args[1]) {
+        return Err(CommandError::from_static(
+            "ERR MSETNX supports only one key, because different keys have different owners; use SET with NX for \
+             each key",
         ));
     }
 
-    // Of a key that is named twice the last value stays.
-    let value = words[words.len() - 1].clone();
-    Ok(Reply::yes(scope.create(&words[1], Value::String(value), Expiry::NamespaceDefault).await?))
+    // If the key is listed twice, its last value wins.
+    let value = args[args.len() - 1].clone();
+    Ok(Reply::boolean(scope.create(&args[1], Value::String(value), Expiry::NamespaceDefault).await?))
 }
 
-pub(in crate::resp) fn getset(words: &[Bytes]) -> Parsed<'_> {
-    replace(&words[2], SetOptions { answers_old: true, ..SetOptions::default() })
+pub(in crate::resp) fn getset(args: &[Bytes]) -> Parsed<'_> {
+    replace(&args[2], SetOptions { returns_old: true, ..SetOptions::default() })
 }
 
 pub(in crate::resp) fn getdel(_: &[Bytes]) -> Parsed<'_> {
@@ -203,58 +204,58 @@ pub(in crate::resp) fn getdel(_: &[Bytes]) -> Parsed<'_> {
 }
 
 /// Runs `GETEX`, which is a plain read if it has no options.
-pub(in crate::resp) async fn getex(scope: CommandScope, words: Words) -> Answer {
-    if words.len() == 2 {
-        return get(scope, words).await;
+pub(in crate::resp) async fn getex(scope: CommandScope, args: Args) -> CommandResult {
+    if args.len() == 2 {
+        return get(scope, args).await;
     }
-    getex_update(&words).map(drop)?;
-    scope.update(&words[1], &words).await
+    getex_update(&args).map(drop)?;
+    scope.update(&args[1], &args).await
 }
 
-pub(in crate::resp) fn getex_update(words: &[Bytes]) -> Parsed<'_> {
-    let span = match &words[2..] {
-        [] => return update(|_, current| Ok((Write::Nothing, Reply::maybe(string(current.value)?)))),
-        [word] if is(word, "persist") => None,
-        [word, _] => Some(Span::named(word).ok_or(Refusal::SYNTAX)?),
-        _ => return Err(Refusal::SYNTAX),
+pub(in crate::resp) fn getex_update(args: &[Bytes]) -> Parsed<'_> {
+    let unit = match &args[2..] {
+        [] => return update(|_, current| Ok((Write::Nothing, Reply::bulk_or_null(string(current.value)?)))),
+        [arg] if is(arg, "persist") => None,
+        [arg, _] => Some(ExpiryUnit::from_option(arg).ok_or(CommandError::SYNTAX)?),
+        _ => return Err(CommandError::SYNTAX),
     };
 
     update(move |context, current| {
         let Some(bytes) = string(current.value)? else { return Ok((Write::Nothing, Reply::Null)) };
-        let expiry = span.map_or(Ok(Expiry::Never), |span| span.expiry(context.now_ms, &words[3], "getex"))?;
+        let expiry = unit.map_or(Ok(Expiry::Never), |unit| unit.expiry(context.now_ms, &args[3], "getex"))?;
         Ok((Write::Expiry(expiry), Reply::Bulk(bytes)))
     })
 }
 
-pub(in crate::resp) fn append(words: &[Bytes]) -> Parsed<'_> {
+pub(in crate::resp) fn append(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
         let old = string(current.value)?.unwrap_or_default();
-        if old.len() + words[2].len() > limits::VALUE_MAX {
+        if old.len() + args[2].len() > limits::VALUE_MAX {
             return Err(TOO_LONG);
         }
 
-        let new = Bytes::from([&old[..], &words[2]].concat());
+        let new = Bytes::from([&old[..], &args[2]].concat());
         let length = Reply::count(new.len());
-        // As in Redis, to append nothing makes an empty string where there was none.
+        // As in Redis, appending an empty string to a missing key creates the key.
         Ok((Write::Value(Value::String(new)), length))
     })
 }
 
-pub(in crate::resp) fn setrange(words: &[Bytes]) -> Parsed<'_> {
-    let offset = usize::try_from(integer(&words[2])?).map_err(|_| Refusal::of("ERR offset is out of range"))?;
-    let part = &words[3];
+pub(in crate::resp) fn setrange(args: &[Bytes]) -> Parsed<'_> {
+    let offset = usize::try_from(integer(&args[2])?).map_err(|_| CommandError::from_static("ERR offset is out of range"))?;
+    let patch = &args[3];
 
     update(move |_, current| {
         let old = string(current.value)?;
-        if part.is_empty() {
+        if patch.is_empty() {
             return Ok((Write::Nothing, Reply::count(old.map_or(0, |old| old.len()))));
         }
 
-        let end = offset.checked_add(part.len()).filter(|end| *end <= limits::VALUE_MAX).ok_or(TOO_LONG)?;
+        let end = offset.checked_add(patch.len()).filter(|end| *end <= limits::VALUE_MAX).ok_or(TOO_LONG)?;
         let old = old.unwrap_or_default();
         let mut new = BytesMut::zeroed(old.len().max(end));
         new[..old.len()].copy_from_slice(&old);
-        new[offset..end].copy_from_slice(part);
+        new[offset..end].copy_from_slice(patch);
         let length = Reply::count(new.len());
         Ok((Write::Value(Value::String(new.freeze())), length))
     })
@@ -268,43 +269,43 @@ pub(in crate::resp) fn decr(_: &[Bytes]) -> Parsed<'_> {
     add(-1)
 }
 
-pub(in crate::resp) fn incrby(words: &[Bytes]) -> Parsed<'_> {
-    add(integer(&words[2])?)
+pub(in crate::resp) fn incrby(args: &[Bytes]) -> Parsed<'_> {
+    add(integer(&args[2])?)
 }
 
-pub(in crate::resp) fn decrby(words: &[Bytes]) -> Parsed<'_> {
-    let by = integer(&words[2])?.checked_neg().ok_or(Refusal::of("ERR decrement would overflow"))?;
-    add(by)
+pub(in crate::resp) fn decrby(args: &[Bytes]) -> Parsed<'_> {
+    let increment = integer(&args[2])?.checked_neg().ok_or(CommandError::from_static("ERR decrement would overflow"))?;
+    add(increment)
 }
 
-fn add<'a>(by: i64) -> Parsed<'a> {
+fn add<'a>(increment: i64) -> Parsed<'a> {
     update(move |_, current| {
-        let sum = sum(string(current.value)?.as_deref(), by)?;
+        let sum = sum(string(current.value)?.as_deref(), increment)?;
         Ok((Write::Value(Value::String(sum.to_string().into())), Reply::Integer(sum)))
     })
 }
 
-/// A number with something added to it; what is not there is 0.
-pub(in crate::resp) fn sum(old: Option<&[u8]>, by: i64) -> Result<i64, Refusal> {
+/// Adds `increment` to a stored integer. A missing value counts as 0.
+pub(in crate::resp) fn sum(old: Option<&[u8]>, increment: i64) -> Result<i64, CommandError> {
     let old = old.map_or(Ok(0), integer)?;
-    old.checked_add(by).ok_or(Refusal::of("ERR increment or decrement would overflow"))
+    old.checked_add(increment).ok_or(CommandError::from_static("ERR increment or decrement would overflow"))
 }
 
-pub(in crate::resp) fn incrbyfloat(words: &[Bytes]) -> Parsed<'_> {
+pub(in crate::resp) fn incrbyfloat(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
-        let sum = float_sum(string(current.value)?.as_deref(), &words[2], Refusal::NOT_A_FLOAT)?;
+        let sum = float_sum(string(current.value)?.as_deref(), &args[2], CommandError::NOT_A_FLOAT)?;
         Ok((Write::Value(Value::String(sum.clone())), Reply::Bulk(sum)))
     })
 }
 
-/// The same with a fraction. `otherwise` is what is said when the old value is no number.
-pub(in crate::resp) fn float_sum(old: Option<&[u8]>, by: &[u8], otherwise: Refusal) -> Result<Bytes, Refusal> {
+/// Like [`sum`], for decimal numbers. Returns `not_a_float` if the stored value is not a number.
+pub(in crate::resp) fn float_sum(old: Option<&[u8]>, increment: &[u8], not_a_float: CommandError) -> Result<Bytes, CommandError> {
     let old = old.unwrap_or(b"0");
-    float(old).ok_or(otherwise)?;
-    if float(by).ok_or(Refusal::NOT_A_FLOAT)?.is_infinite() {
-        return Err(Refusal::of("ERR increment would produce NaN or Infinity"));
+    float(old).ok_or(not_a_float)?;
+    if float(increment).ok_or(CommandError::NOT_A_FLOAT)?.is_infinite() {
+        return Err(CommandError::from_static("ERR increment would produce NaN or Infinity"));
     }
     let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
-    let sum = decimal::sum(text(old), text(by));
-    Ok(sum.ok_or(Refusal::of("ERR increment would produce NaN or Infinity"))?.into())
+    let sum = decimal::sum(text(old), text(increment));
+    Ok(sum.ok_or(CommandError::from_static("ERR increment would produce NaN or Infinity"))?.into())
 }

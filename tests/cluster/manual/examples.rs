@@ -168,7 +168,7 @@ impl Workspace {
         recorded
     }
 
-    /// Runs a Python or JavaScript example and returns its output, or `None` if its Redis client is not installed.
+    /// Runs a Python or JavaScript example and returns its output, or `Off` if its Redis client is not installed.
     async fn run_program(&self, page: &str, language: &str, source: &str) -> Option<String> {
         const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS_CLIENTS";
         let (interpreter, flag, import) = match language {
