@@ -60,7 +60,7 @@ async fn examine_all(context: &Context, client: &Client, node_timeout: Duration)
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        Ok(NodeReport { node: member.name.clone(), checkup: said: result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms })
+        Ok(NodeReport { node: member.name.clone(), result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms })
     });
     join_all(requests).await.into_iter().collect()
 }
