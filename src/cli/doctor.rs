@@ -10,7 +10,7 @@ use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError};
 use crate::doctor;
-use crate::doctor::{NodeReport, Finding};
+use crate::doctor::{Finding, NodeReport};
 use crate::model::types::NodeName;
 use crate::node::admin;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
@@ -44,7 +44,11 @@ impl Args {
     }
 }
 
-async fn examine_all(context: &Context, client: &Client, node_timeout: Duration) -> Result<Vec<NodeReport>, ClientError> {
+async fn examine_all(
+    context: &Context,
+    client: &Client,
+    node_timeout: Duration,
+) -> Result<Vec<NodeReport>, ClientError> {
     // Discover new members. If that fails, query the last known ones.
     if let Ok(Err(error)) = timeout(node_timeout, client.refresh()).await {
         tracing::debug!(%error, "failed to refresh the cluster view");
@@ -60,7 +64,12 @@ async fn examine_all(context: &Context, client: &Client, node_timeout: Duration)
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        Ok(NodeReport { node: member.name.clone(), result, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms })
+        Ok(NodeReport {
+            node: member.name.clone(),
+            result,
+            at_ms: sent_ms.saturating_add(within_ms),
+            uncertainty_ms: within_ms,
+        })
     });
     join_all(requests).await.into_iter().collect()
 }
@@ -92,6 +101,9 @@ fn text(reports: &[NodeReport], findings: &[Finding]) -> String {
     findings.iter().fold(String::new(), |text, finding| {
         let Finding { severity, summary, evidence, remedy, .. } = finding;
         let gap = if text.is_empty() { "" } else { "\n" };
-        format!("{text}{gap}{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n", severity.as_str().to_uppercase())
+        format!(
+            "{text}{gap}{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n",
+            severity.as_str().to_uppercase()
+        )
     })
 }

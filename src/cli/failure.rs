@@ -45,7 +45,8 @@ impl Failure {
     pub fn print(&self) {
         if self.has_text() {
             let text = format!("{self}\n");
-            let text = if journal::reads_stderr() { journal::with_priority(tracing::Level::ERROR, &text) } else { text };
+            let text =
+                if journal::reads_stderr() { journal::with_priority(tracing::Level::ERROR, &text) } else { text };
             let _ = LossyWriter(&ReaderState::new(), std::io::stderr().lock()).write_all(text.as_bytes());
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::client::call::{Call, unexpected};
-use crate::client::choose::{Strategy, NodeState};
+use crate::client::choose::{NodeState, Strategy};
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::{Client, ClientError};
 use crate::model::types::NodeName;
@@ -68,7 +68,9 @@ impl Client {
         names.rotate_left(first);
 
         let is_unresponsive = |name: &NodeName| {
-            table.target_by_name(name).is_some_and(|target| matches!(target.state(), NodeState::Down | NodeState::Suspect))
+            table
+                .target_by_name(name)
+                .is_some_and(|target| matches!(target.state(), NodeState::Down | NodeState::Suspect))
         };
         names.sort_by_key(is_unresponsive);
         names

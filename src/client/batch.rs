@@ -165,7 +165,9 @@ impl<B: Batch> BatchOperation<B> {
     /// Returns one outcome per item, in order. Items without a final result get an error derived from `error`.
     pub(crate) fn finish(self, error: Result<(), ClientError>) -> Vec<Result<B::Done, ClientError>> {
         let error = error.err().unwrap_or_else(unexpected);
-        let outcome = |item: ItemState<B>| item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)));
+        let outcome = |item: ItemState<B>| {
+            item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)))
+        };
         self.items.into_iter().map(outcome).collect()
     }
 
@@ -182,7 +184,9 @@ fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_ap
             quorum.may_appear |= may_have_applied;
             ClientError::Quorum(quorum)
         }
-        (Some(last_error), ClientError::Rejected(error)) if !may_have_applied && error.is_retryable() => ClientError::Rejected(last_error),
+        (Some(last_error), ClientError::Rejected(error)) if !may_have_applied && error.is_retryable() => {
+            ClientError::Rejected(last_error)
+        }
         (_, ClientError::Unreachable(unreachable)) => {
             ClientError::Unreachable(Unreachable { maybe: may_have_applied, ..unreachable.clone() })
         }
@@ -194,7 +198,12 @@ impl<B: Batch> Operation for BatchOperation<B> {
     fn size(&self) -> RequestShape {
         let kind = if B::WRITES { OperationKind::Write } else { OperationKind::Read };
         let bytes = self.items.iter().map(|item| B::bytes(&item.request)).sum();
-        RequestShape { kind, items: self.items.len(), bytes, exclusive: self.items.iter().any(|item| B::is_exclusive(&item.request)) }
+        RequestShape {
+            kind,
+            items: self.items.len(),
+            bytes,
+            exclusive: self.items.iter().any(|item| B::is_exclusive(&item.request)),
+        }
     }
 
     fn describe(&self) -> (&'static str, Option<&Namespace>) {
@@ -331,7 +340,11 @@ impl Client {
         let order = self.order(key, strategy);
         let call = self.call(deadline);
         let result = call.run(order, &mut operation).await;
-        operation.finish(result).into_iter().map(|outcome| outcome.map_err(|error| error.with_trace(call.trace))).collect()
+        operation
+            .finish(result)
+            .into_iter()
+            .map(|outcome| outcome.map_err(|error| error.with_trace(call.trace)))
+            .collect()
     }
 
     /// Groups `(index, key, size)` items by preferred node, and returns the indices of each group. A group has at most
@@ -402,7 +415,8 @@ mod tests {
     fn finished_items_are_not_resent() {
         let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
-        let retry_error = operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
+        let retry_error =
+            operation.on_reply(&None, Reply::Put(vec![done(1), quorum(false), Err(limit.clone())])).unwrap();
         assert!(matches!(retry_error, Some(ServeError::Quorum(_))));
         assert_eq!(sent(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };

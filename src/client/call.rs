@@ -24,7 +24,7 @@ use crate::client::hedge::{HedgePolicy, RequestShape};
 use crate::client::lives::TtlAdjuster;
 use crate::client::metrics::OperationKind;
 use crate::client::order::NodeOrder;
-use crate::client::race::{Attempt, AttemptError, Race, AttemptReason, SentItems};
+use crate::client::race::{Attempt, AttemptError, AttemptReason, Race, SentItems};
 use crate::client::route::Routes;
 use crate::client::target::Target;
 use crate::common::env::Env;
@@ -200,7 +200,10 @@ impl<'a> OperationDriver<'a> {
         let Reply::Put(outcomes) = reply else { return false };
         let has_duplicate = !self.race.is_empty() || self.failures.may_have_applied;
         // Protocol 1 nodes do not keep request IDs, so a flagged attempt would gain nothing.
-        has_duplicate && !attempt.is_retry && outcomes.iter().any(Result::is_ok) && !self.routes().has_protocol_1_nodes()
+        has_duplicate
+            && !attempt.is_retry
+            && outcomes.iter().any(Result::is_ok)
+            && !self.routes().has_protocol_1_nodes()
     }
 
     /// Resends an acknowledged write to the same node with the retry flag set.
@@ -307,7 +310,13 @@ impl<'a> OperationDriver<'a> {
         };
     }
 
-    fn send(&mut self, target: Arc<Target>, reason: AttemptReason, (request, sent): (Request, SentItems), now: Instant) {
+    fn send(
+        &mut self,
+        target: Arc<Target>,
+        reason: AttemptReason,
+        (request, sent): (Request, SentItems),
+        now: Instant,
+    ) {
         let ttls = TtlAdjuster::for_request(&request, self.called_at, self.order.view());
         let is_repeated = !self.race.is_empty() || self.failures.may_have_applied;
         self.routes().meter.attempts.increment();
@@ -343,7 +352,10 @@ impl<'a> OperationDriver<'a> {
         let result = operation.on_reply(&attempt.sent, reply);
         if matches!(&result, Ok(Some(ServeError::Overloaded(_)))) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
-            attempt.target.load.record_latency(OVERLOAD_PENALTY_US.max(micros(latency)), self.routes().now_us() / 1_000);
+            attempt
+                .target
+                .load
+                .record_latency(OVERLOAD_PENALTY_US.max(micros(latency)), self.routes().now_us() / 1_000);
             self.routes().meter.overloads.increment();
         }
 
@@ -378,7 +390,12 @@ impl<'a> OperationDriver<'a> {
     }
 
     /// Handles an attempt that failed without a reply.
-    fn on_lost(&mut self, operation: &mut impl Operation, attempt: &Attempt, on_lost: AttemptError) -> Result<(), ClientError> {
+    fn on_lost(
+        &mut self,
+        operation: &mut impl Operation,
+        attempt: &Attempt,
+        on_lost: AttemptError,
+    ) -> Result<(), ClientError> {
         let error = match on_lost {
             AttemptError::Permanent(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
             AttemptError::Link(error) => error,

@@ -209,7 +209,7 @@ impl Poller {
             let protocol = request.protocol();
             let deadline = Instant::now() + timeout;
             let request = Traced { trace, layout: None, request };
-            let response = target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await;
+            let response = target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await;
             (node, decode_response(&target, response))
         }
     }
@@ -331,7 +331,8 @@ impl Watch {
         }
 
         let poller = &self.poller;
-        let starting = self.starting.get_or_insert_with(|| ReusableBoxFuture::new(poller.clone().fetch_start_position()));
+        let starting =
+            self.starting.get_or_insert_with(|| ReusableBoxFuture::new(poller.clone().fetch_start_position()));
         let started = ready!(starting.poll(cx));
 
         self.starting = None;
@@ -531,7 +532,9 @@ impl RecentChanges {
         match self.keys.get(key) {
             // Removing a delayed duplicate of a write changes the siblings but not the context, so compare the dots too
             // when the contexts are equal.
-            Some((last, reported_dots, _)) if last.covers(context) && (*reported_dots == dots || !context.covers(last)) => {
+            Some((last, reported_dots, _))
+                if last.covers(context) && (*reported_dots == dots || !context.covers(last)) =>
+            {
                 return false;
             }
             Some((.., reported_at)) => drop(self.reported_at.remove(reported_at)),

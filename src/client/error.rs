@@ -38,9 +38,7 @@ pub enum ClientError {
     Refused(Vec<(String, String)>),
     /// The available replicas lack a version that the session has already seen, and the replicas that may have the
     /// version are unavailable.
-    #[error(
-        "no available replica has the version that this session has already seen; try again"
-    )]
+    #[error("no available replica has the version that this session has already seen; try again")]
     Behind,
     /// The client is closed. The operation was not started.
     #[error("the client is closed")]

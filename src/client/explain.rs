@@ -77,7 +77,8 @@ impl Client {
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
         let operation = BatchOperation::new(Explaining(gets), [Blob(key.clone())]);
-        let explained_outcome = self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();
+        let explained_outcome =
+            self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();
         explained_outcome.unwrap_or_else(|| Err(unexpected()))
     }
 

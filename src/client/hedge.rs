@@ -163,7 +163,10 @@ mod tests {
         assert_eq!(policy.failover_delay(ONE), Some(Duration::from_millis(30)));
         (0..1_000).for_each(|_| policy.record_latency(ONE, Duration::from_millis(1)));
         assert_eq!(policy.failover_delay(ONE), Some(Duration::from_millis(15)));
-        assert_eq!(policy.failover_delay(RequestShape { kind: OperationKind::Write, ..ONE }), Some(Duration::from_millis(30)));
+        assert_eq!(
+            policy.failover_delay(RequestShape { kind: OperationKind::Write, ..ONE }),
+            Some(Duration::from_millis(30))
+        );
         (0..10_000).for_each(|_| policy.record_latency(ONE, Duration::from_millis(20)));
         let usual = policy.failover_delay(ONE).unwrap();
         assert!(usual >= Duration::from_millis(30) && usual <= Duration::from_millis(40), "{usual:?}");
@@ -172,9 +175,14 @@ mod tests {
         assert!(policy.hedge_delay(ONE).unwrap() >= Duration::from_millis(1_500));
         assert_eq!(policy.hedge_delay(RequestShape { bytes: limits::VALUE_MAX, ..ONE }), None);
         assert!(policy.failover_delay(RequestShape { items: 1_000, ..ONE }).unwrap() > Duration::from_millis(500));
-        assert!(policy.failover_delay(RequestShape { bytes: limits::VALUE_MAX, ..ONE }).unwrap() > Duration::from_secs(5));
+        assert!(
+            policy.failover_delay(RequestShape { bytes: limits::VALUE_MAX, ..ONE }).unwrap() > Duration::from_secs(5)
+        );
         let exclusive = RequestShape { exclusive: true, ..ONE };
-        assert_eq!((policy.failover_delay(exclusive), policy.hedge_delay(exclusive)), (Some(Duration::from_millis(240)), None));
+        assert_eq!(
+            (policy.failover_delay(exclusive), policy.hedge_delay(exclusive)),
+            (Some(Duration::from_millis(240)), None)
+        );
         assert_eq!(HedgePolicy::new(None).failover_delay(ONE), None);
     }
 

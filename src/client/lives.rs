@@ -20,7 +20,8 @@ impl TtlAdjuster {
     pub(crate) fn for_request(request: &Request, called_at: Instant, view: Option<&ClusterView>) -> Option<Self> {
         let (Request::Put(put) | Request::Set(put)) = request else { return None };
         let default_ttl = view.and_then(|view| view.policy(&put.namespace)?.ttl);
-        (default_ttl.is_some() || put.items.iter().any(|item| item.ttl.is_some())).then_some(Self { called_at, default_ttl })
+        (default_ttl.is_some() || put.items.iter().any(|item| item.ttl.is_some()))
+            .then_some(Self { called_at, default_ttl })
     }
 
     /// Subtracts the time since the call from each TTL, leaving at least 1 ms. The node accounts for the time after the

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::choose::{Candidate, Strategy, NodeState, choose};
+use crate::client::choose::{Candidate, NodeState, Strategy, choose};
 use crate::client::route::Routes;
 use crate::client::table::RoutingTable;
 use crate::client::target::Target;
@@ -44,7 +44,14 @@ impl<'a> NodeOrder<'a> {
     pub(crate) fn for_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], strategy: Strategy) -> Self {
         let table = routes.table();
         let owners = |table: &RoutingTable| Targets::Owners(namespace, table.view.place(namespace, key).1);
-        Self { routes, targets: table.as_deref().map_or(Targets::Any, owners), strategy, table, returned: 0, rest: None }
+        Self {
+            routes,
+            targets: table.as_deref().map_or(Targets::Any, owners),
+            strategy,
+            table,
+            returned: 0,
+            rest: None,
+        }
     }
 
     /// Returns the cluster view of the current round.
@@ -127,7 +134,8 @@ impl<'a> NodeOrder<'a> {
         };
 
         let now_ms = self.routes.now_us() / 1_000;
-        let indices = (0..table.targets.len()).filter(|index| !owners.iter().any(|owner| usize::from(*owner) == *index));
+        let indices =
+            (0..table.targets.len()).filter(|index| !owners.iter().any(|owner| usize::from(*owner) == *index));
         let mut order: Vec<(NodeState, bool, u64, u64, usize)> = indices
             .map(|index| {
                 let candidate = candidate(table, index, now_ms);

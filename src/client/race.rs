@@ -59,7 +59,13 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub(crate) fn new(target: Arc<Target>, reason: AttemptReason, sent: SentItems, is_retry: bool, started_us: u64) -> Self {
+    pub(crate) fn new(
+        target: Arc<Target>,
+        reason: AttemptReason,
+        sent: SentItems,
+        is_retry: bool,
+        started_us: u64,
+    ) -> Self {
         Self { target, reason, sent, is_retry, started_us, sample: (started_us, None) }
     }
 
@@ -129,7 +135,8 @@ impl Race {
         called_at: Instant,
     ) {
         let span = tracing::debug_span!("attempt", node = %attempt.target.label, reason = ?attempt.reason);
-        let response = Box::pin(send_attempt(attempt.target.clone(), timeout, request, ttls, called_at).instrument(span));
+        let response =
+            Box::pin(send_attempt(attempt.target.clone(), timeout, request, ttls, called_at).instrument(span));
         if let Some(free) = self.0.iter_mut().find(|slot| slot.is_none()) {
             *free = Some((attempt, response));
         }
@@ -180,9 +187,10 @@ async fn send_attempt(
     }
 
     let protocol = request.request.protocol();
-    match target.link.request_speaking(protocol, deadline, |frame| encode(&request, frame)).await {
+    match target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await {
         Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {
-            let text = format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);
+            let text =
+                format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);
             AttemptError::Permanent(ClientError::Protocol(text))
         }),
         Err(error @ NetError::TooLarge { .. }) => Err(AttemptError::Permanent(ClientError::Config(error.to_string()))),

@@ -190,7 +190,8 @@ impl Routes {
         let mut rng = self.scope.rng("client-probe");
         for failures in 0_u32.. {
             tokio::time::sleep(delay.mul_f64(rng.random_range(0.5..1.0))).await;
-            let member = self.table().is_some_and(|table| table.targets.iter().any(|current| Arc::ptr_eq(current, target)));
+            let member =
+                self.table().is_some_and(|table| table.targets.iter().any(|current| Arc::ptr_eq(current, target)));
             if !target.is_suspect() || !member {
                 return;
             }

@@ -113,7 +113,8 @@ mod tests {
         for ((index, partition), copies) in
             view.partitions().iter().enumerate().flat_map(|entry| replica_counts.map(|copies| (entry, copies)))
         {
-            let owners: Vec<NodeId> = member_index.owners(copies, index).iter().map(|index| ids[usize::from(*index)]).collect();
+            let owners: Vec<NodeId> =
+                member_index.owners(copies, index).iter().map(|index| ids[usize::from(*index)]).collect();
             assert_eq!(owners, view.ring(copies).unwrap().preference_list(partition));
         }
         let none = [(2, 0), (3, 64)].map(|(n, index)| member_index.owners(Copies::settled(n), index));

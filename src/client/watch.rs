@@ -10,7 +10,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::client::choose::{Strategy, NodeState};
+use crate::client::choose::{NodeState, Strategy};
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::{Routes, encode};
 use crate::client::target::Target;
@@ -40,7 +40,9 @@ async fn poll_view_forever(routes: &Routes, cluster: Option<&ClusterName>, scope
 
     loop {
         let node = current.take().filter(|target| target.state() == NodeState::Ready);
-        let Some(node) = node.or_else(|| NodeOrder::new(routes, Targets::Any, Strategy::Cheapest).next()) else { return };
+        let Some(node) = node.or_else(|| NodeOrder::new(routes, Targets::Any, Strategy::Cheapest).next()) else {
+            return;
+        };
         let started = Instant::now();
         let changed_view = tokio::select! {
             biased;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::client::batch::{CONCURRENT_REQUESTS_MAX, BatchOperation, Puts};
+use crate::client::batch::{BatchOperation, CONCURRENT_REQUESTS_MAX, Puts};
 use crate::client::call::unexpected;
 use crate::client::choose::Strategy;
 use crate::client::{

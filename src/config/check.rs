@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::config::node;
 use crate::config::settle::MergedSettings;
 use crate::net::certs::verify;
-use crate::net::certs::verify::Expected;
+use crate::net::certs::verify::ExpectedIdentity;
 
 /// Checks a node's settings against the host, skipping settings that have no value.
 pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
-    let expected = merged.parsed("node.name").map_or(Expected::AnyNode, Expected::Node);
+    let expected = merged.parsed("node.name").map_or(ExpectedIdentity::AnyNode, ExpectedIdentity::Node);
     certificate(merged, &expected, now_ms);
 
     if let Some(dir) = merged.path("node.data_dir")
@@ -25,11 +25,7 @@ pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             merged.report_transient("node.data_dir", message, "free up disk space");
         } else {
-            merged.report(
-                "node.data_dir",
-                message,
-                "give the node's user write access, or choose another directory",
-            );
+            merged.report("node.data_dir", message, "give the node's user write access, or choose another directory");
         }
     }
 
@@ -52,16 +48,16 @@ pub(crate) fn node(merged: &mut MergedSettings, ports: bool, now_ms: u64) {
 
 /// Checks a client's settings against the host, skipping settings that have no value.
 pub(crate) fn client(merged: &mut MergedSettings, now_ms: u64) {
-    certificate(merged, &Expected::ClientOrAdmin, now_ms);
+    certificate(merged, &ExpectedIdentity::ClientOrAdmin, now_ms);
 }
 
-fn certificate(merged: &mut MergedSettings, expected: &Expected, now_ms: u64) {
+fn certificate(merged: &mut MergedSettings, expected: &ExpectedIdentity, now_ms: u64) {
     let Some(tls) = node::tls(merged) else { return };
     for finding in verify::check(&tls, expected, now_ms) {
         if finding.transient {
-            merged.report_transient(finding.key, finding.what, finding.fix);
+            merged.report_transient(finding.key, finding.message, finding.fix);
         } else {
-            merged.report(finding.key, finding.what, finding.fix);
+            merged.report(finding.key, finding.message, finding.fix);
         }
     }
 }
@@ -112,7 +108,10 @@ fn writable(dir: &Path) -> std::io::Result<()> {
     }
 
     if !existing.is_dir() {
-        return Err(std::io::Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", existing.display())));
+        return Err(std::io::Error::new(
+            ErrorKind::NotADirectory,
+            format!("{} is not a directory", existing.display()),
+        ));
     }
 
     static PROBES: AtomicU64 = AtomicU64::new(0);

@@ -80,7 +80,11 @@ pub(crate) fn parse(catalogue: &'static Catalogue, path: &Path, text: &str) -> D
         let (line, column) = position(text, error.span().map_or(0, |span| span.start));
         let location = format!("{}:{line}:{column}", path.display());
         let message = format!("is not valid TOML: {}", error.message());
-        flattener.document.problems.push(Problem::at(location, message, "check the syntax; string values must be quoted"));
+        flattener.document.problems.push(Problem::at(
+            location,
+            message,
+            "check the syntax; string values must be quoted",
+        ));
         flattener.document.unparsable = true;
     }
     flattener.document
@@ -165,7 +169,12 @@ impl Flattener<'_> {
             self.table(&format!("members[{index}]"), inner);
         } else {
             let fix = "write [[members]] tables with name and quic";
-            self.document.problems.push(Problem::new(&source, "members", "contains an element that is not a table", fix));
+            self.document.problems.push(Problem::new(
+                &source,
+                "members",
+                "contains an element that is not a table",
+                fix,
+            ));
         }
         self.document.members.push(source);
     }

@@ -72,16 +72,22 @@ fn values_of(matches: &ArgMatches, id: &str) -> Vec<String> {
 impl Args for NodeFlags {
     fn augment_args(command: Command) -> Command {
         let command = command
-            .arg(config_flag("Node configuration file [default: ./dynamomini.toml, if it exists] [env: DYNAMOMINI_CONFIG]"))
+            .arg(config_flag(
+                "Node configuration file [default: ./dynamomini.toml, if it exists] [env: DYNAMOMINI_CONFIG]",
+            ))
+            .arg(Arg::new("set").long("set").value_name("KEY=VALUE").action(ArgAction::Append).help(
+                "Set any setting by key, such as namespaces.orders.w=3. --help also lists a flag for each setting",
+            ))
             .arg(
-                Arg::new("set").long("set").value_name("KEY=VALUE").action(ArgAction::Append).help(
-                    "Set any setting by key, such as namespaces.orders.w=3. --help also lists a flag for each setting",
-                ),
-            )
-            .arg(Arg::new("member").long("member").value_name("name=NAME,quic=HOST:PORT").action(ArgAction::Append).help(
-                "A cluster member; repeat for each member. Replaces [[members]] in the file [env: \
+                Arg::new("member")
+                    .long("member")
+                    .value_name("name=NAME,quic=HOST:PORT")
+                    .action(ArgAction::Append)
+                    .help(
+                        "A cluster member; repeat for each member. Replaces [[members]] in the file [env: \
                  DYNAMOMINI_MEMBERS, separated by ';']",
-            ));
+                    ),
+            );
         setting_flags(&NODE, command)
     }
 

@@ -389,8 +389,13 @@ fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let listen_port = merged.parsed::<SocketAddr>("listen.quic").map(|address| address.port());
     let (Some(advertised_port), Some(listen_port)) = (advertised_port, listen_port) else { return };
 
-    if advertised_port != listen_port && listen_port != 0 && matches!(merged.source("advertise.quic"), Source::Derived(_)) {
-        let message = format!("other nodes connect to this node on port {advertised_port}, but listen.quic uses port {listen_port}");
+    if advertised_port != listen_port
+        && listen_port != 0
+        && matches!(merged.source("advertise.quic"), Source::Derived(_))
+    {
+        let message = format!(
+            "other nodes connect to this node on port {advertised_port}, but listen.quic uses port {listen_port}"
+        );
         let fix = "use the same port, or set advertise.quic explicitly if a NAT translates the port";
         merged.warnings.push(Problem::new(&merged.source(&key), &key, message, fix));
     }
@@ -430,7 +435,9 @@ fn advertise(merged: &mut MergedSettings) -> Advertise {
 
         if listen.ip().is_unspecified() {
             if name == "quic" {
-                let message = format!("is missing, and {listen_key} {listen} is a wildcard address that other nodes cannot connect to");
+                let message = format!(
+                    "is missing, and {listen_key} {listen} is a wildcard address that other nodes cannot connect to"
+                );
                 let fix = "set it to this node's externally reachable host and port, or list this node in [[members]]";
                 merged.report(&key, message, fix);
                 return None;
@@ -439,8 +446,10 @@ fn advertise(merged: &mut MergedSettings) -> Advertise {
             // Gossip listens on a wildcard address, so reuse the host that is advertised for QUIC.
             let quic = merged.parsed::<HostPort>("advertise.quic")?;
             let value = quic.with_port(listen.port());
-            let sourced =
-                SourcedValue { value: Value::Text(value.to_string()), source: Source::Derived("advertise.quic".to_owned()) };
+            let sourced = SourcedValue {
+                value: Value::Text(value.to_string()),
+                source: Source::Derived("advertise.quic".to_owned()),
+            };
             merged.values.insert(key, sourced);
             return Some(value);
         }
@@ -505,7 +514,11 @@ fn namespaces(merged: &mut MergedSettings) -> BTreeMap<Namespace, NamespacePolic
         report("r", r);
         report("w", w);
         if policy.ttl.is_some_and(|ttl| ttl.is_zero()) {
-            merged.report(&key("ttl"), "a TTL of 0 would expire every key immediately", "use \"never\", or a longer duration");
+            merged.report(
+                &key("ttl"),
+                "a TTL of 0 would expire every key immediately",
+                "use \"never\", or a longer duration",
+            );
         }
         policies.insert(name, policy);
     }
@@ -536,7 +549,10 @@ fn timeouts(merged: &mut MergedSettings) -> Timeouts {
     if let Some(after) = timeouts.tombstone_gc_after.filter(|after| *after < limits::REAP_AFTER_MIN) {
         let minimum = limits::REAP_AFTER_MIN.as_millis();
         let key = "storage.reap_after_ms";
-        let message = format!("{key} = {} is below the minimum of {minimum}, which lets all in-flight requests finish first", after.as_millis());
+        let message = format!(
+            "{key} = {} is below the minimum of {minimum}, which lets all in-flight requests finish first",
+            after.as_millis()
+        );
         merged.report(key, message, format!("use at least {minimum}, or 0 to keep tombstones forever"));
     }
 

@@ -59,7 +59,13 @@ impl Problem {
 
     /// Creates a problem that concerns a whole location, such as a file.
     pub fn at(location: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { location: location.into(), key: String::new(), message: message.into(), fix: fix.into(), transient: false }
+        Self {
+            location: location.into(),
+            key: String::new(),
+            message: message.into(),
+            fix: fix.into(),
+            transient: false,
+        }
     }
 
     pub(crate) fn invalid_value(source: &Source, key: &str, error: ValueError) -> Self {

@@ -238,7 +238,7 @@ fn check_tls_files(merged: &mut MergedSettings, url: &RedisUrl) {
             continue;
         }
 
-        let checked = if field == "key" { files::private(&path) } else { files::readable(&path) };
+        let checked = if field == "key" { files::read_private(&path) } else { files::read_public(&path) };
         if let Err(unusable) = checked {
             merged.report_file(&key, unusable);
         }
@@ -263,7 +263,7 @@ fn password(merged: &mut MergedSettings, from_url: Option<Secret>) -> Option<Sec
     }
 
     let Some(file) = file else { return given.or(from_url) };
-    match files::private(&file) {
+    match files::read_private(&file) {
         Ok(text) => Some(Secret::from_file_contents(&text)),
         Err(unusable) => {
             merged.report_file("storage.redis.password_file", unusable);

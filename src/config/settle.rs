@@ -10,11 +10,11 @@ use crate::config::document;
 use crate::config::document::Document;
 use crate::config::problem::{Problem, Source};
 use crate::config::settings::{
-    CLIENT, Catalogue, ENV_PREFIX, DefaultValue, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
+    CLIENT, Catalogue, DefaultValue, ENV_PREFIX, Kind, NAMESPACE_DEFAULT, NODE, Setting, closest,
 };
-use crate::config::value::{ValueError, Value, from_text};
+use crate::config::value::{Value, ValueError, from_text};
 use crate::model::types::Namespace;
-use crate::net::certs::files::Unusable;
+use crate::net::certs::files::FileError;
 
 /// The raw inputs from which settings are read.
 #[derive(Debug, Clone, Default)]
@@ -96,7 +96,8 @@ impl MergedSettings {
     }
 
     fn from_document(catalogue: &'static Catalogue, file: Option<PathBuf>, parsed: Document) -> Self {
-        let values = parsed.values.into_iter().map(|(key, value, source)| (key, SourcedValue { value, source })).collect();
+        let values =
+            parsed.values.into_iter().map(|(key, value, source)| (key, SourcedValue { value, source })).collect();
         Self {
             catalogue,
             file,
@@ -292,11 +293,11 @@ impl MergedSettings {
     }
 
     /// Records that the file named by a key is unusable. A missing file counts as a transient problem.
-    pub(crate) fn report_file(&mut self, key: &str, unusable: Unusable) {
+    pub(crate) fn report_file(&mut self, key: &str, unusable: FileError) {
         if unusable.is_missing {
-            self.report_transient(key, unusable.what, unusable.fix);
+            self.report_transient(key, unusable.message, unusable.fix);
         } else {
-            self.report(key, unusable.what, unusable.fix);
+            self.report(key, unusable.message, unusable.fix);
         }
     }
 

@@ -21,7 +21,9 @@ fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> 
 fn ordered_keys(merged: &MergedSettings) -> Vec<(String, Option<&SourcedValue>)> {
     let top_level = merged.catalogue.settings.iter().map(|setting| setting.key.to_owned());
     let mut keys: Vec<String> = top_level.collect();
-    for key in merged.values.keys().filter(|key| !merged.catalogue.settings.iter().any(|top_level| top_level.key == *key)) {
+    for key in
+        merged.values.keys().filter(|key| !merged.catalogue.settings.iter().any(|top_level| top_level.key == *key))
+    {
         keys.push(key.clone());
     }
     keys.into_iter().map(|key| (key.clone(), merged.get(&key))).collect()

@@ -171,7 +171,10 @@ fn out_of_bounds(kind: &Kind, given: &str) -> ValueError {
 
 fn not_a_choice(given: &str, choices: &[&str]) -> ValueError {
     let suggestion = closest(given, choices.iter().copied()).map(|candidate| format!("; did you mean {candidate}?"));
-    ValueError::new(format!("{given:?} is not allowed"), format!("use {}{}", choices.join(", "), suggestion.unwrap_or_default()))
+    ValueError::new(
+        format!("{given:?} is not allowed"),
+        format!("use {}{}", choices.join(", "), suggestion.unwrap_or_default()),
+    )
 }
 
 fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> ValueError {
@@ -240,7 +243,8 @@ impl FromStr for HostPort {
         }
 
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-        let is_valid = !host.is_empty() && host.len() <= 253 && host.bytes().all(allowed) && !host.starts_with(['.', '-']);
+        let is_valid =
+            !host.is_empty() && host.len() <= 253 && host.bytes().all(allowed) && !host.starts_with(['.', '-']);
         if is_valid { Ok(Self { host: host.to_owned(), port }) } else { Err(invalid()) }
     }
 }

@@ -30,7 +30,9 @@ use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::CertificateReloader;
 use crate::daemon::signals::Signals;
-use crate::daemon::startup::{ShutdownRequested, TransientError, STATUS_READY, Startup, update_systemd_status, notify_systemd};
+use crate::daemon::startup::{
+    STATUS_READY, ShutdownRequested, Startup, TransientError, notify_systemd, update_systemd_status,
+};
 use crate::membership::members::gossip::{Founding, GossipParts};
 use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
@@ -97,7 +99,8 @@ pub(crate) async fn serve(
         () = renewal.run(&node, &mut hangup, env) => {}
         () = update_systemd_status(&observer, env) => {}
     }
-    let stop_timeout_us = u32::try_from((config.timeouts.shutdown * 2 + STORAGE_CLOSE_TIMEOUT).as_micros()).unwrap_or(u32::MAX);
+    let stop_timeout_us =
+        u32::try_from((config.timeouts.shutdown * 2 + STORAGE_CLOSE_TIMEOUT).as_micros()).unwrap_or(u32::MAX);
     notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(stop_timeout_us)]);
     redis_tasks.shutdown(config.timeouts.shutdown / 4).await;
     let closed = node.shutdown().await;
@@ -257,7 +260,12 @@ async fn discover_cluster(
 }
 
 /// Opens the storage engine and logs its warnings.
-async fn open_storage(env: &Env, config: &NodeConfig, cluster: &ClusterInfo, startup: &mut Startup) -> anyhow::Result<Engine> {
+async fn open_storage(
+    env: &Env,
+    config: &NodeConfig,
+    cluster: &ClusterInfo,
+    startup: &mut Startup,
+) -> anyhow::Result<Engine> {
     let identity =
         StoreIdentity { cluster: config.cluster.clone(), node: config.name.clone(), buckets: cluster.partitions };
     let opening = async || Ok(Engine::open(&parts::store_config(config)?, &identity, env).await?);

@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn admin_address_is_advertised_only_if_reachable() {
-        let advertised = |admin: &str, quic: &str| advertised_admin_address(admin.parse().unwrap(), &quic.parse().unwrap());
+        let advertised =
+            |admin: &str, quic: &str| advertised_admin_address(admin.parse().unwrap(), &quic.parse().unwrap());
         assert_eq!(advertised("127.0.0.1:7402", "10.0.0.1:7400"), None);
         assert_eq!(advertised("127.0.0.1:7402", "localhost:7400").as_deref(), Some("127.0.0.1:7402"));
         assert_eq!(advertised("10.9.0.1:7402", "db1:7400").as_deref(), Some("10.9.0.1:7402"));

@@ -80,7 +80,9 @@ impl CertificateReloader {
 }
 
 fn file_stamps(files: &TlsFiles) -> [FileStamp; 3] {
-    let stamp = |path: &Path| fs::metadata(path).and_then(|metadata| Ok((metadata.ino(), metadata.modified()?, metadata.len()))).ok();
+    let stamp = |path: &Path| {
+        fs::metadata(path).and_then(|metadata| Ok((metadata.ino(), metadata.modified()?, metadata.len()))).ok()
+    };
     [stamp(&files.ca), stamp(&files.cert), stamp(&files.key)]
 }
 

@@ -59,7 +59,8 @@ impl<W: Write + AsFd> LossyWriter<'_, W> {
 impl<W: Write + AsFd> Write for LossyWriter<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let dropped = self.0.dropped.load(Ordering::Relaxed);
-        let reported = dropped == 0 || self.write_chunks(format!("({dropped} lines dropped because the reader was too slow)\n").as_bytes())?;
+        let reported = dropped == 0
+            || self.write_chunks(format!("({dropped} lines dropped because the reader was too slow)\n").as_bytes())?;
         if reported {
             self.0.dropped.fetch_sub(dropped, Ordering::Relaxed);
         }
@@ -98,6 +99,9 @@ mod tests {
         drop(writer);
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        assert!(rest.ends_with(&format!("({dropped} lines dropped because the reader was too slow)\nagain\n")), "{rest}");
+        assert!(
+            rest.ends_with(&format!("({dropped} lines dropped because the reader was too slow)\nagain\n")),
+            "{rest}"
+        );
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::doctor::words::{names, duration};
-use crate::doctor::{NodeReport, Finding, Kind, Severity, clocks, responders};
+use crate::doctor::words::{duration, names};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, clocks, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::CertificateExpiry;
 
@@ -52,9 +52,7 @@ fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i6
     };
     let remedy = match own {
         true => "run `dynamomini certs renew`; the node reloads the new certificate automatically",
-        false => {
-            "create a new CA or intermediate certificate, and reissue the node certificates with it"
-        }
+        false => "create a new CA or intermediate certificate, and reissue the node certificates with it",
     };
     Finding {
         kind: Kind::CertificateExpiry,

@@ -1,7 +1,7 @@
 //! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
 
-use crate::doctor::words::{names, duration};
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::words::{duration, names};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::model::types::NodeName;
 
 /// Clock skew above this is reported.
@@ -75,7 +75,9 @@ fn severity(skew_ms: i64) -> Severity {
 
 /// Describes the nodes whose clocks agree with the median.
 fn agreeing(offsets: &[(&NodeName, i64, i64)], median_offset: i64) -> String {
-    let agree = offsets.iter().filter(|(_, offset, uncertainty)| offset.saturating_sub(median_offset).abs() <= SKEW_WARNING_MS + uncertainty);
+    let agree = offsets
+        .iter()
+        .filter(|(_, offset, uncertainty)| offset.saturating_sub(median_offset).abs() <= SKEW_WARNING_MS + uncertainty);
     let agree: Vec<(&NodeName, i64)> = agree.map(|(node, offset, _)| (*node, *offset)).collect();
     let skew = agree.iter().map(|(_, offset)| *offset).max().unwrap_or(0)
         - agree.iter().map(|(_, offset)| *offset).min().unwrap_or(0);

@@ -1,7 +1,7 @@
 //! Detects members that are down, flapping, unreachable or not ready.
 
-use crate::doctor::words::{names, duration, verb};
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::words::{duration, names, verb};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -34,14 +34,21 @@ impl<'a> Observations<'a> {
     }
 
     fn unreached(&self) -> Vec<(&'a NodeName, &'a ConnectFailure)> {
-        self.observers.iter().filter_map(|(observer, observation)| Some((*observer, observation.unreached.as_ref()?))).collect()
+        self.observers
+            .iter()
+            .filter_map(|(observer, observation)| Some((*observer, observation.unreached.as_ref()?)))
+            .collect()
     }
 
     /// Returns whether every other responder sees the member as alive in gossip but persistently fails to connect.
     fn is_cut_off(&self) -> bool {
-        let is_persistent =
-            |observation: &PeerReport| observation.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHABLE_MS);
-        let failing = self.observers.iter().filter(|(_, observation)| observation.state == MemberState::Alive && is_persistent(observation));
+        let is_persistent = |observation: &PeerReport| {
+            observation.unreached.as_ref().is_some_and(|unreached| unreached.for_ms >= UNREACHABLE_MS)
+        };
+        let failing = self
+            .observers
+            .iter()
+            .filter(|(_, observation)| observation.state == MemberState::Alive && is_persistent(observation));
         self.others > 0 && failing.count() == self.others
     }
 }
@@ -137,10 +144,9 @@ pub(super) fn flapping(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding
                 observation.losses,
                 duration(uptime * 1_000)
             ),
-            remedy:
-                "check its log and its host's journal for restarts, such as out-of-memory kills; if it did not \
+            remedy: "check its log and its host's journal for restarts, such as out-of-memory kills; if it did not \
                  restart, check its network"
-                    .to_owned(),
+                .to_owned(),
         })
     };
     reports.iter().filter_map(flaps).collect()
@@ -148,15 +154,16 @@ pub(super) fn flapping(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding
 
 /// Finds members that are not ready, except those in `explained`, which already have a critical finding.
 pub(super) fn not_ready(reports: &[NodeReport], explained: &[NodeName]) -> Vec<Finding> {
-    let unready =
-        responders(reports).filter(|(report, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&report.node));
+    let unready = responders(reports)
+        .filter(|(report, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&report.node));
     let finding = |(report, checkup): (&NodeReport, &NodeReport)| Finding {
         kind: Kind::NotReady,
         severity: Severity::Critical,
         nodes: vec![report.node.clone()],
         summary: format!("{} is not ready", report.node),
         evidence: checkup.not_ready.join("; "),
-        remedy: "the node recovers automatically once the cause is resolved; restart any nodes that it is waiting for".to_owned(),
+        remedy: "the node recovers automatically once the cause is resolved; restart any nodes that it is waiting for"
+            .to_owned(),
     };
     unready.map(finding).collect()
 }

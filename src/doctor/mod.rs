@@ -48,8 +48,7 @@ pub fn examine(reports: &[NodeReport]) -> Vec<Finding> {
     findings.extend(replicas::find(reports));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(reports, &explained));
-    findings
-        .sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
+    findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }
 

@@ -1,8 +1,8 @@
 //! Detects blocked network paths between two members that other members can both reach.
 
 use crate::doctor::members::UNREACHABLE_MS;
-use crate::doctor::words::{names, duration};
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::words::{duration, names};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -25,10 +25,14 @@ pub(super) fn find(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding> {
         let can_reach_node = |peer: &NodeName| {
             let peer_report = usable.iter().find(|(name, _)| *name == peer);
             peer_report.is_some_and(|(_, peer_report)| {
-                !peer_report.peers.iter().any(|observation| observation.name == **node && observation.unreached.is_some())
+                !peer_report
+                    .peers
+                    .iter()
+                    .any(|observation| observation.name == **node && observation.unreached.is_some())
             })
         };
-        let (one_way, two_way): (Vec<_>, Vec<_>) = unreachable.into_iter().partition(|(peer, _)| can_reach_node(&peer.name));
+        let (one_way, two_way): (Vec<_>, Vec<_>) =
+            unreachable.into_iter().partition(|(peer, _)| can_reach_node(&peer.name));
         findings.extend(blocked(node, &one_way, true));
         // Both ends observe a two-way block, so report it only for the node with the lower name.
         let two_way: Vec<_> = two_way.into_iter().filter(|(peer, _)| **node < peer.name).collect();

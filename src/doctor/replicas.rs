@@ -1,8 +1,8 @@
 //! Detects replicas that do not converge and keys that accumulate siblings.
 
 use crate::common::limits;
-use crate::doctor::words::{list, duration};
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::words::{duration, list};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{NodeReport, SiblingWarning};
 
@@ -35,8 +35,7 @@ fn divergence(checkup: &NodeReport, counts: &[(NodeName, u64)], evidence: String
 
 fn rejected_records(checkup: &NodeReport) -> Option<Finding> {
     let counts = &checkup.repair.refused;
-    let evidence =
-        format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
+    let evidence = format!("partitions in which one replica rejects the other's records: {}", partitions(counts));
     let remedy =
         "search the first node's log for `replicas differ`; an older release may not support the record format";
     divergence(checkup, counts, evidence, remedy)
@@ -48,7 +47,8 @@ fn stuck(checkup: &NodeReport) -> Option<Finding> {
     let is_new = |(peer, _): &&(NodeName, u64)| !refused.iter().any(|(name, _)| name == peer);
     let counts: Vec<(NodeName, u64)> = checkup.repair.stuck.iter().filter(is_new).cloned().collect();
     let evidence = format!("partitions in which anti-entropy fails repeatedly: {}", partitions(&counts));
-    let remedy = "run `dynamomini repair` to compare them now and see the error; under full load, anti-entropy is postponed";
+    let remedy =
+        "run `dynamomini repair` to compare them now and see the error; under full load, anti-entropy is postponed";
     divergence(checkup, &counts, evidence, remedy)
 }
 
@@ -64,8 +64,9 @@ fn too_many_siblings(node: &NodeName, crowd: &SiblingWarning) -> Finding {
             duration(*ago_ms),
             limits::SIBLINGS_MAX
         ),
-        remedy: "make writers use `set`, or `put` with the context of their last read; `dynamomini scan --values --json | \
+        remedy:
+            "make writers use `set`, or `put` with the context of their last read; `dynamomini scan --values --json | \
          jq 'select(.siblings | length > 1)'` finds such keys"
-            .to_owned(),
+                .to_owned(),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::doctor::words::names;
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::model::types::NodeName;
 
 /// The value shown for a node that does not have a setting.
@@ -13,14 +13,16 @@ pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
     let all_names: BTreeSet<&str> =
         responders(reports).flat_map(|(_, checkup)| checkup.settings.iter().map(|(name, _)| name.as_str())).collect();
     let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, reports)).collect();
-    findings.extend(responders(reports).filter(|(_, checkup)| !checkup.overruled.is_empty()).map(|(report, checkup)| Finding {
-        kind: Kind::SettingsDiffer,
-        severity: Severity::Warning,
-        nodes: vec![report.node.clone()],
-        summary: format!("the configuration of {} differs from the cluster's settings", report.node),
-        evidence: checkup.overruled.join("; "),
-        remedy: "update the configuration to match the cluster".to_owned(),
-    }));
+    findings.extend(responders(reports).filter(|(_, checkup)| !checkup.overruled.is_empty()).map(
+        |(report, checkup)| Finding {
+            kind: Kind::SettingsDiffer,
+            severity: Severity::Warning,
+            nodes: vec![report.node.clone()],
+            summary: format!("the configuration of {} differs from the cluster's settings", report.node),
+            evidence: checkup.overruled.join("; "),
+            remedy: "update the configuration to match the cluster".to_owned(),
+        },
+    ));
     findings
 }
 

@@ -2,7 +2,7 @@
 
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
-use crate::doctor::{NodeReport, Finding, Kind, Severity, responders};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
@@ -28,7 +28,13 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
     let StorageState { health, why: reason, damaged, risks, .. } = &checkup.storage;
     let mut findings = Vec::new();
     if let Some((kind, severity, condition, remedy)) = classify_health(health) {
-        findings.push(finding(kind, severity, format!("the storage engine of {node} {condition}"), reason.clone(), remedy.to_owned()));
+        findings.push(finding(
+            kind,
+            severity,
+            format!("the storage engine of {node} {condition}"),
+            reason.clone(),
+            remedy.to_owned(),
+        ));
     }
     if *damaged > 0 {
         let remedy = "other replicas will repair the data; check the kernel log for disk errors, and replace the disk";
@@ -41,7 +47,8 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
         findings.push(finding(Kind::RedisLosesData, Severity::Warning, summary, risk.clone(), remedy.clone()));
     }
     if let Some((severity, space)) = checkup.disk.and_then(low_space) {
-        let evidence = format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
+        let evidence =
+            format!("{} of {} are free on the data directory's file system", bytes(space.free), bytes(space.total));
         let remedy =
             "free up space or use a larger disk; `dynamomini cluster weight` reduces the node's share of the data";
         findings.push(finding(
@@ -54,8 +61,10 @@ fn check_node(checkup: &NodeReport) -> Vec<Finding> {
     }
     if let Some(files) = checkup.files.filter(is_near_limit) {
         let evidence = format!("{} files are open, and the limit is {}", files.open, files.most);
-        let remedy =
-            format!("raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node", limits::OPEN_FILES);
+        let remedy = format!(
+            "raise the limit to {} with LimitNOFILE in systemd, or with `ulimit -Hn` before starting the node",
+            limits::OPEN_FILES
+        );
         let summary = format!("the open file limit of {node} is too low");
         findings.push(finding(Kind::OpenFileLimit, Severity::Warning, summary, evidence, remedy));
     }
@@ -67,7 +76,9 @@ fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'stat
     let kind = Kind::StorageUnhealthy;
     let urgent = Severity::Critical;
     match health {
-        "down" => Some((kind, urgent, "is down", "check the node's log; fallback nodes take its writes until it recovers")),
+        "down" => {
+            Some((kind, urgent, "is down", "check the node's log; fallback nodes take its writes until it recovers"))
+        }
         "read-only" => Some((
             kind,
             urgent,
@@ -80,9 +91,12 @@ fn classify_health(health: &str) -> Option<(Kind, Severity, &'static str, &'stat
             "is losing data",
             "correct the setting shown above; no restart is needed",
         )),
-        "slow" => {
-            Some((kind, Severity::Warning, "is slow", "check whether its disk is failing or is shared with other workloads"))
-        }
+        "slow" => Some((
+            kind,
+            Severity::Warning,
+            "is slow",
+            "check whether its disk is failing or is shared with other workloads",
+        )),
         _ => None,
     }
 }

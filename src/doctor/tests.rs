@@ -1,6 +1,6 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
-use crate::doctor::{NodeReport, Finding, Kind, Severity, examine};
+use crate::doctor::{Finding, Kind, NodeReport, Severity, examine};
 use crate::model::types::NodeName;
 use crate::wire::examine::{
     CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
@@ -119,7 +119,13 @@ fn stopped_member() {
         reports[2].checkup = Err("no response".to_owned());
         (0..2).for_each(|at| checkup(&mut reports[at]).peers.push(unreached("n3", MemberState::Left)));
     }));
-    assert_finding(&finding, Kind::MemberDown, Severity::Critical, &["n3"], &["n3 was stopped", "it notified n1 and n2"]);
+    assert_finding(
+        &finding,
+        Kind::MemberDown,
+        Severity::Critical,
+        &["n3"],
+        &["n3 was stopped", "it notified n1 and n2"],
+    );
 }
 
 #[test]
@@ -156,7 +162,13 @@ fn recent_crash_is_not_an_address_problem() {
 #[test]
 fn failed_query_does_not_mean_dead() {
     let finding = only(examine_with(|reports| reports[2].checkup = Err("no response within 5000 ms".to_owned())));
-    assert_finding(&finding, Kind::QueryFailed, Severity::Warning, &["n3"], &["2 of the other members are connected to it"]);
+    assert_finding(
+        &finding,
+        Kind::QueryFailed,
+        Severity::Warning,
+        &["n3"],
+        &["2 of the other members are connected to it"],
+    );
     let alone = only(examine(&[NodeReport { checkup: Err("closed".to_owned()), ..healthy("n1") }]));
     assert_finding(&alone, Kind::QueryFailed, Severity::Warning, &["n1"], &["closed"]);
 }
@@ -165,8 +177,17 @@ fn failed_query_does_not_mean_dead() {
 fn flapping_member() {
     let flapping = |node| PeerReport { losses: 4, ..observation(node) };
     let finding = single_finding(|checkup| checkup.peers.push(flapping("n2")));
-    assert_finding(&finding, Kind::MemberFlaps, Severity::Warning, &["n2"], &["n1 lost contact with it 4 times", "its uptime is 1h 23m"]);
-    assert_eq!(examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { losses: 2, ..observation("n2") })), []);
+    assert_finding(
+        &finding,
+        Kind::MemberFlaps,
+        Severity::Warning,
+        &["n2"],
+        &["n1 lost contact with it 4 times", "its uptime is 1h 23m"],
+    );
+    assert_eq!(
+        examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { losses: 2, ..observation("n2") })),
+        []
+    );
 }
 
 #[test]
@@ -183,16 +204,27 @@ fn blocked_paths() {
     checkup(&mut two[0]).peers.push(unreached("n2", MemberState::Alive));
     checkup(&mut two[1]).peers.push(unreached("n1", MemberState::Alive));
     assert_finding(&only(examine(&two)), Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["in both directions"]);
-    let restart = examine_with(|reports| checkup(&mut reports[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
+    let restart =
+        examine_with(|reports| checkup(&mut reports[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
     assert_eq!(restart, [], "reconnecting after a restart takes a moment");
 }
 
 #[test]
 fn blocked_gossip() {
-    let finding = single_finding(|checkup| checkup.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..observation("n2") }));
-    assert_finding(&finding, Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["gossip from n2 does not reach n1", "n1:7401"]);
+    let finding =
+        single_finding(|checkup| checkup.peers.push(PeerReport { detours: 5, silent_ms: 90_000, ..observation("n2") }));
+    assert_finding(
+        &finding,
+        Kind::PortBlocked,
+        Severity::Warning,
+        &["n1", "n2"],
+        &["gossip from n2 does not reach n1", "n1:7401"],
+    );
     // Some datagrams arrived recently, so the network is merely slow or the machine is busy.
-    assert_eq!(examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { detours: 5, ..observation("n2") })), []);
+    assert_eq!(
+        examine_with(|reports| checkup(&mut reports[0]).peers.push(PeerReport { detours: 5, ..observation("n2") })),
+        []
+    );
 }
 
 #[test]
@@ -205,10 +237,18 @@ fn clock_skew() {
     assert_eq!(examine_with(|reports| reports.iter_mut().for_each(|report| report.at_ms += 3_600_000)), []);
     let mut two = ["n1", "n2"].map(healthy);
     checkup(&mut two[1]).wall_ms += 5_000;
-    assert_finding(&only(examine(&two)), Kind::ClockSkew, Severity::Warning, &["n1", "n2"], &["5 s behind", "either may be wrong"]);
+    assert_finding(
+        &only(examine(&two)),
+        Kind::ClockSkew,
+        Severity::Warning,
+        &["n1", "n2"],
+        &["5 s behind", "either may be wrong"],
+    );
     // A slow response makes the measured offset too uncertain to report.
     assert_eq!(
-        examine_with(|reports| { (reports[0].uncertainty_ms, checkup(&mut reports[0]).wall_ms) = (4_000, NOW_MS + 4_500) }),
+        examine_with(|reports| {
+            (reports[0].uncertainty_ms, checkup(&mut reports[0]).wall_ms) = (4_000, NOW_MS + 4_500)
+        }),
         []
     );
 }
@@ -239,8 +279,20 @@ fn unhealthy_storage() {
     };
     let full = single_finding(state("read-only", "No space left on device"));
     assert_finding(&full, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["rejects writes", "No space left"]);
-    assert_finding(&single_finding(state("down", "x")), Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["is down"]);
-    assert_finding(&single_finding(state("losing-data", "evicts")), Kind::RedisLosesData, Severity::Critical, &["n1"], &["evicts"]);
+    assert_finding(
+        &single_finding(state("down", "x")),
+        Kind::StorageUnhealthy,
+        Severity::Critical,
+        &["n1"],
+        &["is down"],
+    );
+    assert_finding(
+        &single_finding(state("losing-data", "evicts")),
+        Kind::RedisLosesData,
+        Severity::Critical,
+        &["n1"],
+        &["evicts"],
+    );
     let damaged = single_finding(|checkup| checkup.storage.damaged = 3);
     assert_finding(&damaged, Kind::StorageUnhealthy, Severity::Critical, &["n1"], &["3 records failed their checksum"]);
     let risk = ("persistence is off".to_owned(), "set appendonly yes".to_owned());
@@ -248,13 +300,22 @@ fn unhealthy_storage() {
     assert_finding(&redis, Kind::RedisLosesData, Severity::Warning, &["n1"], &["persistence is off", "appendonly yes"]);
     let filling = single_finding(|checkup| checkup.disk = Some(DiskSpace { free: 9 << 30, total: 100 << 30 }));
     assert_finding(&filling, Kind::DiskAlmostFull, Severity::Warning, &["n1"], &["9.0 GiB of 100.0 GiB are free"]);
-    assert_eq!(single_finding(|checkup| checkup.disk = Some(DiskSpace { free: 1, total: 100 })).severity, Severity::Critical);
+    assert_eq!(
+        single_finding(|checkup| checkup.disk = Some(DiskSpace { free: 1, total: 100 })).severity,
+        Severity::Critical
+    );
 }
 
 #[test]
 fn low_open_file_limit() {
     let few = single_finding(|checkup| checkup.files = Some(OpenFiles { open: 50, most: 1_024 }));
-    assert_finding(&few, Kind::OpenFileLimit, Severity::Warning, &["n1"], &["50 files are open, and the limit is 1024", "LimitNOFILE"]);
+    assert_finding(
+        &few,
+        Kind::OpenFileLimit,
+        Severity::Warning,
+        &["n1"],
+        &["50 files are open, and the limit is 1024", "LimitNOFILE"],
+    );
     let used = single_finding(|checkup| checkup.files = Some(OpenFiles { open: 60_000, most: 65_536 }));
     assert_eq!(used.kind, Kind::OpenFileLimit);
 }
@@ -281,7 +342,13 @@ fn diverged_replicas_are_reported_once() {
         checkup.repair.refused = vec![(name("n2"), 3)];
         checkup.repair.stuck = vec![(name("n2"), 3)];
     });
-    assert_finding(&finding, Kind::ReplicasDiffer, Severity::Warning, &["n1", "n2"], &["3 with n2", "rejects the other's records"]);
+    assert_finding(
+        &finding,
+        Kind::ReplicasDiffer,
+        Severity::Warning,
+        &["n1", "n2"],
+        &["3 with n2", "rejects the other's records"],
+    );
     let stuck = single_finding(|checkup| checkup.repair.stuck = vec![(name("n3"), 2)]);
     assert_finding(&stuck, Kind::ReplicasDiffer, Severity::Warning, &["n1", "n3"], &["2 with n3", "dynamomini repair"]);
 }
@@ -290,12 +357,19 @@ fn diverged_replicas_are_reported_once() {
 fn too_many_siblings() {
     let crowd = SiblingWarning { namespace: "carts".to_owned(), siblings: 20, ago_ms: 5_000 };
     let finding = single_finding(|checkup| checkup.siblings = Some(crowd));
-    assert_finding(&finding, Kind::TooManySiblings, Severity::Warning, &["n1"], &["namespace carts", "20 siblings", "at 32"]);
+    assert_finding(
+        &finding,
+        Kind::TooManySiblings,
+        Severity::Warning,
+        &["n1"],
+        &["namespace carts", "20 siblings", "at 32"],
+    );
 }
 
 #[test]
 fn unready_node_reports_reason() {
-    let finding = single_finding(|checkup| checkup.not_ready.push("the node answers no reads until it has caught up".to_owned()));
+    let finding =
+        single_finding(|checkup| checkup.not_ready.push("the node answers no reads until it has caught up".to_owned()));
     assert_finding(&finding, Kind::NotReady, Severity::Critical, &["n1"], &["caught up"]);
 }
 

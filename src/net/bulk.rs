@@ -22,13 +22,17 @@ pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<Semaphor
 
 /// Writes the parts and finishes the stream. If the future is dropped or fails midway, the stream is reset and the peer
 /// discards the partial frame.
-pub(crate) async fn send(stream: SendStream, parts: [Bytes; 2], patience: Duration) -> Result<Sent, WriteFailed> {
-    let mut sent = Sent(Some(stream));
+pub(crate) async fn send(
+    stream: SendStream,
+    parts: [Bytes; 2],
+    write_timeout: Duration,
+) -> Result<SendGuard, WriteFailed> {
+    let mut sent = SendGuard(Some(stream));
     if let Some(stream) = sent.0.as_mut() {
         // Fails only if the stream is closed, which the write below reports.
         drop(stream.set_priority(PRIORITY));
         for part in parts {
-            write_chunk(stream, part, patience).await?;
+            write_chunk(stream, part, write_timeout).await?;
         }
         drop(stream.finish());
     }
@@ -36,16 +40,16 @@ pub(crate) async fn send(stream: SendStream, parts: [Bytes; 2], patience: Durati
 }
 
 /// A frame in flight. Dropping this guard resets the stream, which discards unsent data that is no longer needed.
-pub(crate) struct Sent(Option<SendStream>);
+pub(crate) struct SendGuard(Option<SendStream>);
 
-impl Sent {
+impl SendGuard {
     /// Disarms the guard, so that the whole frame is delivered.
-    pub(crate) fn leave(mut self) -> Option<SendStream> {
+    pub(crate) fn disarm(mut self) -> Option<SendStream> {
         self.0.take()
     }
 }
 
-impl Drop for Sent {
+impl Drop for SendGuard {
     fn drop(&mut self) {
         if let Some(mut stream) = self.0.take() {
             // Fails only if the stream is already closed.

@@ -37,7 +37,7 @@ const CLIENTS: &str = "clients";
 const OTHERS: &str = "other nodes";
 
 /// The state that a lane reports to the census.
-pub(crate) trait Counted: Send + Sync {
+pub(crate) trait LaneStats: Send + Sync {
     /// Returns whether the lane accepts frames.
     fn is_open(&self) -> bool;
 
@@ -48,30 +48,30 @@ pub(crate) trait Counted: Send + Sync {
 /// The census entry for one peer label and direction. Each connection holds a reference to it, so the reference count
 /// gives the number of connections.
 #[derive(Default)]
-pub(crate) struct Party(Mutex<Vec<Weak<dyn Counted>>>);
+pub(crate) struct CensusEntry(Mutex<Vec<Weak<dyn LaneStats>>>);
 
-impl Party {
+impl CensusEntry {
     /// Registers a newly opened lane.
-    pub(crate) fn opened(&self, lane: &Arc<impl Counted + 'static>) {
+    pub(crate) fn register_lane(&self, lane: &Arc<impl LaneStats + 'static>) {
         let mut lanes = self.0.lock();
         lanes.retain(|lane| lane.strong_count() > 0);
-        lanes.push(Arc::downgrade(lane) as Weak<dyn Counted>);
+        lanes.push(Arc::downgrade(lane) as Weak<dyn LaneStats>);
     }
 
-    fn open(&self) -> Vec<Arc<dyn Counted>> {
+    fn open(&self) -> Vec<Arc<dyn LaneStats>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-impl fmt::Debug for Party {
+impl fmt::Debug for CensusEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Party").finish_non_exhaustive()
+        f.debug_struct("CensusEntry").finish_non_exhaustive()
     }
 }
 
 /// Connection statistics for one peer label and direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PartyCount {
+pub struct PeerConnectionStats {
     /// The direction of requests on these connections.
     pub direction: Direction,
     /// A node name, `clients`, or `other nodes`.
@@ -85,37 +85,37 @@ pub struct PartyCount {
 
 /// Tracks all connections of an endpoint.
 #[derive(Debug, Default)]
-pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<Party>>>);
+pub struct Census(Mutex<BTreeMap<(Direction, String), Arc<CensusEntry>>>);
 
 impl Census {
     /// Registers a connection, which is counted for as long as it holds the result.
-    pub(crate) fn join(&self, direction: Direction, peer: &Identity) -> Arc<Party> {
-        let mut parties = self.0.lock();
-        parties.retain(|_, party| Arc::strong_count(party) > 1);
+    pub(crate) fn join(&self, direction: Direction, peer: &Identity) -> Arc<CensusEntry> {
+        let mut entries = self.0.lock();
+        entries.retain(|_, census_entry| Arc::strong_count(census_entry) > 1);
         let name = match peer {
-            Identity::Node(name) if parties.len() < limits::CONNECTION_COUNTERS_MAX => name.as_str(),
+            Identity::Node(name) if entries.len() < limits::CONNECTION_COUNTERS_MAX => name.as_str(),
             Identity::Node(_) => OTHERS,
             Identity::Client { .. } | Identity::Admin(_) => CLIENTS,
         };
-        parties.entry((direction, name.to_owned())).or_default().clone()
+        entries.entry((direction, name.to_owned())).or_default().clone()
     }
 
     /// Returns the current counts.
-    pub fn read(&self) -> Vec<PartyCount> {
-        let parties = self.0.lock();
-        let count = |((direction, peer), party): (&(Direction, String), &Arc<Party>)| {
-            let lanes = party.open();
-            PartyCount {
+    pub fn read(&self) -> Vec<PeerConnectionStats> {
+        let entries = self.0.lock();
+        let count = |((direction, peer), census_entry): (&(Direction, String), &Arc<CensusEntry>)| {
+            let lanes = census_entry.open();
+            PeerConnectionStats {
                 direction: *direction,
                 peer: peer.clone(),
                 // Exclude the map's own reference.
-                connections: Arc::strong_count(party) - 1,
+                connections: Arc::strong_count(census_entry) - 1,
                 lanes: lanes.iter().filter(|lane| lane.is_open()).count(),
                 queued_bytes: lanes.iter().map(|lane| lane.queued()).sum(),
             }
         };
 
-        parties.iter().map(count).filter(|count| count.connections > 0).collect()
+        entries.iter().map(count).filter(|count| count.connections > 0).collect()
     }
 }
 
@@ -129,13 +129,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_are_told_apart_clients_are_not_and_what_is_gone_is_not_counted() {
+    async fn counts_nodes_by_name_and_aggregates_clients() {
         let census = Census::default();
         let (one, two) = (Identity::Admin("a".into()), Identity::Admin("b".into()));
         let clients = [census.join(Direction::In, &one), census.join(Direction::In, &two)];
         let peer = census.join(Direction::Out, &node("n2"));
         let lane = Arc::new(Lane::new(Arc::default()));
-        peer.opened(&lane);
+        peer.register_lane(&lane);
         lane.push(|buffer| buffer.extend_from_slice(b"frame")).await.unwrap();
         let counted =
             |peer: &str, direction| census.read().into_iter().find(|c| c.peer == peer && c.direction == direction);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_never_more_names_than_the_limit_and_those_of_the_rest() {
+    fn distinct_names_are_bounded() {
         let census = Census::default();
         let held: Vec<_> = (0..2 * limits::CONNECTION_COUNTERS_MAX)
             .map(|number| census.join(Direction::In, &node(&format!("n{number}"))))

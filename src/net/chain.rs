@@ -10,11 +10,11 @@ pub struct ChainLink {
     /// The subject's distinguished name.
     pub subject: String,
     /// Whether this is the process's own (leaf) certificate.
-    pub own: bool,
+    pub is_leaf: bool,
     /// Start of the validity period, in seconds since the Unix epoch.
-    pub begins_s: i64,
+    pub not_before_s: i64,
     /// Last second of the validity period, in seconds since the Unix epoch.
-    pub ends_s: i64,
+    pub not_after_s: i64,
 }
 
 /// Returns the certificates that a process presents, leaf first, followed by the CA certificate that signed the last
@@ -22,19 +22,24 @@ pub struct ChainLink {
 ///
 /// Other certificates in the CA file, which may be expired or not yet valid, are ignored. Certificates that cannot be
 /// parsed are skipped, since no peer would accept them.
-pub(crate) fn read(shown: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> Vec<ChainLink> {
+pub(crate) fn read(presented: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> Vec<ChainLink> {
     let parsed = |der: &'_ CertificateDer<'_>| Some((names(der)?, dates(der)?));
     let mut chain = Vec::new();
     let mut signer = None;
-    for (at, ((subject, issuer), (begins_s, ends_s))) in shown.iter().filter_map(parsed).enumerate() {
-        chain.push(ChainLink { subject, own: at == 0, begins_s, ends_s });
+    for (at, ((subject, issuer), (not_before_s, not_after_s))) in presented.iter().filter_map(parsed).enumerate() {
+        chain.push(ChainLink { subject, is_leaf: at == 0, not_before_s, not_after_s });
         signer = Some(issuer);
     }
 
     let is_signer = |((subject, _), _): &((String, String), (i64, i64))| Some(subject) == signer.as_ref();
     // If the CA certificate was reissued, use the one that expires last, since it keeps the chain valid.
-    let root = roots.iter().filter_map(parsed).filter(is_signer).max_by_key(|(_, (_, ends_s))| *ends_s);
-    chain.extend(root.map(|((subject, _), (begins_s, ends_s))| ChainLink { subject, own: false, begins_s, ends_s }));
+    let root = roots.iter().filter_map(parsed).filter(is_signer).max_by_key(|(_, (_, not_after_s))| *not_after_s);
+    chain.extend(root.map(|((subject, _), (not_before_s, not_after_s))| ChainLink {
+        subject,
+        is_leaf: false,
+        not_before_s,
+        not_after_s,
+    }));
     chain
 }
 

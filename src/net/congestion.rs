@@ -33,7 +33,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Highest loss rate, in bytes per thousand, that is tolerated when there is no sign of queueing.
 const LOST_MAX: u64 = 100;
 /// Window for the loss rate, in bytes. Both counts are halved when their sum exceeds it.
-const COUNTED: u64 = 256 * 1_024;
+const LOSS_WINDOW: u64 = 256 * 1_024;
 
 /// Returns whether a connection's path has high latency. This uses the minimum RTT, because busy processes at either
 /// end inflate the other samples.
@@ -42,15 +42,15 @@ pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     if connection.rtt() < FAR {
         return false;
     }
-    let path = connection.congestion_state().into_any().downcast::<Tolerant>();
-    path.is_ok_and(|path| path.signs.quickest().is_some_and(|trip| trip >= FAR))
+    let path = connection.congestion_state().into_any().downcast::<LossTolerant>();
+    path.is_ok_and(|path| path.stats.min_rtt().is_some_and(|rtt| rtt >= FAR))
 }
 
 /// Creates the congestion controllers of one endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct TolerantConfig(Arc<CubicConfig>);
+pub(crate) struct LossTolerantConfig(Arc<CubicConfig>);
 
-impl Default for TolerantConfig {
+impl Default for LossTolerantConfig {
     fn default() -> Self {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(limits::INITIAL_WINDOW);
@@ -58,102 +58,103 @@ impl Default for TolerantConfig {
     }
 }
 
-impl ControllerFactory for TolerantConfig {
+impl ControllerFactory for LossTolerantConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let cubic = Cubic::new(self.0.clone(), now, current_mtu);
-        Box::new(Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now), mtu: current_mtu })
+        Box::new(LossTolerant { cubic, stats: PathStats::new(now), policer: Policer::new(now), mtu: current_mtu })
     }
 }
 
 /// RTT and loss measurements of a path.
 #[derive(Debug, Clone)]
-struct Signs {
+struct PathStats {
     /// Minimum smoothed RTT in the current and the previous period.
-    shortest: [Duration; 2],
-    /// Like `shortest`, but including the RTTs of individual packets. Busy processes inflate most samples, but not all.
-    quickest: [Duration; 2],
+    min_smoothed: [Duration; 2],
+    /// Like `min_smoothed`, but including the RTTs of individual packets. Busy processes inflate most samples, but not
+    /// all.
+    min_rtt: [Duration; 2],
     since: Instant,
     is_far: bool,
     /// Whether the RTT at the last acknowledgement indicated queueing.
     has_queue: bool,
     /// Whether persistent congestion was reported and nothing has been acknowledged since.
     is_silent: bool,
-    arrived: u64,
+    on_ack: u64,
     lost: u64,
 }
 
-impl Signs {
+impl PathStats {
     fn new(now: Instant) -> Self {
         Self {
-            shortest: [Duration::MAX; 2],
-            quickest: [Duration::MAX; 2],
+            min_smoothed: [Duration::MAX; 2],
+            min_rtt: [Duration::MAX; 2],
             since: now,
             is_far: false,
             has_queue: false,
             is_silent: false,
-            arrived: 0,
+            on_ack: 0,
             lost: 0,
         }
     }
 
-    /// Records an acknowledgement of `bytes` bytes that were sent at `sent`. `trip` is the smoothed RTT.
-    fn arrived(&mut self, now: Instant, sent: Instant, trip: Duration, bytes: u64) {
+    /// Records an acknowledgement of `bytes` bytes that were sent at `sent`. `rtt` is the smoothed RTT.
+    fn on_ack(&mut self, now: Instant, sent: Instant, rtt: Duration, bytes: u64) {
         let age = now.saturating_duration_since(self.since);
         if age > PERIOD {
             // After a long silence, the previous minimum is stale and is discarded.
-            let before = |of: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { of[0] };
-            self.shortest = [Duration::MAX, before(self.shortest)];
-            self.quickest = [Duration::MAX, before(self.quickest)];
+            let before = |periods: [Duration; 2]| if age > 2 * PERIOD { Duration::MAX } else { periods[0] };
+            self.min_smoothed = [Duration::MAX, before(self.min_smoothed)];
+            self.min_rtt = [Duration::MAX, before(self.min_rtt)];
             self.since = now;
         }
 
-        self.shortest[0] = self.shortest[0].min(trip);
-        self.quickest[0] = self.quickest[0].min(trip).min(now.saturating_duration_since(sent));
-        let shortest = self.shortest[0].min(self.shortest[1]);
+        self.min_smoothed[0] = self.min_smoothed[0].min(rtt);
+        self.min_rtt[0] = self.min_rtt[0].min(rtt).min(now.saturating_duration_since(sent));
+        let min_smoothed = self.min_smoothed[0].min(self.min_smoothed[1]);
 
-        self.is_far = trip >= FAR;
-        self.has_queue = trip > shortest + shortest / QUEUE_SHARE + QUEUE_SLACK;
+        self.is_far = rtt >= FAR;
+        self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_SHARE + QUEUE_SLACK;
         self.is_silent = false;
         self.count(bytes, 0);
     }
 
     /// Returns the recent minimum RTT, or `None` before the first sample.
-    fn quickest(&self) -> Option<Duration> {
-        self.quickest.into_iter().min().filter(|trip| *trip < Duration::MAX)
+    fn min_rtt(&self) -> Option<Duration> {
+        self.min_rtt.into_iter().min().filter(|rtt| *rtt < Duration::MAX)
     }
 
-    fn count(&mut self, arrived: u64, lost: u64) {
-        (self.arrived, self.lost) = (self.arrived + arrived, self.lost + lost);
-        if self.arrived + self.lost > COUNTED {
-            (self.arrived, self.lost) = (self.arrived / 2, self.lost / 2);
+    fn count(&mut self, acked: u64, lost: u64) {
+        (self.on_ack, self.lost) = (self.on_ack + acked, self.lost + lost);
+        if self.on_ack + self.lost > LOSS_WINDOW {
+            (self.on_ack, self.lost) = (self.on_ack / 2, self.lost / 2);
         }
     }
 
     /// Returns whether a loss on this path should be treated as unrelated to congestion.
-    fn excuse(&self) -> bool {
-        self.is_far && !self.has_queue && !self.loses_much()
+    fn is_random_loss(&self) -> bool {
+        self.is_far && !self.has_queue && !self.is_lossy()
     }
 
-    fn loses_much(&self) -> bool {
-        self.lost * 1_000 > (self.arrived + self.lost) * LOST_MAX
+    fn is_lossy(&self) -> bool {
+        self.lost * 1_000 > (self.on_ack + self.lost) * LOST_MAX
     }
 
     /// Returns the lower bound of the congestion window.
     fn floor(&self) -> u64 {
-        if self.is_far && !self.is_silent && !self.loses_much() { limits::INITIAL_WINDOW } else { 0 }
+        if self.is_far && !self.is_silent && !self.is_lossy() { limits::INITIAL_WINDOW } else { 0 }
     }
 }
 
 /// The loss-tolerant congestion controller of one path.
 #[derive(Debug, Clone)]
-struct Tolerant {
+struct LossTolerant {
     cubic: Cubic,
-    signs: Signs,
+    stats: PathStats,
     policer: Policer,
     mtu: u16,
 }
 
-impl Tolerant {
+impl LossTolerant {
     /// Returns the upper bound of the congestion window, which is at least two packets. A window smaller than a packet
     /// would block all sending, and no acknowledgement would ever arrive to raise it.
     fn ceiling(&self) -> u64 {
@@ -161,21 +162,21 @@ impl Tolerant {
     }
 }
 
-impl Controller for Tolerant {
+impl Controller for LossTolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.signs.arrived(now, sent, rtt.get(), bytes);
-        self.policer.arrived(now, rtt.get(), bytes, !app_limited && self.signs.is_far && !self.signs.has_queue);
+        self.stats.on_ack(now, sent, rtt.get(), bytes);
+        self.policer.on_ack(now, rtt.get(), bytes, !app_limited && self.stats.is_far && !self.stats.has_queue);
         // While the ceiling limits sending, acknowledgements say nothing about spare capacity, so Cubic must not grow.
         let is_held_back = self.cubic.window() >= self.ceiling();
         self.cubic.on_ack(now, sent, bytes, app_limited || is_held_back, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.signs.count(0, lost_bytes);
-        self.policer.lost(sent, lost_bytes);
-        self.signs.is_silent |= is_persistent;
+        self.stats.count(0, lost_bytes);
+        self.policer.on_loss(sent, lost_bytes);
+        self.stats.is_silent |= is_persistent;
         // An event without lost bytes is an ECN mark: a router reports that its queue is growing.
-        if is_persistent || lost_bytes == 0 || !self.signs.excuse() {
+        if is_persistent || lost_bytes == 0 || !self.stats.is_random_loss() {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -186,7 +187,7 @@ impl Controller for Tolerant {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.signs.floor()).min(self.ceiling())
+        self.cubic.window().max(self.stats.floor()).min(self.ceiling())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -216,56 +217,56 @@ mod tests {
     const PACKET: u64 = 1_200;
 
     /// Simulates the acknowledgement of a packet that was sent one round trip ago.
-    fn arrived(path: &mut Tolerant, now: Instant, trip: Duration) {
-        path.signs.arrived(now, now.checked_sub(trip).unwrap(), trip, PACKET);
+    fn on_ack(path: &mut LossTolerant, now: Instant, rtt: Duration) {
+        path.stats.on_ack(now, now.checked_sub(rtt).unwrap(), rtt, PACKET);
     }
 
     /// Returns a controller that has seen one acknowledgement per millisecond for a second, and the current time.
-    fn path(trip: Duration) -> (Tolerant, Instant) {
+    fn path(rtt: Duration) -> (LossTolerant, Instant) {
         let mut now = tokio::time::Instant::now().into_std();
-        let cubic = Cubic::new(TolerantConfig::default().0, now, 1_200);
-        let mut path = Tolerant { cubic, signs: Signs::new(now), policer: Policer::new(now), mtu: 1_200 };
+        let cubic = Cubic::new(LossTolerantConfig::default().0, now, 1_200);
+        let mut path = LossTolerant { cubic, stats: PathStats::new(now), policer: Policer::new(now), mtu: 1_200 };
         for _ in 0..1_000 {
             now += MS;
-            arrived(&mut path, now, trip);
+            on_ack(&mut path, now, rtt);
         }
         (path, now)
     }
 
     /// Reports one lost packet and returns the resulting window.
-    fn after_loss(path: &mut Tolerant, now: Instant) -> u64 {
+    fn after_loss(path: &mut LossTolerant, now: Instant) -> u64 {
         path.on_congestion_event(now, now, false, PACKET);
         path.window()
     }
 
     #[test]
-    fn a_loss_on_a_far_path_without_a_queue_takes_nothing_from_the_window() {
+    fn random_loss_on_far_path_keeps_window() {
         let (mut far, now) = path(50 * MS);
         assert_eq!(after_loss(&mut far, now), limits::INITIAL_WINDOW);
-        assert_eq!(far.cubic.window(), limits::INITIAL_WINDOW, "Cubic was told");
+        assert_eq!(far.cubic.window(), limits::INITIAL_WINDOW, "the loss was reported to Cubic");
         let (mut near, now) = path(MS);
         assert!(after_loss(&mut near, now) < limits::INITIAL_WINDOW);
     }
 
     #[test]
-    fn cubic_is_told_where_there_is_a_queue_and_a_far_path_keeps_the_first_window() {
+    fn loss_with_queueing_reaches_cubic() {
         let (mut full, now) = path(50 * MS);
-        arrived(&mut full, now, 80 * MS);
+        on_ack(&mut full, now, 80 * MS);
         assert_eq!(after_loss(&mut full, now), limits::INITIAL_WINDOW);
-        assert!(full.cubic.window() < limits::INITIAL_WINDOW, "Cubic was not told");
-        arrived(&mut full, now, 60 * MS);
-        assert!(full.signs.excuse(), "the queue is gone");
+        assert!(full.cubic.window() < limits::INITIAL_WINDOW, "the loss was hidden from Cubic");
+        on_ack(&mut full, now, 60 * MS);
+        assert!(full.stats.is_random_loss(), "the queue is gone");
     }
 
     #[test]
-    fn many_losses_a_lost_period_and_the_word_of_a_router_are_always_told() {
+    fn heavy_loss_persistent_congestion_and_ecn_reach_cubic() {
         let (mut lossy, now) = path(50 * MS);
         let lost = (1..200).find(|_| after_loss(&mut lossy, now) < limits::INITIAL_WINDOW);
         assert!(lost.is_some_and(|lost| lost > 5), "a tenth of 100 to 200 packets: {lost:?}");
         let (mut silent, now) = path(50 * MS);
         silent.on_congestion_event(now, now, true, PACKET);
         assert_eq!(silent.window(), 2 * PACKET);
-        arrived(&mut silent, now, 50 * MS);
+        on_ack(&mut silent, now, 50 * MS);
         assert_eq!(silent.window(), limits::INITIAL_WINDOW);
         let (mut marked, now) = path(50 * MS);
         marked.on_congestion_event(now, now, false, 0);
@@ -273,42 +274,42 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_ceiling_has_room_for_the_largest_packets() {
+    fn ceiling_is_at_least_two_packets() {
         let (mut policed, mut now) = path(50 * MS);
         policed.on_mtu_update(9_000);
         while policed.policer.ceiling() == u64::MAX {
             now += 50 * MS;
-            policed.policer.lost(now, 9_000);
-            policed.policer.arrived(now, 50 * MS, PACKET, true);
+            policed.policer.on_loss(now, 9_000);
+            policed.policer.on_ack(now, 50 * MS, PACKET, true);
         }
         assert!(policed.policer.ceiling() < 9_000);
         assert_eq!(policed.window(), 18_000);
     }
 
     #[test]
-    fn a_path_that_became_longer_keeps_its_window_and_is_known_as_such_after_two_periods() {
+    fn rtt_increase_is_learned_after_two_periods() {
         let (mut moved, now) = path(MS);
-        arrived(&mut moved, now, 50 * MS);
-        assert!(moved.signs.has_queue, "for all that is known");
+        on_ack(&mut moved, now, 50 * MS);
+        assert!(moved.stats.has_queue, "the longer RTT looks like queueing at first");
         assert_eq!(after_loss(&mut moved, now), limits::INITIAL_WINDOW);
-        arrived(&mut moved, now + PERIOD + MS, 50 * MS);
-        arrived(&mut moved, now + 2 * PERIOD + 2 * MS, 50 * MS);
-        assert!(!moved.signs.has_queue);
+        on_ack(&mut moved, now + PERIOD + MS, 50 * MS);
+        on_ack(&mut moved, now + 2 * PERIOD + 2 * MS, 50 * MS);
+        assert!(!moved.stats.has_queue);
     }
 
     #[test]
-    fn one_quick_packet_makes_a_path_near_until_two_periods_had_none() {
+    fn min_rtt_expires_after_two_periods() {
         let (mut path, now) = path(50 * MS);
-        assert_eq!(path.signs.quickest(), Some(50 * MS));
-        path.signs.arrived(now, now.checked_sub(MS).unwrap(), 50 * MS, PACKET);
-        assert_eq!(path.signs.quickest(), Some(MS), "a busy process delays the others");
-        arrived(&mut path, now + PERIOD, 50 * MS);
-        assert_eq!(path.signs.quickest(), Some(MS));
-        arrived(&mut path, now + 2 * PERIOD + MS, 50 * MS);
-        assert_eq!(path.signs.quickest(), Some(50 * MS));
+        assert_eq!(path.stats.min_rtt(), Some(50 * MS));
+        path.stats.on_ack(now, now.checked_sub(MS).unwrap(), 50 * MS, PACKET);
+        assert_eq!(path.stats.min_rtt(), Some(MS), "a busy process delays the others");
+        on_ack(&mut path, now + PERIOD, 50 * MS);
+        assert_eq!(path.stats.min_rtt(), Some(MS));
+        on_ack(&mut path, now + 2 * PERIOD + MS, 50 * MS);
+        assert_eq!(path.stats.min_rtt(), Some(50 * MS));
 
-        arrived(&mut path, now + 2 * PERIOD + 2 * MS, MS);
-        arrived(&mut path, now + 5 * PERIOD, 50 * MS);
-        assert_eq!(path.signs.quickest(), Some(50 * MS), "nothing is known of the silence before");
+        on_ack(&mut path, now + 2 * PERIOD + 2 * MS, MS);
+        on_ack(&mut path, now + 5 * PERIOD, 50 * MS);
+        assert_eq!(path.stats.min_rtt(), Some(50 * MS), "samples from before the silence are discarded");
     }
 }

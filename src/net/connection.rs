@@ -21,26 +21,26 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
-use crate::net::census::{Direction, Party};
+use crate::net::census::{CensusEntry, Direction};
 use crate::net::counters::NetCounters;
-use crate::net::error::{CloseCode, NetError, lost};
+use crate::net::error::{CloseCode, NetError, connection_lost};
 use crate::net::established::Established;
-use crate::net::frame::{FrameError, FrameReader, Placed, RequestHead, Status};
-use crate::net::keepalive::{Silence, Wakeup, Watched};
+use crate::net::frame::{FrameError, FrameReader, Placement, RequestHead, Status};
+use crate::net::keepalive::{Monitored, Silence, Wakeup};
 use crate::net::lane::{Lane, WriteFailed};
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
 use crate::net::{bulk, congestion, frame, pack, transit};
 
 /// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
-const SIGN_OF_LIFE: &[u8] = &[0];
+const KEEPALIVE_PROBE: &[u8] = &[0];
 
 /// A connection for sending requests to a node. Clones share the connection.
 ///
 /// Dropping the last clone closes the connection. If the node also sends requests on it, those in flight are answered
 /// first.
 #[derive(Clone)]
-pub struct Connection(Arc<Handle>);
+pub struct Connection(Arc<ConnectionHandle>);
 
 impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -48,12 +48,12 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-struct Handle {
-    shared: Arc<Shared>,
+struct ConnectionHandle {
+    shared: Arc<ConnectionShared>,
     lanes: Vec<OnceCell<Arc<Lane>>>,
     next_lane: AtomicUsize,
     /// Whether to use all lanes only while the path has high latency, and a single lane otherwise.
-    by_distance: bool,
+    auto_lanes: bool,
     is_far: AtomicBool,
     /// Number of calibration requests that may still be sent. Zero once the peer can measure request delays.
     calibrations: AtomicUsize,
@@ -68,14 +68,14 @@ struct Handle {
 /// low-latency path that stall is short, and a single lane is cheapest because its requests share packets.
 const LANES_FAR: usize = 16;
 /// Number of requests between checks of the path's latency.
-const LOOK_EVERY: usize = 64;
+const RTT_CHECK_INTERVAL: usize = 64;
 /// Maximum number of calibration requests. If the peer answers all of them slowly, it uses the fastest as its baseline.
 const CALIBRATIONS: usize = 5;
 /// Grace period for reading large replies that have already arrived when the last lane ends.
-const READING_LAST: Duration = Duration::from_millis(20);
+const LARGE_REPLY_GRACE: Duration = Duration::from_millis(20);
 
 /// State shared by the connection's tasks.
-pub(crate) struct Shared {
+pub(crate) struct ConnectionShared {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     pending: Pending,
@@ -90,8 +90,8 @@ pub(crate) struct Shared {
     answered: AtomicBool,
     counters: Arc<NetCounters>,
     /// Census entry that counts this connection under its peer.
-    party: Arc<Party>,
-    patience: Duration,
+    census_entry: Arc<CensusEntry>,
+    write_timeout: Duration,
 }
 
 /// Parameters for creating a connection.
@@ -103,7 +103,7 @@ pub(crate) struct ConnectionParts {
     pub(crate) lanes: usize,
     pub(crate) counters: Arc<NetCounters>,
     /// Time allowed for the peer to close the connection after it finishes a lane.
-    pub(crate) patience: Duration,
+    pub(crate) write_timeout: Duration,
     /// Wakes the keepalive task that monitors the connection.
     pub(crate) wakeup: Arc<Wakeup>,
     pub(crate) env: Env,
@@ -111,15 +111,15 @@ pub(crate) struct ConnectionParts {
 
 impl Connection {
     pub(crate) fn new(parts: ConnectionParts) -> Self {
-        let Established { quic, peer, begun, is_prompt, .. } = &*parts.established;
+        let Established { quic, peer, started, is_prompt, .. } = &*parts.established;
         let calibrations = if peer.is_timed() && !is_prompt { CALIBRATIONS } else { 0 };
 
-        let party = parts.counters.census.join(Direction::Out, peer.identity());
-        let shared = Arc::new(Shared {
-            party,
+        let census_entry = parts.counters.census.join(Direction::Out, peer.identity());
+        let shared = Arc::new(ConnectionShared {
+            census_entry,
             quic: quic.clone(),
             peer: peer.clone(),
-            pending: Pending::new(*begun),
+            pending: Pending::new(*started),
             bulk: Semaphore::new(limits::FRAME_MAX),
             lanes_open: AtomicUsize::new(0),
             bulk_pending: AtomicUsize::new(0),
@@ -127,20 +127,20 @@ impl Connection {
             wakeup: parts.wakeup,
             answered: AtomicBool::new(false),
             counters: parts.counters,
-            patience: parts.patience,
+            write_timeout: parts.write_timeout,
         });
 
-        let by_distance = parts.lanes == 0;
-        let lanes = if by_distance { LANES_FAR } else { parts.lanes };
+        let auto_lanes = parts.lanes == 0;
+        let lanes = if auto_lanes { LANES_FAR } else { parts.lanes };
         let lanes = lanes.clamp(1, usize::try_from(limits::LANES_MAX).unwrap_or(1));
         let lanes = std::iter::repeat_with(OnceCell::new).take(lanes).collect();
 
         parts.env.spawn("net/large-replies", accept_large_replies(shared.clone(), parts.env.clone()));
-        Self(Arc::new(Handle {
+        Self(Arc::new(ConnectionHandle {
             shared,
             lanes,
             next_lane: AtomicUsize::new(0),
-            by_distance,
+            auto_lanes,
             is_far: AtomicBool::new(false),
             calibrations: AtomicUsize::new(calibrations),
             calibrating: tokio::sync::Mutex::default(),
@@ -172,7 +172,7 @@ impl Connection {
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
-        let late = || shared.not_sent("its lane stayed full until the deadline");
+        let timed_out = || shared.not_sent("the send buffer stayed full until the deadline");
         let lane = self.lane(deadline).await?;
 
         let mut ticket = shared.pending.register()?;
@@ -181,21 +181,21 @@ impl Connection {
 
         let push = lane
             .push(|buffer| frame::put_request(buffer, RequestHead { id, deadline_ms: remaining_ms(deadline) }, encode));
-        let placed = timeout_at(deadline, push).await.map_err(|_| late())?;
-        match placed.map_err(|_| shared.gone())? {
-            Placed::Lane => {}
-            Placed::Bulk(body) => {
+        let placed = timeout_at(deadline, push).await.map_err(|_| timed_out())?;
+        match placed.map_err(|_| shared.lane_closed_error())? {
+            Placement::Lane => {}
+            Placement::Bulk(body) => {
                 drop(ticket);
                 // Boxed, like the future that opens a lane, so that this rare path does not enlarge every request's
                 // future.
-                return Box::pin(self.ask_in_bulk(Bytes::from_static(&[frame::BULK]), body, deadline)).await;
+                return Box::pin(self.send_bulk(Bytes::from_static(&[frame::BULK]), body, deadline)).await;
             }
-            Placed::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
+            Placement::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
         }
 
         shared.counters.frames_sent.increment();
         match timeout_at(deadline, ticket.reply()).await {
-            Ok(Some(Ok((status, body)))) => shared.verdict(status, body),
+            Ok(Some(Ok((status, body)))) => shared.into_result(status, body),
             Ok(Some(Err(error))) => Err(error),
             Ok(None) => Err(shared.lost("the connection was dropped")),
             Err(_) => Err(shared.unanswered()),
@@ -207,23 +207,23 @@ impl Connection {
     /// A prompt handshake already provides the baseline. Otherwise this sends the no-op request written by `encode`
     /// until one exchange is prompt, at most `CALIBRATIONS` times per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
-        let left = &self.0.calibrations;
-        if left.load(Ordering::Relaxed) == 0 {
+        let remaining = &self.0.calibrations;
+        if remaining.load(Ordering::Relaxed) == 0 {
             return Ok(());
         }
 
-        let turn = timeout_at(deadline, self.0.calibrating.lock()).await;
-        let _turn = turn.map_err(|_| self.0.shared.not_sent("no answer came before the deadline"))?;
-        while left.load(Ordering::Relaxed) > 0 {
+        let guard = timeout_at(deadline, self.0.calibrating.lock()).await;
+        let _guard = guard.map_err(|_| self.0.shared.not_sent("no response before the deadline"))?;
+        while remaining.load(Ordering::Relaxed) > 0 {
             // Count the attempt before the reply arrives. Otherwise callers with short timeouts would never finish
             // calibrating.
-            left.fetch_sub(1, Ordering::Relaxed);
+            remaining.fetch_sub(1, Ordering::Relaxed);
             let sent = Instant::now();
             // Whatever happens to the calibration request, the caller's own request has not been sent yet.
             self.request_until(deadline, &encode).await.map_err(NetError::before_sending)?;
 
             if transit::is_prompt(sent.elapsed(), self.peer().rtt()) {
-                left.store(0, Ordering::Relaxed);
+                remaining.store(0, Ordering::Relaxed);
             }
         }
         Ok(())
@@ -247,15 +247,15 @@ impl Connection {
     /// See [`Connection::request`].
     pub async fn request_in_bulk(&self, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
         let is_far = congestion::is_far(&self.0.shared.quic);
-        self.request_aside(timeout, body, is_far).await
+        self.request_on_bulk_stream(timeout, body, is_far).await
     }
 
     /// Like `request_in_bulk`, but the caller decides whether to compress.
-    pub(crate) async fn request_aside(
+    pub(crate) async fn request_on_bulk_stream(
         &self,
         timeout: Duration,
         body: Bytes,
-        is_packed: bool,
+        is_compressed: bool,
     ) -> Result<Bytes, NetError> {
         if body.len() > limits::FRAME_MAX {
             return Err(NetError::TooLarge { size: body.len(), max: limits::FRAME_MAX });
@@ -264,26 +264,26 @@ impl Connection {
         let deadline = Instant::now() + timeout.min(limits::DEADLINE_MAX);
         // IDs are only needed to match replies on a lane, and this request has its own stream.
         let head = RequestHead { id: 0, deadline_ms: remaining_ms(deadline) };
-        let kind = if is_packed { frame::PACKED } else { frame::BULK };
+        let kind = if is_compressed { frame::PACKED } else { frame::BULK };
 
-        let (length, body) = pack::pack(body, is_packed, &self.0.shared.counters.packing_saved);
+        let (length, body) = pack::compress(body, is_compressed, &self.0.shared.counters.compression_saved);
         let prefix = frame::bulk_prefix(kind, body.len(), |buffer| {
             frame::put_request_head(buffer, head);
             pack::put_length(buffer, length);
         });
 
-        let reply = self.ask_in_bulk(prefix, body, deadline).await?;
-        pack::unpack(reply, is_packed).map_err(|error| self.0.shared.lost(error.to_string()))
+        let reply = self.send_bulk(prefix, body, deadline).await?;
+        pack::decompress(reply, is_compressed).map_err(|error| self.0.shared.lost(error.to_string()))
     }
 
     /// Sends a request on a new bulk stream and reads the reply from the same stream.
-    async fn ask_in_bulk(&self, prefix: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes, NetError> {
+    async fn send_bulk(&self, prefix: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
         if let Some(error) = shared.pending.ended() {
             return Err(error.before_sending());
         }
 
-        let _waiting = Waiting::of(&shared.bulk_pending);
+        let _in_flight = InFlightGuard::new(&shared.bulk_pending);
         shared.wakeup.notify();
 
         // The peer cannot execute the request before its last byte is written, so errors up to that point mean that it
@@ -297,38 +297,38 @@ impl Connection {
             Ok((permit, sent, receive))
         });
         let (_permit, sent, receive) =
-            sent.await.map_err(|_| shared.not_sent("it was not written before its deadline"))??;
+            sent.await.map_err(|_| shared.not_sent("the request was not written before its deadline"))??;
 
         shared.counters.bulk_streams.increment();
         shared.counters.frames_sent.increment();
         let mut reader = FrameReader::bulk(receive);
-        let reply = timeout_at(deadline, reader.whole()).await;
+        let reply = timeout_at(deadline, reader.read_frame()).await;
         let mut reply = reply.map_err(|_| shared.unanswered())?.map_err(|error| {
             shared.quic.close_reason().map_or_else(|| shared.lost(error.to_string()), |reason| shared.lost_by(&reason))
         })?;
 
-        drop(sent.leave());
+        drop(sent.disarm());
         shared.counters.frames_received.increment();
         shared.counters.bytes_received.count(reply.len());
         let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.lost(error.to_string()))?;
         shared.answered.store(true, Ordering::Relaxed);
-        shared.verdict(status, reply)
+        shared.into_result(status, reply)
     }
 
     /// Returns the lane for the next request, opening it on first use.
     async fn lane(&self, deadline: Instant) -> Result<&Arc<Lane>, NetError> {
         let lanes = &self.0.lanes;
-        let turn = self.turn();
-        if let Some(lane) = lanes[turn].get() {
+        let index = self.next_lane_index();
+        if let Some(lane) = lanes[index].get() {
             return Ok(lane);
         }
 
-        let opened = Box::pin(timeout_at(deadline, lanes[turn].get_or_try_init(|| self.open_lane()))).await;
+        let opened = Box::pin(timeout_at(deadline, lanes[index].get_or_try_init(|| self.open_lane()))).await;
         opened.map_err(|_| self.0.shared.not_sent("no lane opened before the deadline"))?
     }
 
     /// Returns the index of the lane for the next request.
-    fn turn(&self) -> usize {
+    fn next_lane_index(&self) -> usize {
         let handle = &*self.0;
         if handle.lanes.len() == 1 {
             return 0;
@@ -336,16 +336,16 @@ impl Connection {
 
         let number = handle.next_lane.fetch_add(1, Ordering::Relaxed);
         // Check only periodically, because reading the RTT takes the QUIC connection's lock.
-        if handle.by_distance && number.is_multiple_of(LOOK_EVERY) {
+        if handle.auto_lanes && number.is_multiple_of(RTT_CHECK_INTERVAL) {
             handle.is_far.store(congestion::is_far(&handle.shared.quic), Ordering::Relaxed);
         }
-        if self.is_spread() { number % handle.lanes.len() } else { 0 }
+        if self.uses_multiple_lanes() { number % handle.lanes.len() } else { 0 }
     }
 
     /// Returns whether requests are distributed round-robin over several lanes.
-    pub(crate) fn is_spread(&self) -> bool {
+    pub(crate) fn uses_multiple_lanes(&self) -> bool {
         let handle = &*self.0;
-        handle.lanes.len() > 1 && (!handle.by_distance || handle.is_far.load(Ordering::Relaxed))
+        handle.lanes.len() > 1 && (!handle.auto_lanes || handle.is_far.load(Ordering::Relaxed))
     }
 
     async fn open_lane(&self) -> Result<Arc<Lane>, NetError> {
@@ -354,8 +354,8 @@ impl Connection {
         let (send, receive) = opened.map_err(|error| shared.lost_by(&error).before_sending())?;
 
         let lane = Arc::new(Lane::new(shared.counters.clone()));
-        shared.party.opened(&lane);
-        lane.push(|buffer| buffer.put_u8(frame::LANE)).await.map_err(|_| shared.gone())?;
+        shared.census_entry.register_lane(&lane);
+        lane.push(|buffer| buffer.put_u8(frame::LANE)).await.map_err(|_| shared.lane_closed_error())?;
 
         let writer = shared.clone();
         let writing = lane.clone();
@@ -412,13 +412,13 @@ impl Connection {
 
     /// Marks the peer as suspect and probes it. The connection is closed if the peer stays silent for the endpoint's
     /// idle timeout, or immediately if the peer has restarted.
-    pub fn doubt(&self) {
-        self.0.shared.silence.doubt(&*self.0.shared, Instant::now());
+    pub fn mark_suspect(&self) {
+        self.0.shared.silence.mark_suspect(&*self.0.shared, Instant::now());
         self.0.shared.wakeup.notify();
     }
 
     /// Returns the state that the keepalive task monitors.
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<ConnectionShared> {
         &self.0.shared
     }
 
@@ -430,57 +430,57 @@ impl Connection {
 }
 
 /// Guard that counts a request while it is in flight.
-struct Waiting<'a>(&'a AtomicUsize);
+struct InFlightGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
-    fn of(count: &'a AtomicUsize) -> Self {
+impl<'a> InFlightGuard<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
         // `SeqCst` orders this increment before the keepalive wakeup that follows.
         count.fetch_add(1, Ordering::SeqCst);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl AsRef<Silence> for Shared {
+impl AsRef<Silence> for ConnectionShared {
     fn as_ref(&self) -> &Silence {
         &self.silence
     }
 }
 
-impl Watched for Shared {
-    fn awaits(&self) -> bool {
+impl Monitored for ConnectionShared {
+    fn has_pending(&self) -> bool {
         self.pending.len() > 0 || self.bulk_pending.load(Ordering::SeqCst) > 0
     }
 
-    fn is_own(&self) -> bool {
+    fn is_initiator(&self) -> bool {
         self.quic.side().is_client()
     }
 
-    fn heard(&self) -> u64 {
+    fn packets_received(&self) -> u64 {
         self.quic.stats().udp_rx.datagrams
     }
 
-    fn call(&self) {
+    fn probe(&self) {
         // Fails only if the connection is about to end anyway, or if an earlier datagram is still unsent.
-        if let Err(error) = self.quic.send_datagram(Bytes::from_static(SIGN_OF_LIFE)) {
-            tracing::trace!(peer = %self.peer.label(), %error, "no sign of life was asked for");
+        if let Err(error) = self.quic.send_datagram(Bytes::from_static(KEEPALIVE_PROBE)) {
+            tracing::trace!(peer = %self.peer.label(), %error, "failed to send a keepalive probe");
         }
     }
 
-    fn give_up(&self, silent: Duration) {
+    fn close_silent(&self, silent: Duration) {
         if self.quic.close_reason().is_none() {
-            self.pending.end(self.lost(format!("nothing came from it for {:.1} s", silent.as_secs_f64())));
-            self.quic.close(CloseCode::Done.code(), b"no sign of life");
+            self.pending.end(self.lost(format!("no packets received for {:.1} s", silent.as_secs_f64())));
+            self.quic.close(CloseCode::Done.code(), b"keepalive timeout");
         }
     }
 }
 
-impl Shared {
+impl ConnectionShared {
     fn not_sent(&self, reason: impl AsRef<str>) -> NetError {
         NetError::not_sent(self.peer.label(), reason)
     }
@@ -494,25 +494,25 @@ impl Shared {
         // Keep timing the silence after the request is gone. Otherwise requests with short timeouts would never detect
         // a dead peer.
         self.silence.keep_counting(self, Instant::now());
-        self.lost("no reply came before the deadline")
+        self.lost("no reply before the deadline")
     }
 
     fn lost_by(&self, error: &quinn::ConnectionError) -> NetError {
-        lost(self.peer.label(), error)
+        connection_lost(self.peer.label(), error)
     }
 
     /// Returns the error for a request that found its lane closed.
-    fn gone(&self) -> NetError {
-        self.pending.ended().unwrap_or_else(|| self.lost("its lane is closed")).before_sending()
+    fn lane_closed_error(&self) -> NetError {
+        self.pending.ended().unwrap_or_else(|| self.lost("the lane is closed")).before_sending()
     }
 
     /// Converts a reply's status and body into the caller's result.
-    fn verdict(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
+    fn into_result(&self, status: Status, body: Bytes) -> Result<Bytes, NetError> {
         match status {
             Status::Done => Ok(body),
-            Status::Expired => Err(self.not_sent("its deadline had passed before it was started")),
-            Status::ReplyTooLarge => Err(self.lost("the reply is larger than a frame may be")),
-            Status::Broken => Err(self.lost("the handler broke off")),
+            Status::Expired => Err(self.not_sent("the deadline passed before the request was started")),
+            Status::ReplyTooLarge => Err(self.lost("the reply exceeds the maximum frame size")),
+            Status::Aborted => Err(self.lost("the request handler was aborted")),
         }
     }
 
@@ -522,10 +522,10 @@ impl Shared {
         let error = self.quic.close_reason().map_or_else(
             || {
                 self.counters.peers_disconnected.increment();
-                tracing::warn!(peer = %self.peer.label(), reason, "connection closed");
+                tracing::warn!(peer = %self.peer.label(), reason, "closing the connection to a misbehaving peer");
                 self.lost(reason)
             },
-            |gone| self.lost_by(&gone),
+            |close_reason| self.lost_by(&close_reason),
         );
 
         self.pending.end(error);
@@ -537,8 +537,8 @@ impl Shared {
     /// The peer closes the connection once it has answered the requests it accepted and has received the replies to its
     /// own requests. If that takes too long, this side closes the connection.
     async fn drain(&self) {
-        self.pending.drain(self.not_sent("it is shutting down"));
-        if tokio::time::timeout(self.patience, self.quic.closed()).await.is_err() {
+        self.pending.drain(self.not_sent("the peer is shutting down"));
+        if tokio::time::timeout(self.write_timeout, self.quic.closed()).await.is_err() {
             self.quic.close(CloseCode::Done.code(), b"no longer needed");
         }
     }
@@ -548,8 +548,8 @@ impl Shared {
     async fn lane_ended(&self) {
         if self.lanes_open.fetch_sub(1, Ordering::Relaxed) == 1 {
             // Large replies have arrived by now, but other tasks may still be reading them.
-            tokio::time::sleep(READING_LAST).await;
-            self.pending.end(self.lost("it is shutting down"));
+            tokio::time::sleep(LARGE_REPLY_GRACE).await;
+            self.pending.end(self.lost("the peer is shutting down"));
         }
     }
 
@@ -581,7 +581,7 @@ impl Shared {
         if FrameReader::kind(&mut receive).await? != Some(frame::BULK) {
             return Err(FrameError::Malformed);
         }
-        let mut reply = FrameReader::bulk(receive).whole().await?;
+        let mut reply = FrameReader::bulk(receive).read_frame().await?;
         self.counters.bytes_received.count(reply.len());
         let (id, status) = frame::take_reply(&mut reply)?;
         self.deliver(&mut vec![(id, status, reply)]);
@@ -590,7 +590,7 @@ impl Shared {
 }
 
 /// Accepts the streams that carry large replies. When the connection ends, fails all pending requests.
-async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
+async fn accept_large_replies(shared: Arc<ConnectionShared>, env: Env) {
     loop {
         match shared.quic.accept_uni().await {
             Ok(receive) => {
@@ -599,7 +599,7 @@ async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
                     let read = shared.read_large_reply(receive).await;
                     if let Err(FrameError::Read(ReadError::Reset(_))) = read {
                         // The peer abandoned only this reply. The request will time out.
-                        tracing::debug!(peer = %shared.peer.label(), "a large reply was broken off");
+                        tracing::debug!(peer = %shared.peer.label(), "peer aborted a large reply");
                     } else if let Err(error) = read {
                         shared.fail(CloseCode::Protocol, &error.to_string());
                     }
@@ -616,6 +616,6 @@ async fn accept_large_replies(shared: Arc<Shared>, env: Env) {
 /// Returns the milliseconds remaining until `deadline`, rounded up so that rounding never makes a request arrive
 /// already expired.
 fn remaining_ms(deadline: Instant) -> u32 {
-    let left = deadline.saturating_duration_since(Instant::now());
-    u32::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    u32::try_from(remaining.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }

@@ -55,7 +55,7 @@ pub struct NetCounters {
     pub handshakes_ok: Counter,
     handshakes_failed: [Counter; HandshakeFailure::ALL.len()],
     /// Rejected handshakes that were logged (once per address and reason).
-    pub refusals_logged: Counter,
+    pub rejections_logged: Counter,
     /// Connections rejected because the connection or handshake limit was reached.
     pub connections_over_limit: Counter,
     /// Frames written to lanes and bulk streams.
@@ -73,7 +73,7 @@ pub struct NetCounters {
     /// Bulk streams on which a request or reply was sent.
     pub bulk_streams: Counter,
     /// Bytes saved by compressing bulk frames on high-latency paths.
-    pub packing_saved: Counter,
+    pub compression_saved: Counter,
     /// Requests whose deadline had passed before they could start.
     pub requests_expired: Counter,
     /// Replies that arrived after their request had timed out or been cancelled.

@@ -46,7 +46,7 @@ pub struct Credential {
 
 /// A verified credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vouched {
+pub struct VerifiedCredential {
     pub node: NodeName,
     pub certificate: Certificate,
     /// The node's Ed25519 public key.
@@ -60,10 +60,10 @@ pub enum CredentialError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The certificate does not have the node role.
-    #[error("the certificate is of {0}, and only nodes speak for themselves")]
+    #[error("the certificate belongs to {0}, but only nodes can sign records")]
     NotANode(Identity),
     /// The certificate does not chain to the CA, or is not currently valid.
-    #[error("the certificate of node {0} is not to be trusted: {1}")]
+    #[error("the certificate of node {0} is not trusted: {1}")]
     Untrusted(NodeName, String),
     /// The proof is not a valid signature by the certificate's key.
     #[error("the key of node {0} is not signed by its certificate")]
@@ -86,7 +86,7 @@ impl Credential {
         material: &TlsMaterial,
         provider: &CryptoProvider,
         wall_ms: u64,
-    ) -> Result<Vouched, CredentialError> {
+    ) -> Result<VerifiedCredential, CredentialError> {
         let leaf = self.chain.first().map(Vec::as_slice).unwrap_or_default();
         let certificate = Certificate::parse(leaf)?;
         let Identity::Node(node) = certificate.identity.clone() else {
@@ -98,20 +98,20 @@ impl Credential {
         }
 
         let chain: Vec<CertificateDer<'_>> = self.chain.iter().map(|der| der.as_slice().into()).collect();
-        let trusted = material.trusts(&chain, provider, wall_ms);
+        let trusted = material.verify_chain(&chain, provider, wall_ms);
         trusted.map_err(|error| CredentialError::Untrusted(node.clone(), error.to_string()))?;
 
-        let signed = signed(cluster, &certificate.fingerprint, &self.key);
-        if !is_signed(leaf, SignatureScheme::from(self.scheme), &signed, &self.proof, provider) {
+        let message = proof_message(cluster, &certificate.fingerprint, &self.key);
+        if !is_signed(leaf, SignatureScheme::from(self.scheme), &message, &self.proof, provider) {
             return Err(CredentialError::Unproven(node));
         }
-        Ok(Vouched { node, certificate, key: self.key })
+        Ok(VerifiedCredential { node, certificate, key: self.key })
     }
 }
 
-impl Vouched {
+impl VerifiedCredential {
     /// Returns whether `signature` is the node's signature of `message`.
-    pub fn signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.key).verify(message, signature).is_ok()
     }
 }
@@ -135,14 +135,15 @@ impl RecordSigner {
     /// Fails if the certificate's key cannot sign with any supported scheme.
     pub fn new(material: &TlsMaterial, cluster: &ClusterName) -> Result<Self, TlsError> {
         let key = Ed25519KeyPair::from_seed_unchecked(material.record_seed());
-        let key = key.map_err(|error| TlsError::Setup(format!("the key for records: {error}")))?;
+        let key = key.map_err(|error| TlsError::Setup(format!("failed to derive the record signing key: {error}")))?;
         let mut public = [0; 32];
         public.copy_from_slice(key.public_key().as_ref());
 
-        let signed = signed(cluster, &material.certificate().fingerprint, &public);
+        let message = proof_message(cluster, &material.certificate().fingerprint, &public);
         let signer = material.signing_key().choose_scheme(SCHEMES);
-        let signer = signer.ok_or_else(|| TlsError::Setup("the key makes no signature of a known kind".to_owned()))?;
-        let proof = signer.sign(&signed).map_err(|error| TlsError::Setup(error.to_string()))?;
+        let signer = signer
+            .ok_or_else(|| TlsError::Setup("the key supports none of the accepted signature schemes".to_owned()))?;
+        let proof = signer.sign(&message).map_err(|error| TlsError::Setup(error.to_string()))?;
 
         let chain = material.chain().iter().map(|der| der.as_ref().to_vec()).collect();
         let credential = Credential { chain, key: public, scheme: signer.scheme().into(), proof };
@@ -166,7 +167,7 @@ impl RecordSigner {
 }
 
 /// Returns the message that the certificate's key signs as the proof.
-fn signed(cluster: &ClusterName, fingerprint: &[u8; 32], key: &[u8; 32]) -> Vec<u8> {
+fn proof_message(cluster: &ClusterName, fingerprint: &[u8; 32], key: &[u8; 32]) -> Vec<u8> {
     // The cluster name is the only variable-length field and comes last, so the encoding is unambiguous.
     [LABEL, fingerprint, key, cluster.as_str().as_bytes()].concat()
 }
@@ -177,7 +178,7 @@ fn is_signed(leaf: &[u8], scheme: SignatureScheme, message: &[u8], proof: &[u8],
     }
     let Ok((_, parsed)) = X509Certificate::from_der(leaf) else { return false };
     let key = &parsed.public_key().subject_public_key.data;
-    let known = provider.signature_verification_algorithms.mapping.iter().find(|(one, _)| *one == scheme);
+    let known = provider.signature_verification_algorithms.mapping.iter().find(|(candidate, _)| *candidate == scheme);
     let algorithms = known.map(|(_, algorithms)| *algorithms).unwrap_or_default();
     algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, proof).is_ok())
 }

@@ -20,7 +20,7 @@ use crate::net::endpoint::BindError;
 pub const PORT_PROBE: &[u8] = &[0];
 
 /// Interval between port probes.
-const PORT_PROBE_EVERY: Duration = Duration::from_millis(100);
+const PORT_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A datagram socket. Datagrams may be lost without an error.
 pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
@@ -36,9 +36,9 @@ pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
     /// Returns socket errors. The socket may still be usable afterwards.
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>>;
 
-    /// Returns whether the host reports within `patience` that the port is closed. A timeout is inconclusive and yields
+    /// Returns whether the host reports within `wait` that the port is closed. A timeout is inconclusive and yields
     /// `false`.
-    fn is_closed(&self, address: SocketAddr, patience: Duration) -> BoxFuture<'static, bool>;
+    fn is_closed(&self, address: SocketAddr, wait: Duration) -> BoxFuture<'static, bool>;
 
     /// Returns the local address of the socket.
     ///
@@ -100,8 +100,8 @@ impl Datagrams for Udp {
         Poll::Ready(Ok((buffer.filled().len(), from)))
     }
 
-    fn is_closed(&self, address: SocketAddr, patience: Duration) -> BoxFuture<'static, bool> {
-        Box::pin(async move { timeout(patience, refuses(address)).await.is_ok_and(|refused| refused) })
+    fn is_closed(&self, address: SocketAddr, wait: Duration) -> BoxFuture<'static, bool> {
+        Box::pin(async move { timeout(wait, is_refused(address)).await.is_ok_and(|refused| refused) })
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -114,7 +114,7 @@ impl Datagrams for Udp {
 ///
 /// The probe repeats until there is a response, because hosts limit these errors to about one per second for each peer,
 /// and other traffic to closed ports can use up that allowance.
-async fn refuses(address: SocketAddr) -> bool {
+async fn is_refused(address: SocketAddr) -> bool {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -126,7 +126,7 @@ async fn refuses(address: SocketAddr) -> bool {
         socket.connect(address).await?;
         loop {
             socket.send(PORT_PROBE).await?;
-            if let Ok(received) = timeout(PORT_PROBE_EVERY, socket.recv(&mut [0; 1])).await {
+            if let Ok(received) = timeout(PORT_PROBE_INTERVAL, socket.recv(&mut [0; 1])).await {
                 return received;
             }
         }
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_on_all_addresses_serves_both_families() {
+    async fn wildcard_socket_is_dual_stack() {
         let Ok(dual) = Udp::bind("[::]:0".parse().unwrap()) else { return };
         let port = dual.local_addr().unwrap().port();
         let four = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_told_from_a_silent_one() {
+    async fn detects_closed_port() {
         let open = Udp::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = open.local_addr().unwrap();
         assert!(!open.is_closed(address, Duration::from_millis(50)).await, "it is open");

@@ -30,7 +30,7 @@ use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::net::established::Established;
 use crate::net::identity::Identity;
-use crate::net::peer::plain;
+use crate::net::peer::canonical;
 
 /// Maximum wait for an incoming handshake that may become an offer, measured from its first packet. The wait is bounded
 /// because anyone can start a handshake.
@@ -47,7 +47,7 @@ pub(crate) struct Duplex {
 impl Duplex {
     /// Raises the stream and flow control limits for use in both directions. Returns `None` unless the peer is a node
     /// that negotiated duplex mode.
-    pub(super) fn of(established: &Arc<Established>, serving: &Env) -> Option<Self> {
+    pub(super) fn upgrade(established: &Arc<Established>, serving: &Env) -> Option<Self> {
         let Established { quic, peer, .. } = &**established;
         if !peer.is_duplex() {
             return None;
@@ -64,7 +64,7 @@ impl Duplex {
         Some(Self { established: established.clone(), serving: serving.clone() })
     }
 
-    fn stands(&self, from: SocketAddr) -> bool {
+    fn is_open_from(&self, from: SocketAddr) -> bool {
         self.established.quic.close_reason().is_none() && self.established.peer.is_at(from)
     }
 }
@@ -79,7 +79,7 @@ pub(crate) struct Offers {
 
 impl Offers {
     /// Returns the slot for a node's offers, creating it if necessary.
-    pub(super) fn of(&self, node: &NodeName) -> Arc<Offer> {
+    pub(super) fn slot(&self, node: &NodeName) -> Arc<Offer> {
         let mut nodes = lock(&self.nodes);
         if let Some(known) = nodes.get(node).and_then(Weak::upgrade) {
             return known;
@@ -92,27 +92,27 @@ impl Offers {
     }
 
     /// Offers a connection until the returned guard is dropped, replacing any earlier offer from the same node.
-    pub(super) fn make(&self, duplex: Duplex) -> Option<Offered> {
+    pub(super) fn offer_connection(&self, duplex: Duplex) -> Option<OfferGuard> {
         let Identity::Node(node) = duplex.established.peer.identity() else { return None };
-        let offered = Offered { offer: self.of(node), established: duplex.established.clone() };
+        let offered = OfferGuard { offer: self.slot(node), established: duplex.established.clone() };
 
         *lock(&offered.offer.latest) = Some(duplex);
-        offered.offer.made.notify_one();
+        offered.offer.wait_for_offer.notify_one();
         Some(offered)
     }
 
     /// Records an incoming handshake from an address until the returned guard is dropped.
-    pub(super) fn expect(self: &Arc<Self>, from: SocketAddr) -> Expected {
-        let expected = Expected { offers: self.clone(), from: plain(from), ended: CancellationToken::new() };
-        lock(&self.handshakes).insert(expected.from, (Instant::now(), expected.ended.clone()));
-        expected
+    pub(super) fn track_handshake(self: &Arc<Self>, from: SocketAddr) -> HandshakeGuard {
+        let guard = HandshakeGuard { offers: self.clone(), from: canonical(from), ended: CancellationToken::new() };
+        lock(&self.handshakes).insert(guard.from, (Instant::now(), guard.ended.clone()));
+        guard
     }
 
     /// Waits briefly for an incoming handshake from this address to finish, if one is in progress.
     pub(super) async fn after_handshake(&self, from: SocketAddr) {
-        let Some((begun, ended)) = lock(&self.handshakes).get(&plain(from)).cloned() else { return };
+        let Some((started, ended)) = lock(&self.handshakes).get(&canonical(from)).cloned() else { return };
         // The caller checks for an offer next, whether or not the wait timed out.
-        drop(timeout_at(begun + HEAD_START, ended.cancelled()).await);
+        drop(timeout_at(started + HEAD_START, ended.cancelled()).await);
     }
 }
 
@@ -120,48 +120,48 @@ impl Offers {
 #[derive(Default)]
 pub(crate) struct Offer {
     latest: Mutex<Option<Duplex>>,
-    made: Notify,
+    wait_for_offer: Notify,
 }
 
 impl Offer {
     /// Takes the offered connection if it is still open and comes from this address.
     pub(super) fn take(&self, from: SocketAddr) -> Option<Duplex> {
         // Consume any pending notification, since the caller is about to see the latest offer.
-        self.made.notified().now_or_never();
-        lock(&self.latest).take_if(|latest| latest.stands(from))
+        self.wait_for_offer.notified().now_or_never();
+        lock(&self.latest).take_if(|latest| latest.is_open_from(from))
     }
 
     /// Returns whether `take` would return a connection.
-    pub(super) fn stands(&self, from: SocketAddr) -> bool {
-        lock(&self.latest).as_ref().is_some_and(|latest| latest.stands(from))
+    pub(super) fn is_open_from(&self, from: SocketAddr) -> bool {
+        lock(&self.latest).as_ref().is_some_and(|latest| latest.is_open_from(from))
     }
 
-    /// Waits for an offer made since the last call to `take` or `made`.
-    pub(super) async fn made(&self) {
-        self.made.notified().await;
+    /// Waits for an offer made since the last call to `take` or `wait_for_offer`.
+    pub(super) async fn wait_for_offer(&self) {
+        self.wait_for_offer.notified().await;
     }
 }
 
 /// Guard that withdraws an offer on drop if it was not taken.
-pub(super) struct Offered {
+pub(super) struct OfferGuard {
     offer: Arc<Offer>,
     established: Arc<Established>,
 }
 
-impl Drop for Offered {
+impl Drop for OfferGuard {
     fn drop(&mut self) {
         lock(&self.offer.latest).take_if(|latest| Arc::ptr_eq(&latest.established, &self.established));
     }
 }
 
 /// Guard for an incoming handshake in progress.
-pub(super) struct Expected {
+pub(super) struct HandshakeGuard {
     offers: Arc<Offers>,
     from: SocketAddr,
     ended: CancellationToken,
 }
 
-impl Drop for Expected {
+impl Drop for HandshakeGuard {
     fn drop(&mut self) {
         self.ended.cancel();
         let mut handshakes = lock(&self.offers.handshakes);
@@ -173,6 +173,5 @@ impl Drop for Expected {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave this state inconsistent, so poisoning is ignored.
     mutex.lock()
 }

@@ -13,17 +13,17 @@ use tokio::sync::mpsc;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::types::NodeName;
-use crate::net::accept::Arrivals;
+use crate::net::accept::ConnectionSources;
 use crate::net::chain::ChainLink;
-use crate::net::connection::{Connection, ConnectionParts, Shared as Connected};
+use crate::net::connection::{Connection, ConnectionParts, ConnectionShared as Connected};
 use crate::net::counters::NetCounters;
 use crate::net::duplex::{Duplex, Offers};
-use crate::net::error::{CloseCode, NetError, handshake_failure, lost};
+use crate::net::error::{CloseCode, NetError, connection_lost, handshake_failure};
 use crate::net::established::Established;
 use crate::net::identity::Certificate;
 use crate::net::keepalive::Keepalive;
 use crate::net::runtime::EnvRuntime;
-use crate::net::serve::{Handler, Site};
+use crate::net::serve::{Handler, ServeContext};
 use crate::net::settings::{EndpointKeys, QuicConfig, QuicSource, TransportSettings};
 use crate::net::tls::{TlsError, TlsMaterial, server_name};
 use crate::net::{accept, keepalive};
@@ -62,7 +62,7 @@ pub struct BindConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The port is already in use.
-    #[error("UDP port {0} is in use: stop what listens there, or configure another address")]
+    #[error("UDP port {0} is in use; stop the process that uses it, or configure another address")]
     InUse(SocketAddr),
     /// The socket could not be created or configured.
     #[error("UDP socket on {address}: {source}")]
@@ -98,9 +98,9 @@ impl Expect {
 
 /// A QUIC endpoint that accepts and opens connections. Clones share the endpoint.
 #[derive(Clone)]
-pub struct Endpoint(Arc<Shared>);
+pub struct Endpoint(Arc<EndpointShared>);
 
-struct Shared {
+struct EndpointShared {
     quic: quinn::Endpoint,
     config: Mutex<QuicConfig>,
     /// The certificate in use.
@@ -108,12 +108,12 @@ struct Shared {
     /// The chain from the certificate in use up to the CA.
     chain: Mutex<Arc<[ChainLink]>>,
     /// Sources of connections to serve. Taken when `serve` is called.
-    unserved: Mutex<Option<Arrivals>>,
+    unserved: Mutex<Option<ConnectionSources>>,
     /// Hands outgoing duplex connections to the accept loop, which serves them.
-    made: mpsc::Sender<Duplex>,
+    outgoing: mpsc::Sender<Duplex>,
     offers: Arc<Offers>,
     /// Inputs for rebuilding the configuration when certificates are reloaded.
-    rebuild: Rebuild,
+    inputs: ConfigInputs,
     counters: Arc<NetCounters>,
     /// Monitors the connections on which this side sends requests.
     keepalive: Arc<Keepalive<Connected>>,
@@ -123,7 +123,7 @@ struct Shared {
     env: Env,
 }
 
-struct Rebuild {
+struct ConfigInputs {
     provider: Arc<CryptoProvider>,
     keys: EndpointKeys,
     settings: TransportSettings,
@@ -142,8 +142,8 @@ impl Endpoint {
     /// Returns [`BindError`] if the socket or the certificates cannot be used.
     pub fn bind(config: BindConfig, env: &Env) -> Result<Self, BindError> {
         let BindConfig { socket, material, provider, keys, settings } = config;
-        let rebuild = Rebuild { provider, keys, settings };
-        let quic = rebuild.build(&material, env)?;
+        let inputs = ConfigInputs { provider, keys, settings };
+        let quic = inputs.build(&material, env)?;
 
         let scope = env.child();
         let runtime: Arc<dyn Runtime> = Arc::new(EnvRuntime(scope.child()));
@@ -151,27 +151,27 @@ impl Endpoint {
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic.endpoint.clone(), None, socket, runtime)
             .map_err(|source| BindError::Socket { address: "given socket".to_owned(), source })?;
 
-        let watched = Arc::new(Keepalive::default());
-        let keep_alive = rebuild.settings.keep_alive;
-        let patience = rebuild.settings.idle_timeout;
-        let keep = watched.clone().keep(keepalive::pause(keep_alive, patience), patience, scope.clone());
-        scope.spawn("net/keepalive", keep);
+        let monitor = Arc::new(Keepalive::default());
+        let keep_alive = inputs.settings.keep_alive;
+        let idle_timeout = inputs.settings.idle_timeout;
+        let task = monitor.clone().run(keepalive::scan_interval(keep_alive, idle_timeout), idle_timeout, scope.clone());
+        scope.spawn("net/keepalive", task);
 
         let offers = Arc::new(Offers::default());
-        let (made, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
-        let arrivals = Arrivals { endpoint: endpoint.clone(), made: to_serve, offers: offers.clone() };
+        let (outgoing, to_serve) = mpsc::channel(limits::HANDSHAKES_MAX);
+        let sources = ConnectionSources { endpoint: endpoint.clone(), outgoing: to_serve, offers: offers.clone() };
 
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(EndpointShared {
             quic: endpoint,
             config: Mutex::new(quic),
             certificate: Mutex::new(material.certificate().clone()),
             chain: Mutex::new(material.links().clone()),
-            unserved: Mutex::new(Some(arrivals)),
-            made,
+            unserved: Mutex::new(Some(sources)),
+            outgoing,
             offers,
-            rebuild,
+            inputs,
             counters: Arc::default(),
-            keepalive: watched,
+            keepalive: monitor,
             serving: scope.child(),
             env: scope,
         })))
@@ -179,16 +179,16 @@ impl Endpoint {
 
     /// Starts accepting connections and passing their requests to `handler`. Only the first call has an effect.
     pub fn serve(&self, handler: impl Handler) {
-        let Some(arrivals) = self.0.unserved.lock().take() else { return };
+        let Some(sources) = self.0.unserved.lock().take() else { return };
         self.0.quic.set_server_config(Some(self.config().server));
 
-        let site = Site {
+        let context = ServeContext {
             counters: self.0.counters.clone(),
-            patience: self.0.rebuild.settings.idle_timeout,
+            write_timeout: self.0.inputs.settings.idle_timeout,
             env: self.0.serving.clone(),
-            room: Arc::default(),
+            budget: Arc::default(),
         };
-        self.0.serving.spawn("net/accept", accept::accept(arrivals, handler, site));
+        self.0.serving.spawn("net/accept", accept::accept(sources, handler, context));
     }
 
     /// Connects to a node. `lanes` is capped at [`crate::common::limits::LANES_MAX`]; 0 chooses the number of lanes according
@@ -197,8 +197,8 @@ impl Endpoint {
     /// # Errors
     /// Returns `NotSent` if the node does not respond, and `Refused` if either side rejects the other.
     pub async fn connect(&self, address: SocketAddr, expect: &Expect, lanes: usize) -> Result<Connection, NetError> {
-        let established = self.shake_hands(self.config().client, address, expect).await?;
-        Ok(self.ask_on(established, None, lanes))
+        let established = self.handshake(self.config().client, address, expect).await?;
+        Ok(self.open_requester(established, None, lanes))
     }
 
     /// Like `connect`, but proposes a duplex connection. If the node agrees, its requests are served on this
@@ -214,15 +214,15 @@ impl Endpoint {
             return self.connect(address, expect, lanes).await;
         }
 
-        let established = self.shake_hands(self.config().duplex, address, expect).await?;
-        let Some(duplex) = Duplex::of(&established, &self.0.serving.child()) else {
-            return Ok(self.ask_on(established, None, lanes));
+        let established = self.handshake(self.config().duplex, address, expect).await?;
+        let Some(duplex) = Duplex::upgrade(&established, &self.0.serving.child()) else {
+            return Ok(self.open_requester(established, None, lanes));
         };
-        self.0.made.send(duplex.clone()).await.map_err(|_| NetError::Closed)?;
-        Ok(self.ask_on(duplex.established, Some(duplex.serving), lanes))
+        self.0.outgoing.send(duplex.clone()).await.map_err(|_| NetError::Closed)?;
+        Ok(self.open_requester(duplex.established, Some(duplex.serving), lanes))
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         client: quinn::ClientConfig,
         address: SocketAddr,
@@ -230,7 +230,7 @@ impl Endpoint {
     ) -> Result<Arc<Established>, NetError> {
         let label =
             expect.node().map_or_else(|| format!("node at {address}"), |name| format!("node {name} at {address}"));
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let connecting = match self.0.quic.connect_with(client, address, &server_name(expect.node())) {
             Ok(connecting) => connecting,
             Err(quinn::ConnectError::EndpointStopping) => return Err(NetError::Closed),
@@ -239,23 +239,28 @@ impl Endpoint {
 
         let quic = connecting.await.map_err(|error| {
             self.0.counters.handshake_failed(handshake_failure(&error));
-            lost(&label, &error).before_sending()
+            connection_lost(&label, &error).before_sending()
         })?;
         let established =
-            Established::made(quic, begun).map_err(|error| NetError::refused(&label, error.to_string()))?;
+            Established::outgoing(quic, started).map_err(|error| NetError::refused(&label, error.to_string()))?;
         self.0.counters.handshakes_ok.increment();
         Ok(established)
     }
 
     /// Creates the requesting side of an established connection. The `serving` scope, if any, is stopped when the last
     /// clone of the result is dropped.
-    pub(super) fn ask_on(&self, established: Arc<Established>, serving: Option<Env>, lanes: usize) -> Connection {
+    pub(super) fn open_requester(
+        &self,
+        established: Arc<Established>,
+        serving: Option<Env>,
+        lanes: usize,
+    ) -> Connection {
         let connection = Connection::new(ConnectionParts {
             established,
             serving,
             lanes,
             counters: self.0.counters.clone(),
-            patience: limits::DRAIN_MAX,
+            write_timeout: limits::DRAIN_MAX,
             wakeup: self.0.keepalive.wakeup().clone(),
             env: self.0.env.clone(),
         });
@@ -273,7 +278,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the certificates cannot be used, in which case the old ones remain in use.
     pub fn reload(&self, material: &TlsMaterial) -> Result<(), TlsError> {
-        let fresh = self.0.rebuild.build(material, &self.0.env)?;
+        let fresh = self.0.inputs.build(material, &self.0.env)?;
         if self.0.unserved.lock().is_none() {
             self.0.quic.set_server_config(Some(fresh.server.clone()));
         }
@@ -295,7 +300,7 @@ impl Endpoint {
 
     /// Returns the crypto provider.
     pub fn provider(&self) -> &Arc<CryptoProvider> {
-        &self.0.rebuild.provider
+        &self.0.inputs.provider
     }
 
     /// Switches to another socket. Existing connections migrate to it.
@@ -326,15 +331,15 @@ impl Endpoint {
 
     /// Shuts down gracefully and returns the number of tasks that had to be aborted.
     ///
-    /// Stops accepting connections and requests, waits up to `patience` for requests in flight, closes all connections,
+    /// Stops accepting connections and requests, waits up to `grace` for requests in flight, closes all connections,
     /// and then waits briefly for the peers to be notified.
-    pub async fn close(&self, patience: Duration) -> usize {
+    pub async fn close(&self, grace: Duration) -> usize {
         self.0.quic.set_server_config(None);
-        let dropped = self.0.serving.shutdown(patience).await;
+        let dropped = self.0.serving.shutdown(grace).await;
         self.0.quic.close(CloseCode::Done.code(), b"shutting down");
         let idle = tokio::time::timeout(LINGER, self.0.quic.wait_idle()).await;
         if idle.is_err() {
-            tracing::debug!("some peers did not acknowledge the end of their connection");
+            tracing::debug!("some peers did not acknowledge the connection close");
         }
         dropped
     }
@@ -344,7 +349,7 @@ impl Endpoint {
     }
 }
 
-impl Rebuild {
+impl ConfigInputs {
     fn build(&self, material: &TlsMaterial, env: &Env) -> Result<QuicConfig, TlsError> {
         QuicSource::new(material, &self.provider, &self.keys, &self.settings, env).build()
     }

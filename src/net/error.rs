@@ -11,7 +11,7 @@ use crate::net::counters::HandshakeFailure;
 pub enum NetError {
     /// The request was not executed: it was not delivered, or was rejected before it started. It is safe to retry on
     /// any node.
-    #[error("{peer} cannot be reached: {reason}")]
+    #[error("{peer} is unreachable: {reason}")]
     NotSent {
         /// The destination.
         peer: Arc<str>,
@@ -19,7 +19,7 @@ pub enum NetError {
         reason: Arc<str>,
     },
     /// The request was sent, but no reply arrived. It may or may not have been executed.
-    #[error("{peer} did not answer: {reason}; the request may have been executed")]
+    #[error("{peer} did not respond: {reason}; the request may have been executed")]
     Unanswered {
         /// The destination.
         peer: Arc<str>,
@@ -28,7 +28,7 @@ pub enum NetError {
     },
     /// One side rejects the other's CA, role or protocol version. The request was not executed, and retrying does not
     /// help until certificates or versions change.
-    #[error("{peer} and this process do not accept each other: {reason}")]
+    #[error("the connection with {peer} was rejected: {reason}")]
     Refused {
         /// The destination.
         peer: Arc<str>,
@@ -36,7 +36,7 @@ pub enum NetError {
         reason: Arc<str>,
     },
     /// The request exceeds the maximum frame size and was not sent. An oversized reply is reported as `Unanswered`.
-    #[error("a message of {size} bytes is too large: at most {max} fit")]
+    #[error("a message of {size} bytes exceeds the limit of {max}")]
     TooLarge {
         /// Size of the request in bytes.
         size: usize,
@@ -44,7 +44,7 @@ pub enum NetError {
         max: usize,
     },
     /// This process is shutting down. The request was not sent.
-    #[error("this process is shutting its network down")]
+    #[error("this process is shutting down")]
     Closed,
 }
 
@@ -95,7 +95,7 @@ impl CloseCode {
         VarInt::from_u32(self as u32)
     }
 
-    fn of(code: VarInt) -> Option<Self> {
+    fn from_code(code: VarInt) -> Option<Self> {
         [Self::Done, Self::Role, Self::Protocol, Self::SlowReader, Self::Internal]
             .into_iter()
             .find(|known| known.code() == code)
@@ -104,7 +104,7 @@ impl CloseCode {
 
 /// Extracts the TLS alert from a connection error: its number, its text, and whether the peer raised it.
 fn alert(error: &ConnectionError) -> Option<(u8, String, bool)> {
-    let (code, reason, theirs) = match error {
+    let (code, reason, from_peer) = match error {
         ConnectionError::TransportError(error) => (error.code, error.reason.clone(), false),
         ConnectionError::ConnectionClosed(close) => {
             (close.error_code, String::from_utf8_lossy(&close.reason).into_owned(), true)
@@ -118,7 +118,7 @@ fn alert(error: &ConnectionError) -> Option<(u8, String, bool)> {
 
     // RFC 9001 section 4.8: a TLS alert is encoded as 0x100 plus the alert number.
     let number = u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok())?;
-    Some((number, reason, theirs))
+    Some((number, reason, from_peer))
 }
 
 /// Classifies a handshake error, mainly by its TLS alert number (RFC 8446 section 6).
@@ -139,39 +139,39 @@ pub(crate) fn handshake_failure(error: &ConnectionError) -> HandshakeFailure {
 
 /// Describes a connection error for users.
 pub(crate) fn describe(error: &ConnectionError) -> String {
-    let Some((number, reason, theirs)) = alert(error) else {
+    let Some((number, reason, from_peer)) = alert(error) else {
         return match error {
             ConnectionError::ApplicationClosed(close) => {
-                format!("the other side closed the connection: {}", String::from_utf8_lossy(&close.reason))
+                format!("the peer closed the connection: {}", String::from_utf8_lossy(&close.reason))
             }
-            ConnectionError::Reset => "the other side was restarted".to_owned(),
+            ConnectionError::Reset => "the peer was restarted".to_owned(),
             ConnectionError::TimedOut => "the connection timed out".to_owned(),
             other => other.to_string(),
         };
     };
 
-    let who = if theirs { "the other side refuses this process" } else { "this process refuses the other side" };
-    let what = match (number, theirs) {
+    let side = if from_peer { "the peer rejected this process" } else { "this process rejected the peer" };
+    let cause = match (number, from_peer) {
         (45, true) => {
-            "the certificate of this process has expired, or is not valid yet: issue a new one, or correct the clocks"
+            "this process's certificate has expired or is not valid yet; issue a new one, or correct the clocks"
         }
         // Alert 51 (`decrypt_error`) indicates a CA with the same name but a different key, such as the CA of another
         // `dynamomini dev` cluster.
-        (48 | 51, true) => "the certificate of this process is of another authority: use one of this cluster's",
+        (48 | 51, true) => "this process's certificate was issued by a different CA; use one from this cluster's CA",
         (116, true) => "this process presented no certificate",
-        (45, false) => "its certificate has expired, or is not valid yet: it needs a new one, or a clock is wrong",
-        (48 | 51, false) => "its certificate is of another authority",
+        (45, false) => "its certificate has expired or is not valid yet; it needs a new one, or a clock is wrong",
+        (48 | 51, false) => "its certificate was issued by a different CA",
         (116, false) => "it presented no certificate",
-        (120, _) => "the two share no protocol version: upgrade the older one",
-        (46, true) => "the certificate of this process has the wrong role",
-        _ => "its certificate or handshake is not acceptable",
+        (120, _) => "there is no common protocol version; upgrade the older side",
+        (46, true) => "this process's certificate has the wrong role",
+        _ => "the certificate or handshake is invalid",
     };
 
-    format!("{who}: {what} ({reason})")
+    format!("{side}: {cause} ({reason})")
 }
 
 /// Returns the error for the requests that were pending when a connection was lost.
-pub(crate) fn lost(peer: &str, error: &ConnectionError) -> NetError {
+pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
     let reason = describe(error);
     // A client may consider the connection established while the server is still verifying the client's certificate.
     // The server executes nothing until then, so a TLS alert guarantees that no request was executed.
@@ -180,7 +180,9 @@ pub(crate) fn lost(peer: &str, error: &ConnectionError) -> NetError {
     match error {
         _ if refused => NetError::refused(peer, reason),
         ConnectionError::VersionMismatch => NetError::refused(peer, reason),
-        ConnectionError::ApplicationClosed(close) if CloseCode::of(close.error_code) == Some(CloseCode::Role) => {
+        ConnectionError::ApplicationClosed(close)
+            if CloseCode::from_code(close.error_code) == Some(CloseCode::Role) =>
+        {
             NetError::refused(peer, reason)
         }
         _ => NetError::unanswered(peer, reason),

@@ -14,29 +14,30 @@ pub(crate) struct Established {
     pub(super) quic: quinn::Connection,
     pub(super) peer: Arc<Peer>,
     /// A time no later than this side's first packet.
-    pub(super) begun: Instant,
+    pub(super) started: Instant,
     /// A time no earlier than the arrival of the peer's first packet.
-    pub(super) heard: Instant,
+    pub(super) first_packet_at: Instant,
     /// Whether the handshake was fast enough to rule out a retransmission.
     pub(super) is_prompt: bool,
 }
 
 impl Established {
-    /// Wraps an outgoing connection whose handshake started at `begun` and has just completed.
-    pub(super) fn made(quic: quinn::Connection, begun: Instant) -> Result<Arc<Self>, IdentityError> {
-        Self::new(quic, begun, Instant::now())
+    /// Wraps an outgoing connection whose handshake began at `started` and has just completed.
+    pub(super) fn outgoing(quic: quinn::Connection, started: Instant) -> Result<Arc<Self>, IdentityError> {
+        Self::new(quic, started, Instant::now())
     }
 
-    /// Wraps an incoming connection whose first packet arrived at `heard` and whose handshake has just completed.
-    pub(super) fn accepted(quic: quinn::Connection, heard: Instant) -> Result<Arc<Self>, IdentityError> {
-        Self::new(quic, heard, heard)
+    /// Wraps an incoming connection whose first packet arrived at `first_packet_at` and whose handshake has just
+    /// completed.
+    pub(super) fn accepted(quic: quinn::Connection, first_packet_at: Instant) -> Result<Arc<Self>, IdentityError> {
+        Self::new(quic, first_packet_at, first_packet_at)
     }
 
-    fn new(quic: quinn::Connection, begun: Instant, heard: Instant) -> Result<Arc<Self>, IdentityError> {
+    fn new(quic: quinn::Connection, started: Instant, first_packet_at: Instant) -> Result<Arc<Self>, IdentityError> {
         let refuse = |error: &IdentityError| quic.close(CloseCode::Role.code(), error.to_string().as_bytes());
-        let peer = Arc::new(Peer::of(&quic).inspect_err(refuse)?);
-        let is_prompt = transit::is_prompt(begun.elapsed(), quic.rtt());
-        Ok(Arc::new(Self { quic, peer, begun, heard, is_prompt }))
+        let peer = Arc::new(Peer::from_connection(&quic).inspect_err(refuse)?);
+        let is_prompt = transit::is_prompt(started.elapsed(), quic.rtt());
+        Ok(Arc::new(Self { quic, peer, started, first_packet_at, is_prompt }))
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum Status {
     /// The reply is larger than [`limits::FRAME_MAX`]; the body is empty.
     ReplyTooLarge = 2,
     /// The handler panicked or was dropped. The request may have been partly executed.
-    Broken = 3,
+    Aborted = 3,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,19 +56,19 @@ pub(crate) struct RequestHead {
 /// An error in reading or decoding frames from a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("a frame of {length} bytes came where at most {max} are allowed")]
+    #[error("a frame of {length} bytes exceeds the limit of {max}")]
     Oversize { length: usize, max: usize },
     #[error("a frame is malformed")]
     Malformed,
     #[error("the stream ended inside a frame")]
     Truncated,
-    #[error("the stream broke: {0}")]
+    #[error("stream error: {0}")]
     Read(#[from] ReadError),
 }
 
 /// The result of encoding a frame into a lane's buffer.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Placed {
+pub(crate) enum Placement {
     /// The frame is in the buffer.
     Lane,
     /// The frame is too large for a lane. It was removed from the buffer and must be sent on a bulk stream.
@@ -78,7 +78,7 @@ pub(crate) enum Placed {
 }
 
 /// Appends a request frame to the buffer.
-pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl FnOnce(&mut BytesMut)) -> Placed {
+pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl FnOnce(&mut BytesMut)) -> Placement {
     put(buffer, |buffer| {
         buffer.put_u64_le(head.id);
         buffer.put_u32_le(head.deadline_ms);
@@ -90,13 +90,13 @@ pub(crate) fn put_request(buffer: &mut BytesMut, head: RequestHead, encode: impl
 pub(crate) fn put_reply(buffer: &mut BytesMut, id: u64, status: Status, body: &[u8]) {
     buffer.reserve(LENGTH + REPLY_HEAD + body.len());
     let placed = put(buffer, |buffer| put_reply_head(buffer, id, status).put_slice(body));
-    debug_assert_eq!(placed, Placed::Lane, "the caller sends large replies on streams of their own");
+    debug_assert_eq!(placed, Placement::Lane, "large replies must use their own stream");
 }
 
 /// Appends a reply frame whose body is written by `encode`. If the frame is too large for a lane, returns `false` and
 /// leaves the buffer's contents unchanged.
 pub(crate) fn put_reply_if_small(buffer: &mut BytesMut, id: u64, encode: impl FnOnce(&mut BytesMut)) -> bool {
-    put(buffer, |buffer| encode(put_reply_head(buffer, id, Status::Done))) == Placed::Lane
+    put(buffer, |buffer| encode(put_reply_head(buffer, id, Status::Done))) == Placement::Lane
 }
 
 /// Returns the start of a bulk stream: the `kind` byte, the frame length, and the header written by `head`. `body` is
@@ -124,7 +124,7 @@ pub(crate) fn put_reply_head(buffer: &mut BytesMut, id: u64, status: Status) -> 
     buffer
 }
 
-fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placed {
+fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placement {
     let start = buffer.len();
     buffer.put_u32_le(0);
     write(buffer);
@@ -132,14 +132,14 @@ fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placed {
     let length = buffer.len() - start - LENGTH;
     if length > limits::FRAME_MAX + HEAD_MAX {
         buffer.truncate(start);
-        return Placed::TooLarge(length);
+        return Placement::TooLarge(length);
     }
 
     buffer[start..start + LENGTH].copy_from_slice(&length_bytes(length));
     if length <= limits::LANE_FRAME_MAX + HEAD_MAX {
-        Placed::Lane
+        Placement::Lane
     } else {
-        Placed::Bulk(buffer.split_off(start).freeze())
+        Placement::Bulk(buffer.split_off(start).freeze())
     }
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn take_reply(frame: &mut Bytes) -> Result<(u64, Status), FrameError>
     }
     let id = frame.get_u64_le();
     let code = frame.get_u8();
-    let known = [Status::Done, Status::Expired, Status::ReplyTooLarge, Status::Broken];
+    let known = [Status::Done, Status::Expired, Status::ReplyTooLarge, Status::Aborted];
     let status = known.into_iter().find(|status| *status as u8 == code).ok_or(FrameError::Malformed)?;
     Ok((id, status))
 }
@@ -193,7 +193,7 @@ impl FrameReader {
 
     /// Reads more bytes into the buffer. Returns `false` if the stream ended at a frame boundary. Cancel-safe.
     pub(crate) async fn fill(&mut self) -> Result<bool, FrameError> {
-        self.splitter.make_room();
+        self.splitter.reserve();
         let read = self.stream.read_buf(&mut self.splitter.buffer).await.map_err(read_error)?;
         if read > 0 {
             return Ok(true);
@@ -212,7 +212,7 @@ impl FrameReader {
     }
 
     /// Waits for the next complete frame.
-    pub(crate) async fn whole(&mut self) -> Result<Bytes, FrameError> {
+    pub(crate) async fn read_frame(&mut self) -> Result<Bytes, FrameError> {
         loop {
             if let Some(frame) = self.next()? {
                 return Ok(frame);
@@ -249,13 +249,13 @@ impl Splitter {
 
     /// Reserves space for the rest of a partly received frame, or for a normal read. A length above the limit is
     /// ignored, so a peer cannot force a large allocation.
-    fn make_room(&mut self) {
-        let wanted = match self.announced() {
+    fn reserve(&mut self) {
+        let missing = match self.announced() {
             Some(length) if length <= self.max => (LENGTH + length).saturating_sub(self.buffer.len()),
             _ => 0,
         };
-        if self.buffer.capacity() - self.buffer.len() < wanted.max(READ_AHEAD / 4) {
-            self.buffer.reserve(wanted.max(READ_AHEAD));
+        if self.buffer.capacity() - self.buffer.len() < missing.max(READ_AHEAD / 4) {
+            self.buffer.reserve(missing.max(READ_AHEAD));
         }
     }
 
@@ -279,14 +279,14 @@ mod tests {
 
     use super::*;
 
-    fn request(buffer: &mut BytesMut, id: u64, body: &[u8]) -> Placed {
+    fn request(buffer: &mut BytesMut, id: u64, body: &[u8]) -> Placement {
         put_request(buffer, RequestHead { id, deadline_ms: 7 }, |buffer| buffer.put_slice(body))
     }
 
     #[test]
-    fn frames_have_this_form() {
+    fn wire_format_is_stable() {
         let mut buffer = BytesMut::new();
-        assert_eq!(request(&mut buffer, 5, b"ab"), Placed::Lane);
+        assert_eq!(request(&mut buffer, 5, b"ab"), Placement::Lane);
         assert_eq!(&buffer[..], b"\x0e\0\0\0\x05\0\0\0\0\0\0\0\x07\0\0\0ab");
         buffer.clear();
         put_reply(&mut buffer, 5, Status::Expired, b"c");
@@ -296,24 +296,24 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_too_large_for_a_lane_is_taken_out_whole() {
+    fn large_frame_is_removed_from_lane_buffer() {
         let mut buffer = BytesMut::new();
         request(&mut buffer, 1, b"first");
         let before = buffer.clone();
         let large = vec![9; limits::LANE_FRAME_MAX + 1];
-        let Placed::Bulk(frame) = request(&mut buffer, 2, &large) else { panic!("it must not stay on the lane") };
+        let Placement::Bulk(frame) = request(&mut buffer, 2, &large) else { panic!("it must not stay on the lane") };
         assert_eq!(buffer, before);
         assert_eq!(frame.len(), LENGTH + REQUEST_HEAD + large.len());
-        assert_eq!(request(&mut buffer, 3, &large[1..]), Placed::Lane);
+        assert_eq!(request(&mut buffer, 3, &large[1..]), Placement::Lane);
         let too_large = vec![9; limits::FRAME_MAX + 1];
-        assert!(matches!(request(&mut buffer, 4, &too_large), Placed::TooLarge(_)));
+        assert!(matches!(request(&mut buffer, 4, &too_large), Placement::TooLarge(_)));
     }
 
     #[test]
-    fn an_oversized_length_is_refused_before_anything_is_reserved_for_it() {
+    fn oversized_length_is_rejected_without_allocating() {
         let mut splitter = Splitter::new(100);
         splitter.buffer.put_u32_le(u32::MAX);
-        splitter.make_room();
+        splitter.reserve();
         assert!(splitter.buffer.capacity() < 1024 * 1024);
         assert!(matches!(splitter.next(), Err(FrameError::Oversize { max: 100, .. })));
     }
@@ -335,7 +335,7 @@ mod tests {
             let mut cuts = cuts.iter().cycle();
             while !stream.is_empty() {
                 let cut = (*cuts.next().unwrap()).min(stream.len());
-                splitter.make_room();
+                splitter.reserve();
                 splitter.buffer.put(stream.split_to(cut));
                 while let Some(mut frame) = splitter.next().unwrap() {
                     let head = take_request(&mut frame).unwrap();

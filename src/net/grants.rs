@@ -68,7 +68,7 @@ impl Verbs {
     pub const ALL: Self = Self(15);
 
     /// Creates a set from the given permissions.
-    pub fn of(verbs: &[Permission]) -> Self {
+    pub fn from_permissions(verbs: &[Permission]) -> Self {
         Self(verbs.iter().fold(0, |bits, verb| bits | verb.bit()))
     }
 
@@ -96,7 +96,7 @@ impl FromStr for Verbs {
             return Ok(Self::ALL);
         }
         let verbs = text.split('+').map(Permission::from_str).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self::of(&verbs))
+        Ok(Self::from_permissions(&verbs))
     }
 }
 
@@ -181,14 +181,18 @@ impl Grants {
     }
 
     /// Returns the error message for a denied request.
-    pub fn refusal(&self, client: &str, verb: Permission, namespace: &Namespace) -> String {
+    pub fn denial_message(&self, client: &str, verb: Permission, namespace: &Namespace) -> String {
         if self.is_empty() {
             return format!(
-                "client {client} may do nothing: its certificate carries no {GRANT_URI}… name; issue one that does"
+                "client {client} has no permissions: its certificate contains no {GRANT_URI}… name; issue one with \
+                 grants"
             );
         }
         let granted: Vec<_> = self.0.iter().map(Grant::to_string).collect();
-        format!("client {client} may not {verb} this in namespace {namespace}: it has {}", granted.join(", "))
+        format!(
+            "client {client} may not {verb} this key in namespace {namespace}; its grants are {}",
+            granted.join(", ")
+        )
     }
 }
 
@@ -210,7 +214,7 @@ fn percent_encode(bytes: &[u8]) -> String {
 
 fn percent_decode(text: &str) -> Result<Vec<u8>, Invalid> {
     let invalid = || {
-        let allowed = format!("letters, digits and -._~, all else as %XX, at most {} bytes", limits::KEY_MAX);
+        let allowed = format!("letters, digits and -._~, with other bytes as %XX, at most {} bytes", limits::KEY_MAX);
         Invalid::new("key prefix", text, allowed)
     };
 
@@ -258,10 +262,10 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_grants_may_do_nothing_and_is_told_so() {
+    fn client_without_grants_is_denied() {
         let grants = Grants::default();
         assert!(!grants.allows(Permission::Get, &Namespace::default(), b""));
-        assert!(grants.refusal("app", Permission::Get, &Namespace::default()).contains("may do nothing"));
+        assert!(grants.denial_message("app", Permission::Get, &Namespace::default()).contains("has no permissions"));
     }
 
     #[test]
@@ -278,7 +282,7 @@ mod tests {
             "dynamomini://grant/app/get/a b",
             "https://example.org/app/get/",
         ] {
-            assert!(bad.parse::<Grant>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<Grant>().is_err(), "{bad:?} was accepted");
         }
         let many = vec!["dynamomini://grant/*/*/".parse::<Grant>().unwrap(); limits::GRANTS_MAX + 1];
         assert!(Grants::new(many).is_err());

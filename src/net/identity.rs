@@ -39,7 +39,7 @@ pub enum Identity {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The input is not an X.509 certificate, or its SANs cannot be parsed.
-    #[error("the certificate cannot be read ({0}): issue it anew")]
+    #[error("failed to parse the certificate ({0}); issue a new one")]
     Unreadable(String),
     /// The certificate has no role URI.
     #[error(
@@ -47,13 +47,13 @@ pub enum IdentityError {
     )]
     NoRole,
     /// The certificate has more than one role URI.
-    #[error("the certificate names more than one role ({0} and {1}): issue one for each")]
+    #[error("the certificate names more than one role ({0} and {1}); issue one certificate per role")]
     TwoRoles(String, String),
     /// The certificate has a `dynamomini://` URI that this version does not know and therefore cannot safely ignore.
-    #[error("the certificate carries {0:?}, which this version does not understand")]
+    #[error("the certificate contains {0:?}, which this version does not support")]
     Unknown(String),
     /// The certificate has grants, but its role is not client.
-    #[error("the certificate carries grants, but its role is not client: grants bind clients only")]
+    #[error("the certificate contains grants, but only client certificates may have them")]
     GrantsWithoutClient,
     /// A name or grant is malformed.
     #[error(transparent)]
@@ -83,7 +83,7 @@ impl Identity {
     /// # Errors
     /// Fails if the name is invalid.
     pub fn client(name: &str, grants: Grants) -> Result<Self, Invalid> {
-        Ok(Self::Client { name: person("client name", name)?, grants })
+        Ok(Self::Client { name: validate_name("client name", name)?, grants })
     }
 
     /// Creates an administrator identity.
@@ -91,7 +91,7 @@ impl Identity {
     /// # Errors
     /// Fails if the name is invalid.
     pub fn admin(name: &str) -> Result<Self, Invalid> {
-        Ok(Self::Admin(person("admin name", name)?))
+        Ok(Self::Admin(validate_name("admin name", name)?))
     }
 
     /// Returns the URI SANs that a certificate for this identity must carry: the role, followed by any grants.
@@ -165,7 +165,7 @@ impl Certificate {
         let unreadable = |error: &dyn fmt::Display| IdentityError::Unreadable(error.to_string());
         let (rest, parsed) = X509Certificate::from_der(der).map_err(|error| unreadable(&error))?;
         if !rest.is_empty() {
-            return Err(unreadable(&"bytes follow it"));
+            return Err(unreadable(&"trailing data after the certificate"));
         }
 
         let names = parsed.subject_alternative_name().map_err(|error| unreadable(&error))?;
@@ -199,13 +199,13 @@ pub(crate) fn fingerprint(der: &[u8]) -> [u8; 32] {
     fingerprint
 }
 
-fn person(what: &'static str, name: &str) -> Result<Arc<str>, Invalid> {
-    let fits = !name.is_empty() && name.len() <= limits::CLIENT_NAME_MAX;
-    if fits && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'@')) {
+fn validate_name(label: &'static str, name: &str) -> Result<Arc<str>, Invalid> {
+    let has_valid_length = !name.is_empty() && name.len() <= limits::CLIENT_NAME_MAX;
+    if has_valid_length && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'@')) {
         Ok(Arc::from(name))
     } else {
         let allowed = format!("1 to {} of a-z, A-Z, 0-9, '.', '-', '_' and '@'", limits::CLIENT_NAME_MAX);
-        Err(Invalid::new(what, name, allowed))
+        Err(Invalid::new(label, name, allowed))
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_certificates_are_refused() {
+    fn malformed_certificate_is_rejected() {
         assert!(matches!(Certificate::parse(b"garbage"), Err(IdentityError::Unreadable(_))));
     }
 }

@@ -24,78 +24,77 @@ use crate::common::env::Env;
 use crate::common::limits;
 
 /// The interface through which the keepalive task monitors a connection.
-pub(crate) trait Watched: Send + Sync {
+pub(crate) trait Monitored: Send + Sync {
     /// Returns whether any request is awaiting a reply.
-    fn awaits(&self) -> bool;
+    fn has_pending(&self) -> bool;
     /// Returns whether this side opened the connection. The opener's keepalives keep it open for both sides.
-    fn is_own(&self) -> bool;
+    fn is_initiator(&self) -> bool;
     /// Returns the number of packets received so far.
-    fn heard(&self) -> u64;
+    fn packets_received(&self) -> u64;
     /// Sends a probe that the peer must acknowledge.
-    fn call(&self);
+    fn probe(&self);
     /// Closes the connection because nothing has been received for `silent`.
-    fn give_up(&self, silent: Duration);
+    fn close_silent(&self, silent: Duration);
 }
 
 /// Tracks how long one connection has been silent.
 #[derive(Debug, Default)]
-pub(crate) struct Silence(Mutex<Silent>);
+pub(crate) struct Silence(Mutex<SilenceState>);
 
 #[derive(Debug, Default)]
-struct Silent {
+struct SilenceState {
     /// The last observed packet count and the time at which it was first seen. `None` while the connection is not
     /// monitored.
     since: Option<(u64, Instant)>,
     /// Whether the peer is suspect, which keeps the connection monitored even without pending requests.
-    doubted: bool,
+    suspect: bool,
 }
 
 impl Silence {
-    fn lock(&self) -> MutexGuard<'_, Silent> {
-        // A panic cannot leave this state inconsistent, so poisoning is ignored.
+    fn lock(&self) -> MutexGuard<'_, SilenceState> {
         self.0.lock()
     }
 
     /// Marks the peer as suspect and probes it immediately. The connection is closed if it does not respond in time.
-    pub(crate) fn doubt(&self, connection: &impl Watched, now: Instant) {
+    pub(crate) fn mark_suspect(&self, connection: &impl Monitored, now: Instant) {
         self.keep_counting(connection, now);
-        connection.call();
+        connection.probe();
     }
 
     /// Keeps timing the silence until another packet arrives, even if no request is pending.
-    pub(crate) fn keep_counting(&self, connection: &impl Watched, now: Instant) {
-        let heard = connection.heard();
+    pub(crate) fn keep_counting(&self, connection: &impl Monitored, now: Instant) {
+        let packets_received = connection.packets_received();
         let mut silent = self.lock();
-        silent.doubted = true;
-        silent.since = silent.since.filter(|(before, _)| *before == heard).or(Some((heard, now)));
+        silent.suspect = true;
+        silent.since = silent.since.filter(|(before, _)| *before == packets_received).or(Some((packets_received, now)));
     }
 
-    /// Probes a monitored connection, or closes it if it has been silent for `patience`. Returns whether the connection
-    /// needed monitoring.
-    fn look(&self, connection: &impl Watched, now: Instant, patience: Duration) -> bool {
+    /// Probes a monitored connection, or closes it if it has been silent for `idle_timeout`. Returns whether the
+    /// connection needed monitoring.
+    fn check(&self, connection: &impl Monitored, now: Instant, idle_timeout: Duration) -> bool {
         let mut silent = self.lock();
-        if !silent.doubted && !connection.awaits() {
+        if !silent.suspect && !connection.has_pending() {
             silent.since = None;
             return false;
         }
 
-        let heard = connection.heard();
-        let lasts = match silent.since {
-            Some((before, since)) if before == heard => now.saturating_duration_since(since),
+        let packets_received = connection.packets_received();
+        let silent_for = match silent.since {
+            Some((before, since)) if before == packets_received => now.saturating_duration_since(since),
             since => {
                 if since.is_some() {
-                    silent.doubted = false;
+                    silent.suspect = false;
                 }
-                silent.since = Some((heard, now));
+                silent.since = Some((packets_received, now));
                 Duration::ZERO
             }
         };
         drop(silent);
 
-        if lasts >= patience {
-            connection.give_up(lasts);
+        if silent_for >= idle_timeout {
+            connection.close_silent(silent_for);
         } else {
-            connection.call();
+            connection.probe();
         }
         true
     }
@@ -105,15 +104,15 @@ impl Silence {
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
     /// Set before each scan of the connections and cleared by the first notification, so that later ones are cheap.
-    set: AtomicBool,
-    rung: Notify,
+    armed: AtomicBool,
+    notify: Notify,
 }
 
 impl Wakeup {
     /// Wakes the keepalive task. Repeated calls between two scans cost only an atomic load.
     pub(crate) fn notify(&self) {
-        if self.set.load(Ordering::SeqCst) && self.set.swap(false, Ordering::SeqCst) {
-            self.rung.notify_one();
+        if self.armed.load(Ordering::SeqCst) && self.armed.swap(false, Ordering::SeqCst) {
+            self.notify.notify_one();
         }
     }
 }
@@ -136,7 +135,7 @@ impl<C> Drop for Keepalive<C> {
     }
 }
 
-impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
+impl<C: Monitored + AsRef<Silence> + 'static> Keepalive<C> {
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<C>>> {
         self.connections.lock()
     }
@@ -148,62 +147,62 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
 
     /// Monitors a connection until it is dropped.
     pub(crate) fn add(&self, connection: &Arc<C>) {
-        let mut all = self.lock();
-        all.retain(|known| known.strong_count() > 0);
-        all.push(Arc::downgrade(connection));
+        let mut connections = self.lock();
+        connections.retain(|known| known.strong_count() > 0);
+        connections.push(Arc::downgrade(connection));
     }
 
-    /// Runs the keepalive task until the endpoint is dropped or `env` stops. Scans the connections every `pause` while
-    /// any of them needs monitoring.
-    pub(crate) async fn keep(self: Arc<Self>, pause: Duration, patience: Duration, env: Env) {
+    /// Runs the keepalive task until the endpoint is dropped or `env` stops. Scans the connections every `interval`
+    /// while any of them needs monitoring.
+    pub(crate) async fn run(self: Arc<Self>, interval: Duration, idle_timeout: Duration, env: Env) {
         let keepalive = Arc::downgrade(&self);
         let wakeup = self.wakeup.clone();
         drop(self);
-        let mut sign_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
+        let mut keepalive_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
 
         loop {
-            let Some(here) = keepalive.upgrade() else { return };
-            let signs = Instant::now() >= sign_at;
-            if signs {
-                sign_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
+            let Some(strong) = keepalive.upgrade() else { return };
+            let keepalive_due = Instant::now() >= keepalive_at;
+            if keepalive_due {
+                keepalive_at = env.next_tick(limits::IDLE_KEEPALIVE_INTERVAL);
             }
 
             // Arm the wakeup before scanning, so that a request that the scan misses wakes the task.
-            wakeup.set.store(true, Ordering::SeqCst);
-            let watched = here.look(signs, patience);
-            drop(here);
+            wakeup.armed.store(true, Ordering::SeqCst);
+            let monitored = strong.check(keepalive_due, idle_timeout);
+            drop(strong);
 
-            let rest = async {
-                if !watched {
+            let wait = async {
+                if !monitored {
                     tokio::select! {
                         biased;
-                        () = wakeup.rung.notified() => {}
-                        () = sleep_until(sign_at) => {}
+                        () = wakeup.notify.notified() => {}
+                        () = sleep_until(keepalive_at) => {}
                     }
                 }
-                env.tick(pause).await;
+                env.tick(interval).await;
             };
 
             tokio::select! {
                 biased;
                 () = env.stopped() => return,
-                () = rest => {}
+                () = wait => {}
             }
         }
     }
 
-    /// Checks each connection once. If `signs` is set, also sends keepalives on the idle connections that this side
-    /// opened. Returns whether any connection needed monitoring.
-    fn look(&self, signs: bool, patience: Duration) -> bool {
-        let all: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
+    /// Checks each connection once. If `keepalive_due` is set, also sends keepalives on the idle connections that this
+    /// side opened. Returns whether any connection needed monitoring.
+    fn check(&self, keepalive_due: bool, idle_timeout: Duration) -> bool {
+        let connections: Vec<Arc<C>> = self.lock().iter().filter_map(Weak::upgrade).collect();
         let now = Instant::now();
         let mut any = false;
 
-        for connection in all {
-            let watched = connection.as_ref().as_ref().look(&*connection, now, patience);
-            any |= watched;
-            if signs && !watched && connection.is_own() {
-                connection.call();
+        for connection in connections {
+            let monitored = connection.as_ref().as_ref().check(&*connection, now, idle_timeout);
+            any |= monitored;
+            if keepalive_due && !monitored && connection.is_initiator() {
+                connection.probe();
             }
         }
         any
@@ -211,8 +210,8 @@ impl<C: Watched + AsRef<Silence> + 'static> Keepalive<C> {
 }
 
 /// Returns the scan interval for the given keepalive interval and timeout.
-pub(crate) fn pause(keep_alive: Duration, patience: Duration) -> Duration {
-    keep_alive.min(patience / 3).max(limits::KEEPALIVE_PAUSE_MIN)
+pub(crate) fn scan_interval(keep_alive: Duration, idle_timeout: Duration) -> Duration {
+    keep_alive.min(idle_timeout / 3).max(limits::KEEPALIVE_PAUSE_MIN)
 }
 
 #[cfg(test)]
@@ -223,27 +222,27 @@ mod tests {
 
     #[derive(Default)]
     struct Fake {
-        awaits: AtomicBool,
-        heard: AtomicU64,
-        called: AtomicU64,
+        has_pending: AtomicBool,
+        packets_received: AtomicU64,
+        probes: AtomicU64,
         ended: AtomicBool,
         silence: Silence,
     }
 
-    impl Watched for Fake {
-        fn awaits(&self) -> bool {
-            self.awaits.load(Ordering::Relaxed)
+    impl Monitored for Fake {
+        fn has_pending(&self) -> bool {
+            self.has_pending.load(Ordering::Relaxed)
         }
-        fn is_own(&self) -> bool {
+        fn is_initiator(&self) -> bool {
             true
         }
-        fn heard(&self) -> u64 {
-            self.heard.load(Ordering::Relaxed)
+        fn packets_received(&self) -> u64 {
+            self.packets_received.load(Ordering::Relaxed)
         }
-        fn call(&self) {
-            self.called.fetch_add(1, Ordering::Relaxed);
+        fn probe(&self) {
+            self.probes.fetch_add(1, Ordering::Relaxed);
         }
-        fn give_up(&self, _: Duration) {
+        fn close_silent(&self, _: Duration) {
             self.ended.store(true, Ordering::Relaxed);
         }
     }
@@ -258,82 +257,82 @@ mod tests {
         /// Runs a check `seconds` after `began`. Returns the number of probes so far, and whether the connection was
         /// closed.
         fn after(&self, began: Instant, seconds: u64) -> (u64, bool) {
-            self.silence.look(self, began + Duration::from_secs(seconds), Duration::from_secs(3));
-            (self.called.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
+            self.silence.check(self, began + Duration::from_secs(seconds), Duration::from_secs(3));
+            (self.probes.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_connection_on_which_something_is_awaited_is_called_and_ended_when_nothing_comes() {
+    async fn silent_connection_with_pending_request_is_closed() {
         let fake = Fake::default();
         let began = Instant::now();
         assert_eq!(fake.after(began, 100), (0, false));
-        fake.awaits.store(true, Ordering::Relaxed);
+        fake.has_pending.store(true, Ordering::Relaxed);
         assert_eq!([101, 102, 103].map(|at| fake.after(began, at)), [(1, false), (2, false), (3, false)]);
-        fake.heard.store(7, Ordering::Relaxed);
+        fake.packets_received.store(7, Ordering::Relaxed);
         assert_eq!([104, 106].map(|at| fake.after(began, at)), [(4, false), (5, false)]);
         assert_eq!(fake.after(began, 107), (5, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_keepalive_rests_until_the_bell_is_rung_or_signs_of_life_are_due() {
+    async fn task_sleeps_until_woken_or_keepalive_is_due() {
         let env = Env::real();
         let fake = Arc::new(Fake::default());
         let keepalive = Arc::new(Keepalive::default());
         keepalive.add(&fake);
-        env.spawn("keepalive", keepalive.clone().keep(Duration::from_secs(1), Duration::from_secs(3), env.clone()));
-        let called = || fake.called.load(Ordering::Relaxed);
+        env.spawn("keepalive", keepalive.clone().run(Duration::from_secs(1), Duration::from_secs(3), env.clone()));
+        let probes = || fake.probes.load(Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        fake.awaits.store(true, Ordering::Relaxed);
+        fake.has_pending.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(called(), 0, "it looks though nobody rang");
+        assert_eq!(probes(), 0, "it scanned without being woken");
         keepalive.wakeup().notify();
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(called() > 1 && fake.ended.load(Ordering::Relaxed), "called {} times", called());
-        fake.awaits.store(false, Ordering::Relaxed);
+        assert!(probes() > 1 && fake.ended.load(Ordering::Relaxed), "called {} times", probes());
+        fake.has_pending.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let before = called();
+        let before = probes();
         tokio::time::sleep(limits::IDLE_KEEPALIVE_INTERVAL).await;
-        assert_eq!(called(), before + 1, "a sign of life is due once in that time");
+        assert_eq!(probes(), before + 1, "one keepalive is due in that time");
         drop(keepalive);
         assert_eq!(env.shutdown(Duration::from_secs(1)).await, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_forgets_the_silence_before_it() {
+    async fn idle_time_is_not_counted_as_silence() {
         let fake = Fake::default();
         let began = Instant::now();
-        fake.awaits.store(true, Ordering::Relaxed);
+        fake.has_pending.store(true, Ordering::Relaxed);
         fake.after(began, 0);
-        fake.awaits.store(false, Ordering::Relaxed);
+        fake.has_pending.store(false, Ordering::Relaxed);
         fake.after(began, 2);
-        fake.awaits.store(true, Ordering::Relaxed);
-        assert_eq!(fake.after(began, 60), (2, false), "the rest between was nobody's fault");
+        fake.has_pending.store(true, Ordering::Relaxed);
+        assert_eq!(fake.after(began, 60), (2, false), "idle time does not count as silence");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_came_before_a_doubt_does_not_end_it() {
+    async fn earlier_packets_do_not_clear_suspicion() {
         let fake = Fake::default();
         let began = Instant::now();
-        fake.awaits.store(true, Ordering::Relaxed);
+        fake.has_pending.store(true, Ordering::Relaxed);
         fake.after(began, 0);
-        fake.heard.store(7, Ordering::Relaxed);
-        fake.awaits.store(false, Ordering::Relaxed);
+        fake.packets_received.store(7, Ordering::Relaxed);
+        fake.has_pending.store(false, Ordering::Relaxed);
         fake.silence.keep_counting(&fake, began);
         assert_eq!([1, 3].map(|at| fake.after(began, at).1), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn doubt_calls_at_once_and_ends_with_a_sign_of_life_or_the_connection() {
+    async fn suspicion_ends_with_a_packet_or_a_close() {
         let fake = Fake::default();
         let began = Instant::now();
-        fake.silence.doubt(&fake, began);
-        assert_eq!(fake.called.load(Ordering::Relaxed), 1);
-        fake.heard.store(1, Ordering::Relaxed);
+        fake.silence.mark_suspect(&fake, began);
+        assert_eq!(fake.probes.load(Ordering::Relaxed), 1);
+        fake.packets_received.store(1, Ordering::Relaxed);
         fake.after(began, 1);
-        let called = fake.after(began, 2).0;
-        assert_eq!(fake.after(began, 50), (called, false), "the doubt is over");
-        fake.silence.doubt(&fake, began + Duration::from_secs(60));
+        let probes = fake.after(began, 2).0;
+        assert_eq!(fake.after(began, 50), (probes, false), "the peer is no longer suspect");
+        fake.silence.mark_suspect(&fake, began + Duration::from_secs(60));
         assert!(fake.after(began, 63).1);
     }
 }

@@ -11,7 +11,7 @@ use quinn::{SendStream, WriteError};
 use tokio::sync::Notify;
 
 use crate::common::limits;
-use crate::net::census::Counted;
+use crate::net::census::LaneStats;
 use crate::net::counters::NetCounters;
 
 /// The lane is closed and accepts no more frames.
@@ -21,9 +21,9 @@ pub(crate) struct LaneClosed;
 /// An error that stopped a writer before it had written all of its data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteFailed {
-    #[error("the other side took nothing for {0:?}")]
+    #[error("the peer read nothing for {0:?}")]
     Stalled(Duration),
-    #[error("the stream broke: {0}")]
+    #[error("stream error: {0}")]
     Stream(#[from] WriteError),
 }
 
@@ -81,7 +81,7 @@ impl Lane {
 
     /// Appends without waiting. Returns `false` if the lane is full. A closed lane discards the frame and returns
     /// `true`.
-    pub(crate) fn push_if_room(&self, put: impl FnOnce(&mut BytesMut)) -> bool {
+    pub(crate) fn push_unless_full(&self, put: impl FnOnce(&mut BytesMut)) -> bool {
         self.try_push(put).is_ok()
     }
 
@@ -132,10 +132,10 @@ impl Lane {
         Some(batch)
     }
 
-    /// Writes batches to the stream until the lane is closed and drained, then waits up to `patience` for the peer to
+    /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer to
     /// acknowledge all data.
-    pub(crate) async fn write(&self, mut stream: SendStream, patience: Duration) -> Result<(), WriteFailed> {
-        let result = self.write_batches(&mut stream, patience).await;
+    pub(crate) async fn write(&self, mut stream: SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
+        let result = self.write_batches(&mut stream, write_timeout).await;
         if result.is_err() {
             self.close();
             return result;
@@ -143,12 +143,12 @@ impl Lane {
 
         // Both calls fail only if the stream or connection is already gone, in which case there is nothing to wait for.
         if stream.finish().is_ok() {
-            drop(tokio::time::timeout(patience, stream.stopped()).await);
+            drop(tokio::time::timeout(write_timeout, stream.stopped()).await);
         }
         Ok(())
     }
 
-    async fn write_batches(&self, stream: &mut SendStream, patience: Duration) -> Result<(), WriteFailed> {
+    async fn write_batches(&self, stream: &mut SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
         while let Some(batch) = self.take() {
             if batch.is_empty() {
                 self.ready.notified().await;
@@ -159,18 +159,22 @@ impl Lane {
 
             self.counters.batches_sent.increment();
             self.counters.bytes_sent.count(batch.len());
-            write_chunk(stream, batch, patience).await?;
+            write_chunk(stream, batch, write_timeout).await?;
         }
         Ok(())
     }
 }
 
-/// Writes a whole chunk. Fails if no progress is made for `patience`; the total time is not limited.
-pub(crate) async fn write_chunk(stream: &mut SendStream, chunk: Bytes, patience: Duration) -> Result<(), WriteFailed> {
+/// Writes a whole chunk. Fails if no progress is made for `write_timeout`; the total time is not limited.
+pub(crate) async fn write_chunk(
+    stream: &mut SendStream,
+    chunk: Bytes,
+    write_timeout: Duration,
+) -> Result<(), WriteFailed> {
     let mut chunks = [chunk];
     while !chunks[0].is_empty() {
-        let written = tokio::time::timeout(patience, stream.write_chunks(&mut chunks)).await;
-        let written = written.map_err(|_| WriteFailed::Stalled(patience))??;
+        let written = tokio::time::timeout(write_timeout, stream.write_chunks(&mut chunks)).await;
+        let written = written.map_err(|_| WriteFailed::Stalled(write_timeout))??;
         if written.chunks == 1 {
             break;
         }
@@ -178,7 +182,7 @@ pub(crate) async fn write_chunk(stream: &mut SendStream, chunk: Bytes, patience:
     Ok(())
 }
 
-impl Counted for Lane {
+impl LaneStats for Lane {
     fn is_open(&self) -> bool {
         !self.lock().closed
     }
@@ -195,12 +199,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn senders_wait_while_the_lane_is_full_and_go_on_when_it_drains() {
+    async fn full_lane_applies_backpressure() {
         let lane = Arc::new(Lane::new(Arc::default()));
         lane.push(|buffer| buffer.put_bytes(1, limits::LANE_BUFFER_MAX)).await.unwrap();
         let mut waiting = Box::pin(lane.push(|buffer| buffer.put_u8(2)));
         let full = futures_poll(&mut waiting).await;
-        assert!(full.is_none(), "the lane took more than its bound");
+        assert!(full.is_none(), "the lane exceeded its buffer limit");
         assert_eq!(lane.counters.lane_full_waits.get(), 1);
         assert_eq!(lane.take().unwrap().len(), limits::LANE_BUFFER_MAX);
         waiting.await.unwrap();
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_waiting_sender_that_gives_up_leaves_nothing_behind() {
+    async fn push_is_cancel_safe() {
         let lane = Lane::new(Arc::default());
         lane.push(|buffer| buffer.put_bytes(1, limits::LANE_BUFFER_MAX)).await.unwrap();
         let mut waiting = Box::pin(lane.push(|buffer| buffer.put_u8(2)));

@@ -26,7 +26,7 @@ use crate::net::error::NetError;
 use crate::net::tls::FIRST_PROTOCOL;
 
 /// Factor by which the reconnect backoff is multiplied while the peer is known to be down.
-const GONE: u32 = 60;
+const DOWN_BACKOFF_FACTOR: u32 = 60;
 
 /// Connection settings of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,15 +85,15 @@ enum Phase {
 
 /// A persistent link to one peer. Clones share the link, which stops when the last clone is dropped.
 #[derive(Clone)]
-pub struct Link(Arc<Handle>);
+pub struct Link(Arc<LinkHandle>);
 
-struct Handle {
+struct LinkHandle {
     core: Arc<LinkCore>,
     started: AtomicBool,
     scope: Env,
 }
 
-impl Drop for Handle {
+impl Drop for LinkHandle {
     fn drop(&mut self) {
         self.scope.stop();
     }
@@ -106,11 +106,11 @@ struct LinkCore {
     offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,
-    phase: Phases,
+    phase: PhaseCell,
     retry: Notify,
     moved: Notify,
-    /// Whether the peer is known to be down. See `Link::set_gone`.
-    gone: AtomicBool,
+    /// Whether the peer is known to be down. See `Link::set_peer_down`.
+    peer_down: AtomicBool,
 }
 
 impl std::fmt::Debug for Link {
@@ -123,7 +123,7 @@ impl Link {
     /// Creates a link to the expected peer without connecting yet. The addresses are `IP:PORT` or `HOST:PORT`; up to
     /// [`limits::ADDRESSES_MAX`] of them are tried, in order.
     pub fn new(endpoint: &Endpoint, expect: Expect, addresses: Vec<String>, settings: LinkSettings, env: &Env) -> Self {
-        Self::with(endpoint, (expect, None), addresses, settings, env)
+        Self::build(endpoint, (expect, None), addresses, settings, env)
     }
 
     /// Creates a link from one node to another. When possible, it shares one connection with the other node's link in
@@ -135,11 +135,11 @@ impl Link {
         settings: LinkSettings,
         env: &Env,
     ) -> Self {
-        let offer = endpoint.offers().of(&to);
-        Self::with(endpoint, (Expect::Node(to), Some(offer)), addresses, settings, env)
+        let offer = endpoint.offers().slot(&to);
+        Self::build(endpoint, (Expect::Node(to), Some(offer)), addresses, settings, env)
     }
 
-    fn with(
+    fn build(
         endpoint: &Endpoint,
         (expect, offer): (Expect, Option<Arc<Offer>>),
         addresses: Vec<String>,
@@ -152,12 +152,12 @@ impl Link {
             offer,
             settings,
             addresses: Mutex::new(addresses),
-            phase: Phases::default(),
+            phase: PhaseCell::default(),
             retry: Notify::new(),
             moved: Notify::new(),
-            gone: AtomicBool::new(false),
+            peer_down: AtomicBool::new(false),
         };
-        Self(Arc::new(Handle { core: Arc::new(core), started: AtomicBool::new(false), scope: env.child() }))
+        Self(Arc::new(LinkHandle { core: Arc::new(core), started: AtomicBool::new(false), scope: env.child() }))
     }
 
     /// Sends a request and waits for the reply, connecting first if necessary. See [`Connection::request`].
@@ -177,7 +177,7 @@ impl Link {
         deadline: Instant,
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
-        self.request_speaking(FIRST_PROTOCOL, deadline, encode).await
+        self.request_with_protocol(FIRST_PROTOCOL, deadline, encode).await
     }
 
     /// Like [`Link::request_until`], for a request that needs at least the given protocol version. If the peer is
@@ -185,21 +185,21 @@ impl Link {
     ///
     /// # Errors
     /// See [`Link::request`].
-    pub async fn request_speaking(
+    pub async fn request_with_protocol(
         &self,
         protocol: u8,
         deadline: Instant,
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
-        self.connection_speaking(protocol, deadline).await?.request_until(deadline, encode).await
+        self.connection_with_protocol(protocol, deadline).await?.request_until(deadline, encode).await
     }
 
-    async fn connection_speaking(&self, protocol: u8, deadline: Instant) -> Result<Connection, NetError> {
+    async fn connection_with_protocol(&self, protocol: u8, deadline: Instant) -> Result<Connection, NetError> {
         let connection = self.connection(deadline).await?;
-        let spoken = connection.peer().protocol();
-        if spoken < protocol {
-            let why = format!("it speaks protocol {spoken}, and this takes {protocol}: upgrade it");
-            return Err(NetError::refused(&self.0.core.label(), why));
+        let negotiated = connection.peer().protocol();
+        if negotiated < protocol {
+            let reason = format!("it supports protocol {negotiated}, but this request needs {protocol}; upgrade it");
+            return Err(NetError::refused(&self.0.core.label(), reason));
         }
 
         Ok(connection)
@@ -215,13 +215,13 @@ impl Link {
         connection.request_bytes(deadline.saturating_duration_since(Instant::now()), body).await
     }
 
-    /// Like [`Link::request_speaking`], but on a bulk stream, which has lower priority than other requests.
+    /// Like [`Link::request_with_protocol`], but on a bulk stream, which has lower priority than other requests.
     ///
     /// # Errors
     /// See [`Link::request`].
     pub async fn request_in_bulk(&self, protocol: u8, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
         let deadline = Instant::now() + timeout.min(limits::DEADLINE_MAX);
-        let connection = self.connection_speaking(protocol, deadline).await?;
+        let connection = self.connection_with_protocol(protocol, deadline).await?;
         connection.request_in_bulk(deadline.saturating_duration_since(Instant::now()), body).await
     }
 
@@ -230,14 +230,14 @@ impl Link {
     /// # Errors
     /// `NotSent`, `Refused` or `Closed`.
     pub async fn connection(&self, deadline: Instant) -> Result<Connection, NetError> {
-        if let Some(settled) = self.0.core.phase.now().settled() {
+        if let Some(settled) = self.0.core.phase.lock().settled() {
             return settled;
         }
 
         self.start();
         let settled = Box::pin(timeout_at(deadline, self.0.core.phase.settled())).await;
         settled.unwrap_or_else(|_| {
-            Err(NetError::not_sent(&self.0.core.label(), "no connection came about before the deadline"))
+            Err(NetError::not_sent(&self.0.core.label(), "no connection was established before the deadline"))
         })
     }
 
@@ -247,13 +247,13 @@ impl Link {
             self.0.core.phase.set(Phase::Connecting);
             let core = self.0.core.clone();
             let scope = self.0.scope.clone();
-            self.0.scope.spawn("net/link", async move { core.keep_up(scope).await });
+            self.0.scope.spawn("net/link", async move { core.run(scope).await });
         }
     }
 
     /// Returns the current state.
     pub fn state(&self) -> LinkState {
-        match &*self.0.core.phase.now() {
+        match &*self.0.core.phase.lock() {
             Phase::Idle => LinkState::Idle,
             Phase::Connecting => LinkState::Connecting,
             Phase::Up(_) => LinkState::Up,
@@ -263,7 +263,7 @@ impl Link {
 
     /// Returns the round-trip time to the peer if the link is up.
     pub fn rtt(&self) -> Option<Duration> {
-        match &*self.0.core.phase.now() {
+        match &*self.0.core.phase.lock() {
             Phase::Up(connection) => Some(connection.peer().rtt()),
             _ => None,
         }
@@ -271,20 +271,20 @@ impl Link {
 
     /// Returns whether the link is up and connected to `address`.
     pub fn is_at(&self, address: SocketAddr) -> bool {
-        matches!(&*self.0.core.phase.now(), Phase::Up(connection) if connection.peer().is_at(address))
+        matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.peer().is_at(address))
     }
 
     /// Returns whether requests are currently distributed over several lanes, so that a lost packet delays few of them.
-    pub fn is_spread(&self) -> bool {
-        match &*self.0.core.phase.now() {
-            Phase::Up(connection) => connection.is_spread(),
+    pub fn uses_multiple_lanes(&self) -> bool {
+        match &*self.0.core.phase.lock() {
+            Phase::Up(connection) => connection.uses_multiple_lanes(),
             _ => false,
         }
     }
 
     /// Returns the negotiated protocol version if the link is up.
     pub fn protocol(&self) -> Option<u8> {
-        match &*self.0.core.phase.now() {
+        match &*self.0.core.phase.lock() {
             Phase::Up(connection) => Some(connection.peer().protocol()),
             _ => None,
         }
@@ -292,7 +292,7 @@ impl Link {
 
     /// Returns the number of requests awaiting a reply, excluding bulk requests.
     pub fn pending(&self) -> usize {
-        match &*self.0.core.phase.now() {
+        match &*self.0.core.phase.lock() {
             Phase::Up(connection) => connection.pending(),
             _ => 0,
         }
@@ -300,7 +300,7 @@ impl Link {
 
     /// Returns the connection's statistics if the link is up.
     pub fn stats(&self) -> Option<quinn::ConnectionStats> {
-        match &*self.0.core.phase.now() {
+        match &*self.0.core.phase.lock() {
             Phase::Up(connection) => Some(connection.peer().stats()),
             _ => None,
         }
@@ -332,19 +332,19 @@ impl Link {
         }
     }
 
-    /// Marks the peer as suspect and probes it. See [`Connection::doubt`].
-    pub fn doubt(&self) {
-        let connection = match &*self.0.core.phase.now() {
+    /// Marks the peer as suspect and probes it. See [`Connection::mark_suspect`].
+    pub fn mark_suspect(&self) {
+        let connection = match &*self.0.core.phase.lock() {
             Phase::Up(connection) => connection.clone(),
             Phase::Idle | Phase::Connecting | Phase::Down { .. } => return,
         };
-        connection.doubt();
+        connection.mark_suspect();
     }
 
     /// Sets whether the peer is known to be down. While it is, connection attempts are rare, since each costs several
     /// large packets. The caller must call [`Link::retry_now`] when the peer comes back.
-    pub fn set_gone(&self, gone: bool) {
-        self.0.core.gone.store(gone, Ordering::Relaxed);
+    pub fn set_peer_down(&self, peer_down: bool) {
+        self.0.core.peer_down.store(peer_down, Ordering::Relaxed);
     }
 
     /// Skips the current backoff. Call this on learning that the peer is back.
@@ -356,18 +356,18 @@ impl Link {
 /// The current phase of a link, with change notification. Tokio's watch channel wakes receivers in random order; this
 /// type wakes them in FIFO order, which keeps simulations deterministic.
 #[derive(Default)]
-struct Phases {
+struct PhaseCell {
     phase: Mutex<Phase>,
     changed: Notify,
 }
 
-impl Phases {
-    fn now(&self) -> MutexGuard<'_, Phase> {
+impl PhaseCell {
+    fn lock(&self) -> MutexGuard<'_, Phase> {
         self.phase.lock()
     }
 
     fn set(&self, phase: Phase) {
-        *self.now() = phase;
+        *self.lock() = phase;
         self.changed.notify_waiters();
     }
 
@@ -378,7 +378,7 @@ impl Phases {
             // Register before reading the phase, so that no change is missed.
             changed.as_mut().enable();
 
-            let settled = self.now().settled();
+            let settled = self.lock().settled();
             match settled {
                 Some(settled) => return settled,
                 None => changed.await,
@@ -411,7 +411,7 @@ impl LinkCore {
     }
 
     /// Keeps the link connected until it is dropped or its scope stops.
-    async fn keep_up(&self, scope: Env) {
+    async fn run(&self, scope: Env) {
         scope.until_stopped(self.reconnect_forever(&scope)).await;
         self.phase.set(Phase::Down { since: Instant::now(), error: NetError::Closed });
     }
@@ -437,7 +437,7 @@ impl LinkCore {
                     scope.record_activity();
                     tracing::debug!(peer = %self.label(), %error, "link lost");
                     let is_replaced =
-                        self.offer.as_ref().is_some_and(|offer| offer.stands(connection.peer().address()));
+                        self.offer.as_ref().is_some_and(|offer| offer.is_open_from(connection.peer().address()));
                     if connection.has_answered() || is_replaced {
                         // The connection worked, so the peer probably restarted or the path failed briefly; or the peer
                         // has offered a replacement. Reconnect without backoff.
@@ -452,7 +452,8 @@ impl LinkCore {
 
             let since = *down_since.get_or_insert_with(Instant::now);
             self.phase.set(Phase::Down { since, error: error.before_sending() });
-            let wait = backoff.next(&mut rng) * if self.gone.load(Ordering::Relaxed) { GONE } else { 1 };
+            let wait =
+                backoff.next(&mut rng) * if self.peer_down.load(Ordering::Relaxed) { DOWN_BACKOFF_FACTOR } else { 1 };
 
             tokio::select! {
                 biased;
@@ -472,7 +473,7 @@ impl LinkCore {
                 biased;
                 error = connection.closed() => return (connection, error),
                 () = self.offered() => {
-                    connection = self.one_of_both(connection);
+                    connection = self.choose_connection(connection);
                     continue;
                 }
                 () = self.moved.notified() => {}
@@ -486,7 +487,9 @@ impl LinkCore {
             // On failure, keep the old connection. The new addresses are tried again when it ends.
             match self.attempt().await {
                 Ok(fresh) => (connection, used) = (fresh, addresses),
-                Err(error) => tracing::debug!(peer = %self.label(), %error, "not reached at its new address yet"),
+                Err(error) => {
+                    tracing::debug!(peer = %self.label(), %error, "failed to connect to the peer's new address; keeping the old connection")
+                }
             }
         }
     }
@@ -494,7 +497,7 @@ impl LinkCore {
     /// Waits until the peer opens a connection that both sides can share.
     async fn offered(&self) {
         match &self.offer {
-            Some(offer) => offer.made().await,
+            Some(offer) => offer.wait_for_offer().await,
             None => std::future::pending().await,
         }
     }
@@ -502,21 +505,21 @@ impl LinkCore {
     /// Starts sending requests on the connection offered by the peer, if there is one from this address.
     fn take_offer(&self, from: SocketAddr) -> Option<Connection> {
         let duplex = self.offer.as_ref()?.take(from)?;
-        let connection = self.endpoint.ask_on(duplex.established, Some(duplex.serving), self.settings.lanes);
+        let connection = self.endpoint.open_requester(duplex.established, Some(duplex.serving), self.settings.lanes);
         // The peer may have exited since it opened the connection.
-        connection.doubt();
+        connection.mark_suspect();
         Some(connection)
     }
 
     /// Chooses between the current connection and one that the peer has just opened. The current connection is kept if
     /// it is duplex and this node's name sorts first, or if the offer cannot be taken.
-    fn one_of_both(&self, own: Connection) -> Connection {
+    fn choose_connection(&self, own: Connection) -> Connection {
         let is_first = self.endpoint.certificate().identity.name() < own.peer().identity().name();
         let theirs = if is_first && own.peer().is_duplex() { None } else { self.take_offer(own.peer().address()) };
 
         theirs.unwrap_or_else(|| {
             // Unless both sides connected simultaneously, the peer reconnected because it lost this connection.
-            own.doubt();
+            own.mark_suspect();
             own
         })
     }
@@ -537,7 +540,7 @@ impl LinkCore {
             // Prefer our own connection: once its handshake is complete, the peer may send requests on it.
             tokio::select! {
                 biased;
-                made = &mut own => return made,
+                result = &mut own => return result,
                 () = self.offered() => {}
             }
         }
@@ -545,34 +548,34 @@ impl LinkCore {
 
     /// Tries each address once and returns the first connection that succeeds.
     async fn attempt(&self) -> Result<Connection, NetError> {
-        let give_up = Instant::now() + self.settings.connect_timeout;
-        let mut failure = NetError::not_sent(&self.label(), "it has no address");
+        let deadline = Instant::now() + self.settings.connect_timeout;
+        let mut failure = NetError::not_sent(&self.label(), "no address is configured");
         let addresses = self.addresses();
 
         for (tried, address) in addresses.iter().take(limits::ADDRESSES_MAX).enumerate() {
             // Divide the remaining time evenly, so that an unresponsive address cannot starve the others.
             let now = Instant::now();
-            let others = u32::try_from(addresses.len().min(limits::ADDRESSES_MAX) - tried).unwrap_or(u32::MAX);
-            let give_up = now + give_up.saturating_duration_since(now) / others;
-            let resolved = match timeout_at(give_up, resolve(address)).await {
+            let untried = u32::try_from(addresses.len().min(limits::ADDRESSES_MAX) - tried).unwrap_or(u32::MAX);
+            let deadline = now + deadline.saturating_duration_since(now) / untried;
+            let resolved = match timeout_at(deadline, resolve(address)).await {
                 Ok(Ok(resolved)) => resolved,
                 Ok(Err(error)) => {
                     failure = NetError::not_sent(&self.label(), format!("address {address}: {error}"));
                     continue;
                 }
                 Err(_) => {
-                    failure = NetError::not_sent(&self.label(), format!("address {address} was not resolved in time"));
+                    failure = NetError::not_sent(&self.label(), format!("resolving {address} timed out"));
                     continue;
                 }
             };
 
-            let left = give_up.saturating_duration_since(Instant::now());
-            let share = left / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let share = remaining / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
             for address in resolved {
                 failure = match timeout(share, self.connect(address)).await {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) => error,
-                    Err(_) => NetError::not_sent(&self.label(), format!("nobody answered at {address}")),
+                    Err(_) => NetError::not_sent(&self.label(), format!("no response from {address}")),
                 };
             }
         }

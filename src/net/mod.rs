@@ -73,11 +73,11 @@ pub use tls::{TlsError, TlsFiles, TlsMaterial};
 // Exported for nodes and simulations.
 #[doc(hidden)]
 pub use self::{
-    census::PartyCount,
+    census::PeerConnectionStats,
     chain::ChainLink,
     connection::Connection,
     counters::NetCounters,
-    credential::{Credential, CredentialError, RecordSigner, Vouched},
+    credential::{Credential, CredentialError, RecordSigner, VerifiedCredential},
     datagram::{Datagrams, Udp},
     endpoint::{BindConfig, Endpoint, Expect, Socket},
     error::NetError,

@@ -13,29 +13,29 @@ use crate::common::meter::Counter;
 use crate::net::frame::FrameError;
 
 /// Bodies smaller than this are not worth compressing.
-const LEAST: usize = 1024;
-/// Compression must save at least `1 / SAVED` of the size, or the body is sent uncompressed.
-const SAVED: usize = 8;
+const COMPRESS_MIN: usize = 1024;
+/// Compression must save at least `1 / MIN_SAVING` of the size, or the body is sent uncompressed.
+const MIN_SAVING: usize = 8;
 
-/// Encodes a body for a bulk stream. Returns the length prefix, which is present only if `is_packed` is set, and the
+/// Encodes a body for a bulk stream. Returns the length prefix, which is present only if `is_compressed` is set, and the
 /// payload. Adds the number of bytes saved to `saved`.
-pub(crate) fn pack(body: Bytes, is_packed: bool, saved: &Counter) -> (Option<u32>, Bytes) {
-    if !is_packed {
+pub(crate) fn compress(body: Bytes, is_compressed: bool, saved: &Counter) -> (Option<u32>, Bytes) {
+    if !is_compressed {
         return (None, body);
     }
     let plain = body.len();
-    let (length, rest) = try_pack(body);
+    let (length, rest) = try_compress(body);
     saved.count(plain - rest.len());
     (Some(length), rest)
 }
 
-fn try_pack(body: Bytes) -> (u32, Bytes) {
+fn try_compress(body: Bytes) -> (u32, Bytes) {
     let length =
-        u32::try_from(body.len()).ok().filter(|_| (LEAST..=limits::COMPRESSED_FRAME_MAX).contains(&body.len()));
+        u32::try_from(body.len()).ok().filter(|_| (COMPRESS_MIN..=limits::COMPRESSED_FRAME_MAX).contains(&body.len()));
     if let Some(length) = length {
-        let packed = lz4_flex::block::compress(&body);
-        if packed.len() <= body.len() - body.len() / SAVED {
-            return (length, packed.into());
+        let compressed = lz4_flex::block::compress(&body);
+        if compressed.len() <= body.len() - body.len() / MIN_SAVING {
+            return (length, compressed.into());
         }
     }
     (0, body)
@@ -52,21 +52,21 @@ pub(crate) fn put_length(buffer: &mut BytesMut, length: Option<u32>) {
 ///
 /// # Errors
 /// Fails if the body is malformed or its uncompressed length exceeds the limit.
-pub(crate) fn unpack(mut packed: Bytes, is_packed: bool) -> Result<Bytes, FrameError> {
-    if !is_packed {
-        return Ok(packed);
+pub(crate) fn decompress(mut compressed: Bytes, is_compressed: bool) -> Result<Bytes, FrameError> {
+    if !is_compressed {
+        return Ok(compressed);
     }
 
-    let length = packed.try_get_u32_le().map_err(|_| FrameError::Malformed)?;
+    let length = compressed.try_get_u32_le().map_err(|_| FrameError::Malformed)?;
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     if length == 0 {
-        return Ok(packed);
+        return Ok(compressed);
     }
     if length > limits::COMPRESSED_FRAME_MAX {
         return Err(FrameError::Oversize { length, max: limits::COMPRESSED_FRAME_MAX });
     }
 
-    let body = lz4_flex::block::decompress(&packed, length).map_err(|_| FrameError::Malformed)?;
+    let body = lz4_flex::block::decompress(&compressed, length).map_err(|_| FrameError::Malformed)?;
     if body.len() == length { Ok(body.into()) } else { Err(FrameError::Malformed) }
 }
 
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
     use crate::net::frame::LENGTH;
 
-    fn packed(body: &[u8]) -> Bytes {
-        let (length, rest) = pack(Bytes::copy_from_slice(body), true, &Counter::default());
+    fn compressed(body: &[u8]) -> Bytes {
+        let (length, rest) = compress(Bytes::copy_from_slice(body), true, &Counter::default());
         let mut buffer = BytesMut::new();
         put_length(&mut buffer, length);
         buffer.put_slice(&rest);
@@ -86,29 +86,29 @@ mod tests {
     }
 
     #[test]
-    fn what_gets_smaller_is_packed_and_the_rest_goes_as_it_is() {
+    fn incompressible_bodies_are_sent_unchanged() {
         let text = "2 apples, 1 loaf of bread; ".repeat(400);
-        assert!(packed(text.as_bytes()).len() < text.len() / 10);
-        let mut noise = vec![0; 4 * LEAST];
+        assert!(compressed(text.as_bytes()).len() < text.len() / 10);
+        let mut noise = vec![0; 4 * COMPRESS_MIN];
         rand::fill(&mut noise[..]);
         for plain in [&noise[..], b"short", b"", &vec![7; limits::COMPRESSED_FRAME_MAX + 1]] {
-            assert_eq!(packed(plain).len(), plain.len() + LENGTH);
+            assert_eq!(compressed(plain).len(), plain.len() + LENGTH);
         }
     }
 
     #[test]
-    fn a_length_that_nobody_packs_is_refused_before_anything_is_reserved_for_it() {
-        let refused = unpack(Bytes::from_static(b"\xff\xff\xff\xff\0"), true);
-        assert!(matches!(refused, Err(FrameError::Oversize { max: limits::COMPRESSED_FRAME_MAX, .. })), "{refused:?}");
+    fn oversized_length_is_rejected_without_allocating() {
+        let result = decompress(Bytes::from_static(b"\xff\xff\xff\xff\0"), true);
+        assert!(matches!(result, Err(FrameError::Oversize { max: limits::COMPRESSED_FRAME_MAX, .. })), "{result:?}");
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_was_packed_comes_back(words in prop::collection::vec("[a-d]{1,4}", 0..2000)) {
+        fn compression_round_trips(words in prop::collection::vec("[a-d]{1,4}", 0..2000)) {
             let body = words.concat();
-            prop_assert_eq!(unpack(packed(body.as_bytes()), true).unwrap(), body.as_bytes());
+            prop_assert_eq!(decompress(compressed(body.as_bytes()), true).unwrap(), body.as_bytes());
         }
 
         #[test]
@@ -116,7 +116,7 @@ mod tests {
             let mut garbage = BytesMut::new();
             put_length(&mut garbage, Some(length));
             garbage.put_slice(&rest);
-            if let Ok(body) = unpack(garbage.freeze(), true) {
+            if let Ok(body) = decompress(garbage.freeze(), true) {
                 prop_assert!(body.len() == usize::try_from(length).unwrap() || length == 0);
             }
         }

@@ -27,7 +27,7 @@ pub struct Peer {
 
 impl Peer {
     /// Reads the peer's identity and the negotiated protocol from an established connection.
-    pub(crate) fn of(quic: &quinn::Connection) -> Result<Self, IdentityError> {
+    pub(crate) fn from_connection(quic: &quinn::Connection) -> Result<Self, IdentityError> {
         let identity = quic.peer_identity();
         let chain = identity.as_ref().and_then(|any| any.downcast_ref::<Vec<CertificateDer<'static>>>());
         let certificate = chain.and_then(|chain| chain.first()).ok_or(IdentityError::NoRole)?;
@@ -60,7 +60,7 @@ impl Peer {
 
     /// Returns whether the peer is currently at this address.
     pub fn is_at(&self, address: SocketAddr) -> bool {
-        plain(self.address()) == plain(address)
+        canonical(self.address()) == canonical(address)
     }
 
     /// Returns the connection's identifier within this process.
@@ -89,7 +89,7 @@ impl Peer {
     }
 
     /// Waits until the connection has ended, for any reason.
-    pub async fn gone(&self) {
+    pub async fn closed(&self) {
         // The close reason matters only to callers with pending requests.
         drop(self.quic.closed().await);
     }
@@ -101,6 +101,6 @@ impl Peer {
 }
 
 /// Normalizes an address for comparison. A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6 addresses.
-pub(super) fn plain(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -14,16 +14,16 @@ use crate::net::frame::Status;
 use crate::net::transit;
 
 /// A reply, or the error that prevented it.
-pub(crate) type Outcome = Result<(Status, Bytes), NetError>;
+pub(crate) type ReplyOutcome = Result<(Status, Bytes), NetError>;
 
 /// The pending requests of one connection.
-pub(crate) struct Pending(Mutex<Waiting>);
+pub(crate) struct Pending(Mutex<PendingState>);
 
-struct Waiting {
+struct PendingState {
     /// Start of the connection's handshake. The timestamps in request IDs are relative to it.
-    born: Instant,
+    started: Instant,
     count: u32,
-    replies: BTreeMap<u64, oneshot::Sender<Outcome>>,
+    replies: BTreeMap<u64, oneshot::Sender<ReplyOutcome>>,
     /// Error returned to new requests once the connection is draining or has ended.
     ended: Option<NetError>,
     /// Whether pending requests may still get replies although `ended` is set.
@@ -34,46 +34,45 @@ struct Waiting {
 pub(crate) struct Ticket<'a> {
     pending: &'a Pending,
     pub(crate) id: u64,
-    reply: oneshot::Receiver<Outcome>,
+    reply: oneshot::Receiver<ReplyOutcome>,
     answered: bool,
 }
 
 impl Pending {
-    pub(crate) fn new(born: Instant) -> Self {
+    pub(crate) fn new(started: Instant) -> Self {
         let replies = BTreeMap::new();
-        Self(Mutex::new(Waiting { born, count: 0, replies, ended: None, draining: false }))
+        Self(Mutex::new(PendingState { started, count: 0, replies, ended: None, draining: false }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        // A panic cannot leave this state inconsistent, so poisoning is ignored.
+    fn lock(&self) -> MutexGuard<'_, PendingState> {
         self.0.lock()
     }
 
     /// Allocates a request ID and registers it for a reply.
     pub(crate) fn register(&self) -> Result<Ticket<'_>, NetError> {
         let (sender, reply) = oneshot::channel();
-        let mut waiting = self.lock();
-        if let Some(error) = &waiting.ended {
+        let mut state = self.lock();
+        if let Some(error) = &state.ended {
             return Err(error.clone().before_sending());
         }
 
-        waiting.count = waiting.count.wrapping_add(1);
-        let id = transit::stamped(waiting.count, waiting.born);
-        waiting.replies.insert(id, sender);
+        state.count = state.count.wrapping_add(1);
+        let id = transit::request_id(state.count, state.started);
+        state.replies.insert(id, sender);
         Ok(Ticket { pending: self, id, reply, answered: false })
     }
 
     /// Delivers replies to their callers. Returns the number of replies whose caller had stopped waiting.
     pub(crate) fn complete(&self, replies: &mut Vec<(u64, Status, Bytes)>) -> usize {
         let mut matched = Vec::with_capacity(replies.len());
-        let mut waiting = self.lock();
+        let mut state = self.lock();
         for (id, status, body) in replies.drain(..) {
-            matched.push((waiting.replies.remove(&id), (status, body)));
+            matched.push((state.replies.remove(&id), (status, body)));
         }
-        drop(waiting);
+        drop(state);
 
         // Deliver outside the lock, because each reply may wake a task that immediately registers its next request.
-        let delivered = |(sender, reply): (Option<oneshot::Sender<Outcome>>, _)| {
+        let delivered = |(sender, reply): (Option<oneshot::Sender<ReplyOutcome>>, _)| {
             sender.is_some_and(|sender| sender.send(Ok(reply)).is_ok())
         };
         matched.into_iter().map(delivered).filter(|delivered| !delivered).count()
@@ -81,18 +80,18 @@ impl Pending {
 
     /// Fails all pending and future requests. The error of the first call is kept; it replaces an error set by `drain`.
     pub(crate) fn end(&self, error: NetError) {
-        let mut waiting = self.lock();
-        let reason = match waiting.ended.clone() {
-            Some(first) if !waiting.draining => first,
+        let mut state = self.lock();
+        let reason = match state.ended.clone() {
+            Some(first) if !state.draining => first,
             _ => error,
         };
 
-        waiting.ended = Some(reason.clone());
-        waiting.draining = false;
-        let left = std::mem::take(&mut waiting.replies);
-        drop(waiting);
+        state.ended = Some(reason.clone());
+        state.draining = false;
+        let abandoned = std::mem::take(&mut state.replies);
+        drop(state);
 
-        for sender in left.into_values() {
+        for sender in abandoned.into_values() {
             // Fails only if the request was cancelled in the meantime, which is harmless.
             drop(sender.send(Err(reason.clone())));
         }
@@ -100,10 +99,10 @@ impl Pending {
 
     /// Rejects new requests, while pending requests may still get replies.
     pub(crate) fn drain(&self, error: NetError) {
-        let mut waiting = self.lock();
-        if waiting.ended.is_none() {
-            waiting.ended = Some(error);
-            waiting.draining = true;
+        let mut state = self.lock();
+        if state.ended.is_none() {
+            state.ended = Some(error);
+            state.draining = true;
         }
     }
 
@@ -120,7 +119,7 @@ impl Pending {
 
 impl Ticket<'_> {
     /// Waits for the reply. Cancel-safe.
-    pub(crate) async fn reply(&mut self) -> Option<Outcome> {
+    pub(crate) async fn reply(&mut self) -> Option<ReplyOutcome> {
         let outcome = (&mut self.reply).await.ok();
         self.answered = true;
         outcome
@@ -151,23 +150,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_the_connection_fails_those_who_wait_and_those_who_come() {
+    async fn end_fails_pending_and_future_requests() {
         let pending = Pending::new(Instant::now());
-        let mut waits = pending.register().unwrap();
+        let mut ticket = pending.register().unwrap();
         pending.end(NetError::unanswered("node a", "lost"));
         pending.end(NetError::Closed);
-        assert_eq!(waits.reply().await, Some(Err(NetError::unanswered("node a", "lost"))));
+        assert_eq!(ticket.reply().await, Some(Err(NetError::unanswered("node a", "lost"))));
         assert_eq!(pending.register().err(), Some(NetError::not_sent("node a", "lost")));
     }
 
     #[tokio::test]
-    async fn a_draining_connection_takes_nothing_new_and_still_answers() {
+    async fn drain_rejects_only_new_requests() {
         let pending = Pending::new(Instant::now());
-        let mut waits = pending.register().unwrap();
+        let mut ticket = pending.register().unwrap();
         pending.drain(NetError::not_sent("node a", "shutting down"));
         assert!(pending.register().is_err());
-        pending.complete(&mut vec![(waits.id, Status::Done, Bytes::new())]);
-        assert!(waits.reply().await.unwrap().is_ok());
+        pending.complete(&mut vec![(ticket.id, Status::Done, Bytes::new())]);
+        assert!(ticket.reply().await.unwrap().is_ok());
     }
 
     #[test]

@@ -29,25 +29,25 @@ const TRIES: u32 = 3;
 /// The ceiling rises by `1 / RISE` after each sample without significant loss.
 const RISE: u64 = 16;
 /// Lifetime of a ceiling, and also the delay before trying again after ceilings did not help.
-const LASTS: Duration = Duration::from_secs(10);
+const CEILING_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub(super) struct Policer {
     sample: Sample,
     /// Number of consecutive lossy samples.
     lossy: u32,
-    verdict: Option<Verdict>,
+    estimate: Option<Estimate>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     since: Instant,
-    arrived: u64,
+    on_ack: u64,
     lost: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Verdict {
+struct Estimate {
     /// Maximum bytes in flight, or `None` if limiting them did not stop the losses.
     ceiling: Option<u64>,
     tries: u32,
@@ -56,66 +56,67 @@ struct Verdict {
 
 impl Sample {
     fn new(since: Instant) -> Self {
-        Self { since, arrived: 0, lost: 0 }
+        Self { since, on_ack: 0, lost: 0 }
     }
 
-    fn loses_over(self, in_a_thousand: u64) -> bool {
-        self.lost * 1_000 > (self.arrived + self.lost) * in_a_thousand
+    fn loss_exceeds(self, per_mille: u64) -> bool {
+        self.lost * 1_000 > (self.on_ack + self.lost) * per_mille
     }
 }
 
 impl Policer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { sample: Sample::new(now), lossy: 0, verdict: None }
+        Self { sample: Sample::new(now), lossy: 0, estimate: None }
     }
 
     /// Returns the maximum bytes in flight, or `u64::MAX` if there is no ceiling.
     pub(super) fn ceiling(&self) -> u64 {
-        self.verdict.and_then(|verdict| verdict.ceiling).unwrap_or(u64::MAX)
+        self.estimate.and_then(|estimate| estimate.ceiling).unwrap_or(u64::MAX)
     }
 
     /// Records the loss of bytes that were sent at `sent`.
-    pub(super) fn lost(&mut self, sent: Instant, bytes: u64) {
+    pub(super) fn on_loss(&mut self, sent: Instant, bytes: u64) {
         // Packets sent before the current ceiling was set say nothing about its effect.
-        if self.verdict.is_none_or(|verdict| sent + LASTS >= verdict.until) {
+        if self.estimate.is_none_or(|estimate| sent + CEILING_LIFETIME >= estimate.until) {
             self.sample.lost += bytes;
         }
     }
 
-    /// Records acknowledged bytes. `is_telling` means that the sender had more data to send, and that no queue explains
+    /// Records acknowledged bytes. `is_window_limited` means that the sender had more data to send, and that no queue explains
     /// its losses.
-    pub(super) fn arrived(&mut self, now: Instant, trip: Duration, bytes: u64, is_telling: bool) {
-        self.verdict = self.verdict.filter(|verdict| now < verdict.until);
+    pub(super) fn on_ack(&mut self, now: Instant, rtt: Duration, bytes: u64, is_window_limited: bool) {
+        self.estimate = self.estimate.filter(|estimate| now < estimate.until);
         let age = now.saturating_duration_since(self.sample.since);
         // A sample that includes a pause would underestimate the rate, so start a new one.
-        if !is_telling || age > (SAMPLE_TRIPS + 1) * trip {
+        if !is_window_limited || age > (SAMPLE_TRIPS + 1) * rtt {
             self.sample = Sample::new(now);
             return;
         }
 
-        self.sample.arrived += bytes;
-        if age >= SAMPLE_TRIPS * trip {
+        self.sample.on_ack += bytes;
+        if age >= SAMPLE_TRIPS * rtt {
             let sample = std::mem::replace(&mut self.sample, Sample::new(now));
-            self.judge(sample, now);
+            self.evaluate(sample, now);
         }
     }
 
-    fn judge(&mut self, sample: Sample, now: Instant) {
-        let is_lossy = sample.lost >= LOST_MIN && sample.loses_over(SUSPICIOUS);
+    fn evaluate(&mut self, sample: Sample, now: Instant) {
+        let is_lossy = sample.lost >= LOST_MIN && sample.loss_exceeds(SUSPICIOUS);
         self.lossy = if is_lossy { self.lossy + 1 } else { 0 };
 
-        let tries = match self.verdict {
+        let tries = match self.estimate {
             None if self.lossy > LOSSY_SAMPLES => 1,
-            Some(Verdict { ceiling: Some(_), tries, .. }) if sample.loses_over(TOLERATED) => tries + 1,
-            Some(verdict) => {
+            Some(Estimate { ceiling: Some(_), tries, .. }) if sample.loss_exceeds(TOLERATED) => tries + 1,
+            Some(estimate) => {
                 // Probe upwards: the ceiling is too low if Cubic was also limiting the rate when it was measured.
-                let ceiling = verdict.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
-                self.verdict = Some(Verdict { ceiling, tries: 0, ..verdict });
+                let ceiling = estimate.ceiling.map(|ceiling| ceiling.saturating_add(ceiling / RISE));
+                self.estimate = Some(Estimate { ceiling, tries: 0, ..estimate });
                 return;
             }
             None => return,
         };
-        let each_trip = (sample.arrived / u64::from(SAMPLE_TRIPS)).max(LOST_MIN);
-        self.verdict = Some(Verdict { ceiling: (tries <= TRIES).then_some(each_trip), tries, until: now + LASTS });
+        let bytes_per_rtt = (sample.on_ack / u64::from(SAMPLE_TRIPS)).max(LOST_MIN);
+        self.estimate =
+            Some(Estimate { ceiling: (tries <= TRIES).then_some(bytes_per_rtt), tries, until: now + CEILING_LIFETIME });
     }
 }

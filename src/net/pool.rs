@@ -52,9 +52,9 @@ impl Pool {
         self.lock().get(name).cloned()
     }
 
-    /// Removes the links to nodes for which `wanted` returns `false`.
-    pub fn retain(&self, wanted: impl Fn(&NodeName) -> bool) {
-        self.lock().retain(|name, _| wanted(name));
+    /// Removes the links to nodes for which `keep` returns `false`.
+    pub fn retain(&self, keep: impl Fn(&NodeName) -> bool) {
+        self.lock().retain(|name, _| keep(name));
     }
 
     /// Returns all links, ordered by node name.
@@ -63,7 +63,6 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Link>> {
-        // A panic cannot leave this state inconsistent, so poisoning is ignored.
         self.0.links.lock()
     }
 }

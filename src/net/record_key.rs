@@ -11,7 +11,8 @@ pub(crate) const LABEL: &[u8] = b"dynamomini record key 1\0";
 pub(crate) fn seed(private_key: &[u8]) -> [u8; 32] {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, LABEL).extract(private_key);
     let mut seed = [0; 32];
-    let okm = secret.expand(&[b"ed25519 seed"], hkdf::HKDF_SHA256).expect("32 bytes are the hash's own length");
-    okm.fill(&mut seed).expect("32 bytes were asked for");
+    let okm =
+        secret.expand(&[b"ed25519 seed"], hkdf::HKDF_SHA256).expect("32 bytes is a valid HKDF-SHA256 output length");
+    okm.fill(&mut seed).expect("the buffer has the requested length");
     seed
 }

@@ -26,7 +26,7 @@ pub(crate) struct Replies {
     pub(super) established: Arc<Established>,
     pub(super) counters: Arc<NetCounters>,
     /// Timeout for a peer that does not read its replies.
-    pub(super) patience: Duration,
+    pub(super) write_timeout: Duration,
     pub(super) env: Env,
     /// Limits the bytes of large replies that the peer has not yet acknowledged.
     pub(super) large: Semaphore,
@@ -34,14 +34,16 @@ pub(crate) struct Replies {
 
 impl Replies {
     /// Sends a reply that is too large for a lane on a new unidirectional stream.
-    async fn send_apart(&self, id: u64, status: Status, body: Bytes) {
+    async fn send_on_own_stream(&self, id: u64, status: Status, body: Bytes) {
         let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, id, status);
         });
         let _share = bulk::acquire(&self.large, body.len()).await;
         match self.quic.open_uni().await {
             Ok(send) => self.write_large(send, [prefix, body]).await,
-            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply could not be sent"),
+            Err(error) => {
+                tracing::debug!(peer = %self.peer.label(), %error, "failed to open a stream for a large reply")
+            }
         }
     }
 
@@ -50,18 +52,18 @@ impl Replies {
         self.counters.bulk_streams.increment();
         self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
 
-        match bulk::send(send, parts, self.patience).await {
+        match bulk::send(send, parts, self.write_timeout).await {
             Ok(sent) => {
-                if let Some(stream) = sent.leave() {
-                    drop(tokio::time::timeout(self.patience, stream.stopped()).await);
+                if let Some(stream) = sent.disarm() {
+                    drop(tokio::time::timeout(self.write_timeout, stream.stopped()).await);
                 }
             }
-            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "a large reply was broken off"),
+            Err(error) => tracing::debug!(peer = %self.peer.label(), %error, "failed to send a large reply"),
         }
     }
 
     /// Calls into a handler and catches a panic, so that only one request fails.
-    pub(super) fn guarded<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
+    pub(super) fn catch_panic<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
         let outcome = catch_unwind(AssertUnwindSafe(call));
         if outcome.is_err() {
             tracing::error!(peer = %self.peer.label(), "a handler panicked; its request was dropped");
@@ -72,7 +74,7 @@ impl Replies {
     /// Polls the future inline and spawns a task only if it is pending, since most requests complete on the first poll.
     /// The no-op waker cannot lose a wakeup, because the spawned task polls the future again.
     fn run(&self, mut task: BoxTask) {
-        if self.guarded(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop()))) == Some(Poll::Pending) {
+        if self.catch_panic(|| task.as_mut().poll(&mut Context::from_waker(Waker::noop()))) == Some(Poll::Pending) {
             self.env.spawn_boxed("net/request", task);
         }
     }
@@ -99,7 +101,7 @@ pub struct Responder {
     id: u64,
     is_answered: bool,
     /// The request's share of the connection's in-flight budget.
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl std::fmt::Debug for Responder {
@@ -109,8 +111,8 @@ impl std::fmt::Debug for Responder {
 }
 
 impl Responder {
-    pub(super) fn new(replies: Arc<Replies>, lane: Arc<Lane>, id: u64, room: Option<OwnedSemaphorePermit>) -> Self {
-        Self { replies, lane, id, is_answered: false, _room: room }
+    pub(super) fn new(replies: Arc<Replies>, lane: Arc<Lane>, id: u64, permit: Option<OwnedSemaphorePermit>) -> Self {
+        Self { replies, lane, id, is_answered: false, _permit: permit }
     }
 
     /// Sends `body` as the reply, without waiting.
@@ -123,7 +125,7 @@ impl Responder {
     /// `encode` may be called twice.
     pub fn send_with(mut self, size: usize, encode: impl Fn(&mut BytesMut)) {
         if size <= limits::LANE_FRAME_MAX {
-            self.lane.push_if_room(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
+            self.lane.push_unless_full(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
         }
         if self.is_answered {
             return self.replies.counters.frames_sent.increment();
@@ -146,14 +148,14 @@ impl Responder {
         self.replies.counters.frames_sent.increment();
 
         let fits = body.len() <= limits::LANE_FRAME_MAX;
-        if !fits || !self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
-            self.replies.clone().run(Box::pin(self.send_slowly(status, body)));
+        if !fits || !self.lane.push_unless_full(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
+            self.replies.clone().run(Box::pin(self.send_waiting(status, body)));
         }
     }
 
-    async fn send_slowly(self, status: Status, body: Bytes) {
+    async fn send_waiting(self, status: Status, body: Bytes) {
         if body.len() > limits::LANE_FRAME_MAX {
-            return self.replies.send_apart(self.id, status, body).await;
+            return self.replies.send_on_own_stream(self.id, status, body).await;
         }
         // Fails only if the lane is closed, in which case the reply cannot be delivered.
         let _closed = self.lane.push(|buffer| frame::put_reply(buffer, self.id, status, &body)).await;
@@ -164,7 +166,7 @@ impl Drop for Responder {
     fn drop(&mut self) {
         if !self.is_answered {
             // Best effort: a full lane means that the peer is not reading.
-            self.lane.push_if_room(|buffer| frame::put_reply(buffer, self.id, Status::Broken, &[]));
+            self.lane.push_unless_full(|buffer| frame::put_reply(buffer, self.id, Status::Aborted, &[]));
         }
     }
 }

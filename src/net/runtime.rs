@@ -36,7 +36,7 @@ impl Runtime for EnvRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(InParts(TokioRuntime.wrap_udp_socket(socket)?)))
+        Ok(Arc::new(SplittingSocket(TokioRuntime.wrap_udp_socket(socket)?)))
     }
 
     fn now(&self) -> Instant {
@@ -47,9 +47,9 @@ impl Runtime for EnvRuntime {
 /// A socket wrapper that splits batches of packets to fit the kernel's limit. Otherwise a batch of large packets
 /// exceeds 64 KiB and the kernel rejects all of it, which quinn misinterprets as packets that exceed the path MTU.
 #[derive(Debug)]
-struct InParts(Arc<dyn AsyncUdpSocket>);
+struct SplittingSocket(Arc<dyn AsyncUdpSocket>);
 
-impl AsyncUdpSocket for InParts {
+impl AsyncUdpSocket for SplittingSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.0.clone().create_io_poller()
     }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::meter::Gauge;
-use crate::net::census::{Direction, Party};
+use crate::net::census::{CensusEntry, Direction};
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
 use crate::net::established::Established;
@@ -71,12 +71,12 @@ pub(crate) struct Serving<H> {
     replies: Arc<Replies>,
     handler: H,
     /// Census entry that counts this connection under its peer.
-    party: Arc<Party>,
-    room: Arc<BulkRoom>,
-    limits: Bounds,
+    census_entry: Arc<CensusEntry>,
+    budget: Arc<BulkBudget>,
+    limits: ConnectionLimits,
     transit: Transit,
-    /// No more requests are accepted once this scope stops. The tasks themselves run in the site's scope, which waits
-    /// for them at shutdown.
+    /// No more requests are accepted once this scope stops. The tasks themselves run in the endpoint's serving scope,
+    /// which waits for them at shutdown.
     scope: Env,
 }
 
@@ -88,22 +88,30 @@ impl<H> Deref for Serving<H> {
     }
 }
 
-struct Bounds {
+struct ConnectionLimits {
     budget: Arc<Semaphore>,
     lanes: Gauge,
 }
 
 impl<H: Handler> Serving<H> {
     /// Creates the serving side of a connection, which accepts requests until `scope` stops. `scope` must be a child of
-    /// the site's scope.
-    pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, site: Site) -> Arc<Self> {
-        let limits = Bounds { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
+    /// the context's scope.
+    pub(crate) fn new(established: Arc<Established>, scope: Env, handler: H, context: ServeContext) -> Arc<Self> {
+        let limits = ConnectionLimits { budget: Arc::new(Semaphore::new(BUDGET)), lanes: Gauge::default() };
 
-        let party = site.counters.census.join(Direction::In, established.peer.identity());
-        let Site { counters, patience, env, room } = site;
-        let transit = Transit::new(established.heard);
-        let replies = Replies { established, counters, patience, env, large: Semaphore::new(limits::FRAME_MAX) };
-        Arc::new(Self { replies: Arc::new(replies), handler, party, room, limits, transit, scope })
+        let census_entry = context.counters.census.join(Direction::In, established.peer.identity());
+        let ServeContext { counters, write_timeout, env, budget: bulk_budget } = context;
+        let transit = Transit::new(established.first_packet_at);
+        let replies = Replies { established, counters, write_timeout, env, large: Semaphore::new(limits::FRAME_MAX) };
+        Arc::new(Self {
+            replies: Arc::new(replies),
+            handler,
+            census_entry,
+            budget: bulk_budget,
+            limits,
+            transit,
+            scope,
+        })
     }
 
     /// Accepts streams until the connection ends or the scope stops.
@@ -136,18 +144,18 @@ impl<H: Handler> Serving<H> {
             kind = FrameReader::kind(&mut receive) => kind,
         };
 
-        match given_up(kind)?.flatten() {
+        match ignore_reset(kind)?.flatten() {
             None => Ok(()),
             Some(frame::LANE) => {
                 let held = self.limits.lanes.hold_within(limits::LANES_MAX as usize, 1);
                 let _held = held.ok_or(FrameError::Malformed)?;
                 let lane = Arc::new(Lane::new(self.counters.clone()));
-                self.party.opened(&lane);
+                self.census_entry.register_lane(&lane);
 
                 let serving = self.clone();
                 let writing = lane.clone();
                 self.env.spawn("net/reply-writer", async move {
-                    if let Err(error) = writing.write(send, serving.patience).await {
+                    if let Err(error) = writing.write(send, serving.write_timeout).await {
                         serving.fail(CloseCode::SlowReader, &error.to_string());
                     }
                 });
@@ -157,7 +165,7 @@ impl<H: Handler> Serving<H> {
                 result
             }
             Some(kind @ (frame::BULK | frame::PACKED)) => {
-                given_up(self.bulk(send, receive, kind == frame::PACKED).await).map(drop)
+                ignore_reset(self.bulk(send, receive, kind == frame::PACKED).await).map(drop)
             }
             Some(_) => Err(FrameError::Malformed),
         }
@@ -204,13 +212,13 @@ impl<H: Handler> Serving<H> {
         if self.is_expired(&request) {
             responder.send_as(Status::Expired, Bytes::new());
         } else {
-            self.replies.guarded(|| self.handler.dispatch(request, responder));
+            self.replies.catch_panic(|| self.handler.dispatch(request, responder));
         }
         Ok(())
     }
 
     fn incoming(&self, head: RequestHead, arrived: Instant, body: Bytes) -> Incoming {
-        let late = if self.peer.is_timed() { self.transit.late(head.id, arrived) } else { Duration::ZERO };
+        let late = if self.peer.is_timed() { self.transit.delay(head.id, arrived) } else { Duration::ZERO };
         let wait = Duration::from_millis(head.deadline_ms.into()).min(limits::DEADLINE_MAX);
         Incoming { peer: self.peer.clone(), arrived, late, deadline: arrived + wait, body, id: head.id }
     }
@@ -233,7 +241,12 @@ impl<H: Handler> Serving<H> {
     }
 
     /// Reads the single request of a bulk stream and replies on the same stream.
-    async fn bulk(self: Arc<Self>, send: SendStream, receive: RecvStream, is_packed: bool) -> Result<(), FrameError> {
+    async fn bulk(
+        self: Arc<Self>,
+        send: SendStream,
+        receive: RecvStream,
+        is_compressed: bool,
+    ) -> Result<(), FrameError> {
         let mut reader = FrameReader::bulk(receive);
         while reader.announced().is_none() {
             if !reader.fill().await? {
@@ -243,20 +256,21 @@ impl<H: Handler> Serving<H> {
 
         // Read the rest only once both the connection's and the endpoint's budgets cover the whole request, including
         // its largest possible decompressed size.
-        let unpacked = if is_packed { limits::COMPRESSED_FRAME_MAX } else { 0 };
-        let size = reader.announced().unwrap_or(0).saturating_add(unpacked).min(limits::FRAME_MAX);
+        let decompressed = if is_compressed { limits::COMPRESSED_FRAME_MAX } else { 0 };
+        let size = reader.announced().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
-        let _room = self.room.of(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
+        let _bulk_permit =
+            self.budget.for_peer(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
 
         // No caller waits longer than `DEADLINE_MAX`.
-        let whole = tokio::time::timeout(limits::DEADLINE_MAX, reader.whole()).await;
-        let mut frame = whole.map_err(|_| FrameError::Truncated)??;
+        let received = tokio::time::timeout(limits::DEADLINE_MAX, reader.read_frame()).await;
+        let mut frame = received.map_err(|_| FrameError::Truncated)??;
         let arrived = Instant::now();
 
         self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
-        let frame = pack::unpack(frame, is_packed)?;
+        let frame = pack::decompress(frame, is_compressed)?;
         let request = self.incoming(head, arrived, frame);
 
         let (status, body) = match self.is_expired(&request) {
@@ -266,7 +280,7 @@ impl<H: Handler> Serving<H> {
         drop(permit);
         self.counters.frames_sent.increment();
 
-        let (length, body) = pack::pack(body, is_packed, &self.counters.packing_saved);
+        let (length, body) = pack::compress(body, is_compressed, &self.counters.compression_saved);
         let mut prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, head.id, status);
             pack::put_length(buffer, length);
@@ -283,14 +297,14 @@ impl<H: Handler> Serving<H> {
     fn fail(&self, code: CloseCode, reason: &str) {
         if self.quic.close_reason().is_none() {
             self.counters.peers_disconnected.increment();
-            tracing::warn!(peer = %self.peer.label(), reason, "peer disconnected");
+            tracing::warn!(peer = %self.peer.label(), reason, "disconnected a misbehaving peer");
             self.quic.close(code.code(), reason.as_bytes());
         }
     }
 }
 
 /// Maps a stream reset to `None`. A caller may cancel a request while sending it, so a reset is not a protocol error.
-fn given_up<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
+fn ignore_reset<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
     match result {
         Err(FrameError::Read(ReadError::Reset(_))) => Ok(None),
         result => result.map(Some),
@@ -299,30 +313,30 @@ fn given_up<T>(result: Result<T, FrameError>) -> Result<Option<T>, FrameError> {
 
 /// Endpoint-wide resources for serving connections.
 #[derive(Clone)]
-pub(crate) struct Site {
+pub(crate) struct ServeContext {
     pub(crate) counters: Arc<NetCounters>,
-    pub(crate) patience: Duration,
+    pub(crate) write_timeout: Duration,
     pub(crate) env: Env,
-    pub(crate) room: Arc<BulkRoom>,
+    pub(crate) budget: Arc<BulkBudget>,
 }
 
 /// Endpoint-wide byte budgets for requests on bulk streams. Nodes have a separate budget because client requests wait
 /// for requests between nodes, so a shared budget could deadlock.
 #[derive(Debug)]
-pub(crate) struct BulkRoom {
+pub(crate) struct BulkBudget {
     nodes: Semaphore,
     others: Semaphore,
 }
 
-impl Default for BulkRoom {
+impl Default for BulkBudget {
     fn default() -> Self {
-        let room = || Semaphore::new(limits::BULK_REQUEST_BYTES_MAX);
-        Self { nodes: room(), others: room() }
+        let budget = || Semaphore::new(limits::BULK_REQUEST_BYTES_MAX);
+        Self { nodes: budget(), others: budget() }
     }
 }
 
-impl BulkRoom {
-    fn of(&self, peer: &Identity) -> &Semaphore {
+impl BulkBudget {
+    fn for_peer(&self, peer: &Identity) -> &Semaphore {
         match peer {
             Identity::Node(_) => &self.nodes,
             Identity::Client { .. } | Identity::Admin(_) => &self.others,

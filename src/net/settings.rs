@@ -21,7 +21,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::net::congestion::TolerantConfig;
+use crate::net::congestion::LossTolerantConfig;
 use crate::net::tls::{ALPN, DUPLEX, TlsError, TlsMaterial, WallClock};
 
 /// Settings for all connections of one endpoint.
@@ -153,7 +153,7 @@ impl<'a> QuicSource<'a> {
 
         let key = self.keys.connection_id;
         let ids = seed(seeds);
-        endpoint.cid_generator(move || Box::new(MarkedIds { key, rng: StdRng::from_seed(ids) }));
+        endpoint.cid_generator(move || Box::new(KeyedIdGenerator { key, rng: StdRng::from_seed(ids) }));
 
         endpoint
             .max_udp_payload_size(self.settings.mtu_upper_bound.max(1472))
@@ -177,7 +177,7 @@ impl<'a> QuicSource<'a> {
             .stream_receive_window(VarInt::from_u32(limits::STREAM_RECEIVE_WINDOW))
             .receive_window(VarInt::from_u32(limits::RECEIVE_WINDOW))
             .send_window(u64::try_from(limits::SEND_WINDOW).unwrap_or(u64::MAX))
-            .congestion_controller_factory(Arc::new(TolerantConfig::default()))
+            .congestion_controller_factory(Arc::new(LossTolerantConfig::default()))
             // Datagrams are only keepalive probes (see `keepalive`). They are never read; new ones evict old ones.
             .datagram_receive_buffer_size(Some(limits::KEEPALIVE_BUFFER));
 
@@ -218,19 +218,19 @@ const ID_LEN: usize = 10;
 
 /// Generates connection IDs that this node can recognize as its own, even after a restart. Stray packets with other IDs
 /// are dropped cheaply.
-struct MarkedIds {
+struct KeyedIdGenerator {
     key: [u8; 16],
     rng: StdRng,
 }
 
-impl MarkedIds {
+impl KeyedIdGenerator {
     fn mark(&self, nonce: &[u8]) -> [u8; ID_LEN - ID_NONCE] {
         let mark = SipHasher13::new_with_key(&self.key).hash(nonce).to_le_bytes();
         [mark[0], mark[1], mark[2], mark[3]]
     }
 }
 
-impl ConnectionIdGenerator for MarkedIds {
+impl ConnectionIdGenerator for KeyedIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut id = [0; ID_LEN];
         self.rng.fill_bytes(&mut id[..ID_NONCE]);

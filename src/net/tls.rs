@@ -65,7 +65,7 @@ pub enum TlsError {
         problem: String,
     },
     /// The private key does not match the certificate.
-    #[error("the key in {key} does not belong to the certificate in {chain}: one of the two is of another issue")]
+    #[error("private key {key} does not match certificate {chain}")]
     KeyMismatch {
         /// The name of the key file.
         key: String,
@@ -81,7 +81,7 @@ pub enum TlsError {
         problem: IdentityError,
     },
     /// The TLS or QUIC library rejected the configuration.
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to set up TLS: {0}")]
     Setup(String),
 }
 
@@ -150,16 +150,16 @@ impl TlsMaterial {
         let mut certificate = Certificate::parse(&certificates[0])
             .map_err(|problem| TlsError::Identity { file: chain.name.to_owned(), problem })?;
         // The leaf is unusable once any intermediate certificate expires, so report the earliest expiry.
-        let ends = certificates.iter().filter_map(|der| identity::not_after_ms(der));
-        certificate.not_after_ms = ends.min().unwrap_or(certificate.not_after_ms);
+        let expiries = certificates.iter().filter_map(|der| identity::not_after_ms(der));
+        certificate.not_after_ms = expiries.min().unwrap_or(certificate.not_after_ms);
 
         let authorities = read_certificates(roots)?;
         let links = chain::read(&certificates, &authorities).into();
 
         let der = read_key(key)?;
         let record_seed = record_key::seed(der.secret_der());
-        let unusable = |error| file_error(key, format!("the key cannot be used: {error}"));
-        let signer = provider.key_provider.load_private_key(der).map_err(unusable)?;
+        let file_problem = |error| file_error(key, format!("the key cannot be used: {error}"));
+        let signer = provider.key_provider.load_private_key(der).map_err(file_problem)?;
         let certified = CertifiedKey::new(certificates, signer);
         certified
             .keys_match()
@@ -167,8 +167,8 @@ impl TlsMaterial {
 
         let mut store = RootCertStore::empty();
         for root in authorities {
-            let unusable = |error| file_error(roots, format!("a root certificate cannot be used: {error}"));
-            store.add(root).map_err(unusable)?;
+            let file_problem = |error| file_error(roots, format!("a root certificate cannot be used: {error}"));
+            store.add(root).map_err(file_problem)?;
         }
         Ok(Self { key: Arc::new(certified), roots: Arc::new(store), certificate, links, record_seed })
     }
@@ -204,7 +204,7 @@ impl TlsMaterial {
     }
 
     /// Verifies that the first certificate in `chain` is a valid server certificate under the CA roots at `wall_ms`.
-    pub(crate) fn trusts(
+    pub(crate) fn verify_chain(
         &self,
         chain: &[CertificateDer<'_>],
         provider: &CryptoProvider,
@@ -270,15 +270,15 @@ pub(crate) fn protocol_of(quic: &quinn::Connection) -> (u8, bool) {
     let handshake = quic.handshake_data();
     let handshake = handshake.as_ref().and_then(|any| any.downcast_ref::<quinn::crypto::rustls::HandshakeData>());
     let name = handshake.and_then(|data| data.protocol.as_deref()).unwrap_or_default();
-    (number_of(name), DUPLEX.contains(&name))
+    (protocol_number(name), DUPLEX.contains(&name))
 }
 
 /// Returns the newest protocol version that this build supports.
 pub fn newest_protocol() -> u8 {
-    number_of(ALPN[0])
+    protocol_number(ALPN[0])
 }
 
-fn number_of(name: &[u8]) -> u8 {
+fn protocol_number(name: &[u8]) -> u8 {
     let number = name.rsplit(|byte| *byte == b'/').next().and_then(|number| std::str::from_utf8(number).ok());
     number.and_then(|number| number.parse().ok()).unwrap_or(FIRST_PROTOCOL)
 }
@@ -300,9 +300,9 @@ struct NodeVerifier {
 enum WrongServer {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the certificate is of {0}, but only a node may serve: check what runs at this address")]
+    #[error("the certificate belongs to {0}, but only nodes may serve; check what runs at this address")]
     NotANode(Identity),
-    #[error("the certificate is of node {found}, but node {expected} was expected here: check the address")]
+    #[error("the certificate belongs to node {found}, but node {expected} was expected; check the address")]
     AnotherNode { found: NodeName, expected: String },
 }
 
@@ -348,7 +348,7 @@ impl ServerCertVerifier for NodeVerifier {
             Err(error) => return Err(error),
         }
 
-        identity.map_err(|why| CertificateError::Other(OtherError(Arc::new(why))))?;
+        identity.map_err(|reason| CertificateError::Other(OtherError(Arc::new(reason))))?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -359,7 +359,7 @@ impl ServerCertVerifier for NodeVerifier {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken".into()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -405,7 +405,7 @@ fn file_error(file: PemFile<'_>, problem: impl Into<String>) -> TlsError {
 /// Parses all certificates in a file, and fails if there are none.
 fn read_certificates(file: PemFile<'_>) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file.text().as_bytes()).collect();
-    let certificates = read.map_err(|error| file_error(file, format!("this is not valid PEM: {error}")))?;
+    let certificates = read.map_err(|error| file_error(file, format!("invalid PEM: {error}")))?;
     if certificates.is_empty() {
         return Err(file_error(file, "no certificate found: a PEM block BEGIN CERTIFICATE is expected"));
     }
@@ -417,6 +417,6 @@ fn read_key(file: PemFile<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
         pem::Error::NoItemsFound => {
             file_error(file, "no private key found: an unencrypted PEM block BEGIN PRIVATE KEY is expected")
         }
-        error => file_error(file, format!("this is not valid PEM: {error}")),
+        error => file_error(file, format!("invalid PEM: {error}")),
     })
 }

@@ -28,73 +28,72 @@ const WINDOW: Duration = Duration::from_secs(60);
 const DRIFT: u32 = 1000;
 
 /// Processing time allowed for both ends together in a prompt exchange.
-const WORK: Duration = Duration::from_millis(2);
+const PROCESSING_ALLOWANCE: Duration = Duration::from_millis(2);
 
 /// Bit offset of the send time within a request ID.
 const TIME_BITS: u32 = 32;
 
-/// Returns the ID for a request that is sent now on a connection started at `born`. The timestamp is at least 1,
+/// Returns the ID for a request that is sent now on a connection started at `started`. The timestamp is at least 1,
 /// because 0 means that the send time is unknown.
-pub(crate) fn stamped(count: u32, born: Instant) -> u64 {
-    (u64::from(short(born.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
+pub(crate) fn request_id(count: u32, started: Instant) -> u64 {
+    (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(count)
 }
 
 /// Returns whether an exchange was fast enough to rule out a retransmission, which would have added a round trip.
-pub(crate) fn is_prompt(took: Duration, round_trip: Duration) -> bool {
-    took <= round_trip + round_trip / 2 + WORK
+pub(crate) fn is_prompt(elapsed: Duration, round_trip: Duration) -> bool {
+    elapsed <= round_trip + round_trip / 2 + PROCESSING_ALLOWANCE
 }
 
 /// Converts to milliseconds that wrap around after 49 days. Only differences are meaningful.
-#[expect(clippy::cast_possible_truncation, reason = "it is to begin anew")]
-fn short(span: Duration) -> u32 {
+#[expect(clippy::cast_possible_truncation, reason = "the value is meant to wrap around")]
+fn wrapping_ms(span: Duration) -> u32 {
     millis(span) as u32
 }
 
 /// The delay estimator for the requests received on one connection.
 #[derive(Debug)]
 pub(crate) struct Transit {
-    born: Instant,
-    quickest: Mutex<Quickest>,
+    started: Instant,
+    baseline: Mutex<Baseline>,
 }
 
 /// The smallest difference between arrival and send timestamps, in milliseconds, in the current window (`now`) and the
 /// previous window (`before`).
 #[derive(Debug)]
-struct Quickest {
+struct Baseline {
     since: Instant,
     now: i32,
     before: i32,
 }
 
 impl Transit {
-    /// Creates the estimator for a connection whose first packet arrived at `born`.
-    pub(crate) fn new(born: Instant) -> Self {
-        Self { born, quickest: Mutex::new(Quickest { since: born, now: 0, before: 0 }) }
+    /// Creates the estimator for a connection whose first packet arrived at `started`.
+    pub(crate) fn new(started: Instant) -> Self {
+        Self { started, baseline: Mutex::new(Baseline { since: started, now: 0, before: 0 }) }
     }
 
     /// Returns how much longer the request took than the fastest recent request, or zero if its ID has no timestamp.
-    pub(crate) fn late(&self, id: u64, arrived: Instant) -> Duration {
+    pub(crate) fn delay(&self, id: u64, arrived: Instant) -> Duration {
         let sent = (id >> TIME_BITS) as u32;
-        let arrived_ms = short(arrived.saturating_duration_since(self.born));
+        let arrived_ms = wrapping_ms(arrived.saturating_duration_since(self.started));
         if sent == 0 {
             return Duration::ZERO;
         }
 
         let difference = arrived_ms.wrapping_sub(sent).cast_signed();
-        // A panic cannot leave this state inconsistent, so poisoning is ignored.
-        let mut quickest = self.quickest.lock();
-        let age = arrived.saturating_duration_since(quickest.since);
+        let mut baseline = self.baseline.lock();
+        let age = arrived.saturating_duration_since(baseline.since);
         if age >= WINDOW {
             // Carry over the old baseline, relaxed by the maximum drift. Even after a long silence, it then reveals a
             // stall that drift cannot explain.
-            let drift = short((age - WINDOW) / DRIFT).cast_signed();
-            let before = quickest.now.saturating_add(drift);
-            *quickest = Quickest { since: arrived, now: difference, before };
+            let drift = wrapping_ms((age - WINDOW) / DRIFT).cast_signed();
+            let before = baseline.now.saturating_add(drift);
+            *baseline = Baseline { since: arrived, now: difference, before };
         }
 
-        quickest.now = quickest.now.min(difference);
-        let late = difference.saturating_sub(quickest.now.min(quickest.before));
-        Duration::from_millis(late.unsigned_abs().into())
+        baseline.now = baseline.now.min(difference);
+        let delay = difference.saturating_sub(baseline.now.min(baseline.before));
+        Duration::from_millis(delay.unsigned_abs().into())
     }
 }
 
@@ -103,16 +102,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_is_late_by_what_it_took_longer_than_the_quickest_of_the_last_minutes() {
+    async fn delay_is_relative_to_recent_baseline() {
         let sender = Instant::now();
         tokio::time::advance(Duration::from_millis(12_345)).await;
         let transit = Transit::new(Instant::now());
         let mut count = 0;
         let mut takes = async |ms: u64| {
             count += 1;
-            let id = stamped(count, sender);
+            let id = request_id(count, sender);
             tokio::time::advance(Duration::from_millis(ms)).await;
-            transit.late(id, Instant::now()).as_millis()
+            transit.delay(id, Instant::now()).as_millis()
         };
         assert_eq!([takes(50).await, takes(20).await, takes(20).await, takes(320).await], [0, 0, 0, 300]);
         // From here on, the path is slower.
@@ -122,41 +121,41 @@ mod tests {
         tokio::time::advance(WINDOW).await;
         assert_eq!([takes(100).await, takes(110).await], [0, 10]);
         tokio::time::advance(11 * WINDOW).await;
-        assert_eq!([takes(300).await, transit.late(7, Instant::now()).as_millis()], [0, 0]);
+        assert_eq!([takes(300).await, transit.delay(7, Instant::now()).as_millis()], [0, 0]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stall_shows_after_a_long_silence_but_for_what_clocks_may_have_drifted() {
+    async fn stall_after_silence_is_reduced_by_drift() {
         let sender = Instant::now();
         let transit = Transit::new(sender);
         tokio::time::advance(Duration::from_secs(1_030)).await;
 
-        let id = stamped(1, sender);
+        let id = request_id(1, sender);
         tokio::time::advance(Duration::from_secs(30)).await;
-        assert_eq!(transit.late(id, Instant::now()), Duration::from_secs(29));
+        assert_eq!(transit.delay(id, Instant::now()), Duration::from_secs(29));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_request_is_measured_by_the_handshake() {
+    async fn handshake_provides_first_baseline() {
         let sender = Instant::now();
         tokio::time::advance(Duration::from_millis(20)).await;
         let transit = Transit::new(Instant::now());
 
         tokio::time::advance(Duration::from_millis(20)).await;
-        let id = stamped(1, sender);
+        let id = request_id(1, sender);
         tokio::time::advance(Duration::from_millis(320)).await;
-        assert_eq!(transit.late(id, Instant::now()).as_millis(), 300);
+        assert_eq!(transit.delay(id, Instant::now()).as_millis(), 300);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_count_of_milliseconds_begins_anew_unnoticed() {
+    async fn timestamp_wraparound_is_harmless() {
         let sender = Instant::now();
         let transit = Transit::new(Instant::now());
         tokio::time::advance(Duration::from_millis(u64::from(u32::MAX) - 5)).await;
         for _ in 0..10 {
-            let id = stamped(u32::MAX, sender);
+            let id = request_id(u32::MAX, sender);
             tokio::time::advance(Duration::from_millis(1)).await;
-            assert!(transit.late(id, Instant::now()) <= Duration::from_millis(1));
+            assert!(transit.delay(id, Instant::now()) <= Duration::from_millis(1));
         }
     }
 }

@@ -72,7 +72,7 @@ fn about(core: &Core) -> Vec<Family> {
 
     let help = "By when this node's certificates should be renewed.";
     let chain = core.peers.endpoint().chain();
-    let second = chain.iter().map(|link| renewal_deadline(link.begins_s, link.ends_s)).min().unwrap_or(0);
+    let second = chain.iter().map(|link| renewal_deadline(link.not_before_s, link.not_after_s)).min().unwrap_or(0);
     let second = u64::try_from(second).unwrap_or(0);
     families.push(Family::gauge("dynamomini_certificate_renewal_timestamp_seconds", help, second));
     families
@@ -341,7 +341,7 @@ fn parties(net: &NetCounters) -> impl Iterator<Item = Family> {
 fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 15] {
     [
         ("handshakes_ok", "Handshakes that succeeded, of both directions.", &net.handshakes_ok),
-        ("refusals_logged", "Refused peers that were logged.", &net.refusals_logged),
+        ("refusals_logged", "Refused peers that were logged.", &net.rejections_logged),
         ("connections_over_limit", "Connections turned away since there were too many.", &net.connections_over_limit),
         ("frames_sent", "Frames sent.", &net.frames_sent),
         ("frames_received", "Frames received.", &net.frames_received),
@@ -350,7 +350,7 @@ fn net_counters(net: &NetCounters) -> [(&'static str, &'static str, &Counter); 1
         ("batches_sent", "Writes into which sent frames were gathered.", &net.batches_sent),
         ("lane_full_waits", "Times a sender waited because its lane was full.", &net.lane_full_waits),
         ("bulk_streams", "Streams for frames too large for a lane.", &net.bulk_streams),
-        ("packing_saved_bytes", "Bytes saved by packing what moves over far paths.", &net.packing_saved),
+        ("packing_saved_bytes", "Bytes saved by packing what moves over far paths.", &net.compression_saved),
         ("requests_expired", "Requests whose deadline had passed before they could start.", &net.requests_expired),
         ("replies_late", "Replies that came after their request was given up.", &net.replies_late),
         ("peers_disconnected", "Peers disconnected for what they did.", &net.peers_disconnected),

@@ -334,7 +334,7 @@ impl Node {
         let provider = self.endpoint.provider();
         let wall_ms = self.core.env.wall_ms();
         let untrusted = |error: rustls::Error| RenewError::Untrusted(error.to_string());
-        material.trusts(material.chain(), provider, wall_ms).map_err(untrusted)?;
+        material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
 
         self.endpoint.reload(material)?;
         let told = self.core.gossip.ask(|reply| Order::Renew(Box::new(material.clone()), reply)).await;

@@ -39,15 +39,15 @@ pub(crate) fn obstacles(base: &Base) -> Vec<String> {
 /// Why nobody new would connect to a node that depends on this certificate.
 fn unusable(link: &ChainLink, wall_ms: u64) -> Option<String> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
-    let what = if now_s > link.ends_s {
+    let what = if now_s > link.not_after_s {
         "has expired"
-    } else if now_s < link.begins_s {
+    } else if now_s < link.not_before_s {
         "is not valid yet by this host's clock"
     } else {
         return None;
     };
 
-    Some(if link.own {
+    Some(if link.is_leaf {
         format!("the node's certificate {what}: new connections fail until tls.cert is replaced")
     } else {
         format!("the certificate of authority {} {what}: replace it in tls.ca or tls.cert", link.subject)
@@ -110,10 +110,12 @@ mod tests {
 
     #[test]
     fn a_node_is_not_ready_outside_the_dates_of_its_certificate_or_an_authoritys() {
-        let own = ChainLink { subject: "CN=shop".to_owned(), own: true, begins_s: 10, ends_s: 20 };
+        let own = ChainLink { subject: "CN=shop".to_owned(), is_leaf: true, not_before_s: 10, not_after_s: 20 };
         assert_eq!(unusable(&own, 15_000), None);
         assert!(unusable(&own, 9_000).unwrap().contains("not valid yet"));
         assert!(unusable(&own, 21_000).unwrap().contains("the node's certificate has expired"));
-        assert!(unusable(&ChainLink { own: false, ..own }, 21_000).unwrap().contains("authority CN=shop has expired"));
+        assert!(
+            unusable(&ChainLink { is_leaf: false, ..own }, 21_000).unwrap().contains("authority CN=shop has expired")
+        );
     }
 }

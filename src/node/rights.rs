@@ -28,13 +28,13 @@ pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(
 
     let allow = |verb: Permission, namespace: &Namespace, key: &[u8]| match grants {
         Some(grants) if !grants.allows(verb, namespace, key) => {
-            Err(ServeError::Forbidden(grants.refusal(name, verb, namespace)))
+            Err(ServeError::Forbidden(grants.denial_message(name, verb, namespace)))
         }
         _ => Ok(()),
     };
     let allow_scan = |namespace: &Namespace, prefix: &[u8]| match grants {
         Some(grants) if !grants.allows_scan(namespace, prefix) => {
-            Err(ServeError::Forbidden(grants.refusal(name, Permission::Scan, namespace)))
+            Err(ServeError::Forbidden(grants.denial_message(name, Permission::Scan, namespace)))
         }
         _ => Ok(()),
     };
@@ -66,7 +66,7 @@ pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<
         Identity::Client { name, grants }
             if !grants.allows(Permission::Get, &submission.namespace, &submission.key) =>
         {
-            Err(ServeError::Forbidden(grants.refusal(name, Permission::Get, &submission.namespace)))
+            Err(ServeError::Forbidden(grants.denial_message(name, Permission::Get, &submission.namespace)))
         }
         _ => Ok(()),
     }

@@ -49,7 +49,7 @@ impl Watchers {
         tokio::select! {
             biased;
             () = base.env.stopped() => Ok(Reply::Unchanged),
-            () = peer.gone() => Ok(Reply::Unchanged),
+            () = peer.closed() => Ok(Reply::Unchanged),
             () = place.replaced.cancelled() => Ok(Reply::Unchanged),
             view = base.views.other_than(known) => Ok(Reply::View(view.info().clone())),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),

@@ -11,7 +11,7 @@ use ring::digest;
 
 use crate::model::types::NodeName;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::words::is;
@@ -97,7 +97,8 @@ fn id(name: &NodeName) -> String {
 
 fn slots_row(node: &ClusterNode) -> Reply {
     let number = |number: u16| Reply::Integer(i64::from(number));
-    let endpoint = vec![Reply::bulk_str(&node.host), number(node.port), Reply::bulk_str(&node.id), Reply::Array(Vec::new())];
+    let endpoint =
+        vec![Reply::bulk_str(&node.host), number(node.port), Reply::bulk_str(&node.id), Reply::Array(Vec::new())];
     Reply::Array(vec![number(*node.slots.start()), number(*node.slots.end()), Reply::Array(endpoint)])
 }
 

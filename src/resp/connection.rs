@@ -20,8 +20,8 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::common::limits;
-use crate::resp::parse::{ParseError, Parser, Args};
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::parse::{Args, ParseError, Parser};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::room::MemoryBudget;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
@@ -380,7 +380,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// exceeded.
     fn charge_partial_input(&mut self) {
         // Small buffers are not counted, since every connection may have one.
-        let bytes = Some(self.input.capacity() + self.parser.buffered_bytes()).filter(|bytes| *bytes > 2 * READ_CHUNK).unwrap_or(0);
+        let bytes = Some(self.input.capacity() + self.parser.buffered_bytes())
+            .filter(|bytes| *bytes > 2 * READ_CHUNK)
+            .unwrap_or(0);
         if bytes == self.partial_bytes {
             return;
         }

@@ -9,8 +9,9 @@ use crate::resp::{envelope, table};
 use crate::wire::command::{Effect, Inputs, KeyChange};
 use crate::wire::rpc::check_value;
 
-const UNSUPPORTED: CommandError =
-    CommandError::from_static("ERR the node that owns this key does not support the command; it may run an older version");
+const UNSUPPORTED: CommandError = CommandError::from_static(
+    "ERR the node that owns this key does not support the command; it may run an older version",
+);
 
 /// The [`Interpreter`](crate::wire::command::Interpreter) for Redis commands. Every node needs it, with or without a
 /// listener, because a command runs at an owner of its key.

@@ -20,7 +20,7 @@ use crate::node::{Local, Party};
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
-use crate::resp::standing::{ReplyMode, ConnectionState};
+use crate::resp::standing::{ConnectionState, ReplyMode};
 use crate::resp::tls::ReloadingTls;
 use crate::resp::{connection, tls};
 
@@ -71,7 +71,9 @@ impl Redis {
         let listener = TcpListener::bind(address).await.map_err(socket)?;
         let address = listener.local_addr().map_err(socket)?;
         if tls.is_none() && !address.ip().is_loopback() {
-            return Err(RedisError::Tls("certificates are required unless the address is a loopback address".to_owned()));
+            return Err(RedisError::Tls(
+                "certificates are required unless the address is a loopback address".to_owned(),
+            ));
         }
 
         let tls = tls.map(ReloadingTls::load).transpose().map_err(RedisError::Tls)?.map(Arc::new);

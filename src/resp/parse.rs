@@ -52,7 +52,8 @@ impl Parser {
                         return Ok(None);
                     };
 
-                    let limit = if authenticated { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
+                    let limit =
+                        if authenticated { limits::REDIS_ARGS_MAX } else { limits::REDIS_UNAUTHENTICATED_ARGS_MAX };
                     self.missing = match parse_integer(&line[1..]) {
                         Some(count) if count <= 0 => 0,
                         Some(count) => match usize::try_from(count) {
@@ -125,7 +126,10 @@ impl Parser {
 
         self.bytes += length;
         if self.bytes > limits::REDIS_COMMAND_MAX {
-            return malformed(format!("command exceeds {} bytes; split it into several commands", limits::REDIS_COMMAND_MAX));
+            return malformed(format!(
+                "command exceeds {} bytes; split it into several commands",
+                limits::REDIS_COMMAND_MAX
+            ));
         }
         Ok(length)
     }
@@ -190,7 +194,8 @@ pub(super) fn parse_integer(digits: &[u8]) -> Option<i64> {
     }
 
     // Accumulate as a negative number, because `i64::MIN` has no positive counterpart.
-    let negated = rest.iter().try_fold(0_i64, |sum, digit| sum.checked_mul(10)?.checked_sub(i64::from(digit - b'0')))?;
+    let negated =
+        rest.iter().try_fold(0_i64, |sum, digit| sum.checked_mul(10)?.checked_sub(i64::from(digit - b'0')))?;
     if negative { Some(negated) } else { negated.checked_neg() }
 }
 
@@ -272,7 +277,8 @@ mod tests {
 
     #[test]
     fn parses_arrays_and_inline_commands() {
-        let read = parse_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*0\r\nping\n set a \"b\\x41 \\n\" 'c d'\r\n", true).unwrap();
+        let read =
+            parse_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n\r\n*0\r\nping\n set a \"b\\x41 \\n\" 'c d'\r\n", true).unwrap();
         assert_eq!(read, [vec!["GET", "k"], vec!["ping"], vec!["set", "a", "bA \n", "c d"]]);
     }
 

@@ -45,7 +45,8 @@ pub(super) type CommandResult = Result<Reply, CommandError>;
 
 impl CommandError {
     pub(super) const SYNTAX: Self = Self::from_static("ERR syntax error");
-    pub(super) const WRONG_TYPE: Self = Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub(super) const WRONG_TYPE: Self =
+        Self::from_static("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(super) const NOT_AN_INTEGER: Self = Self::from_static("ERR value is not an integer or out of range");
     pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
     pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
@@ -183,7 +184,8 @@ impl Reply {
         match self.size() {
             size if size > limits::REDIS_REPLY_MAX => {
                 let limit = limits::REDIS_REPLY_MAX;
-                let text = format!("the reply would be {size} bytes, which exceeds the limit of {limit}; request less data");
+                let text =
+                    format!("the reply would be {size} bytes, which exceeds the limit of {limit}; request less data");
                 (Self::Error(CommandError::err(text)), 0)
             }
             size => (self, size),

@@ -21,7 +21,7 @@ use crate::net::{Identity, Permission};
 use crate::node::Party;
 use crate::resp::envelope;
 use crate::resp::envelope::Caller;
-use crate::resp::reply::{CommandResult, CommandError, Reply, may_have_applied};
+use crate::resp::reply::{CommandError, CommandResult, Reply, may_have_applied};
 use crate::resp::room::MemoryBudget;
 use crate::resp::server::Server;
 use crate::resp::standing::ConnectionState;
@@ -77,7 +77,12 @@ impl CommandScope {
     }
 
     /// Checks that the client has a permission for every key that starts with `prefix`.
-    pub(super) fn authorize(&self, permission: Permission, namespace: &Namespace, prefix: &[u8]) -> Result<(), CommandError> {
+    pub(super) fn authorize(
+        &self,
+        permission: Permission,
+        namespace: &Namespace,
+        prefix: &[u8],
+    ) -> Result<(), CommandError> {
         match &self.principal()?.identity {
             Identity::Client { name, grants } if !grants.allows(permission, namespace, prefix) => {
                 Err(CommandError::from_read(&ServeError::Forbidden(grants.denial(name, permission, namespace))))
@@ -160,7 +165,11 @@ impl CommandScope {
         Ok(states)
     }
 
-    async fn get(&self, namespace: &Namespace, keys: Vec<Blob>) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
+    async fn get(
+        &self,
+        namespace: &Namespace,
+        keys: Vec<Blob>,
+    ) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
         let request = GetRequest { namespace: namespace.clone(), keys, r: self.state.r, strict: false };
         let outcomes = self.server.local.get(self.principal()?, request, self.deadline).await;
         outcomes.map_err(|error| CommandError::from_read(&error))
@@ -183,8 +192,7 @@ impl CommandScope {
             may_delete: allows(Permission::Delete),
         };
         let command = Blob(envelope::encode(caller, args).map_err(CommandError::err)?);
-        let request =
-            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.state.w };
+        let request = CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, w: self.state.w };
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let encoded = loop {
@@ -202,9 +210,7 @@ impl CommandScope {
         // The owner does not know the client's grants, so the message that lists them is built here.
         match &reply {
             Err(denial) if *denial == envelope::PUT_DENIED => self.authorize(Permission::Put, namespace, key)?,
-            Err(denial) if *denial == envelope::DELETE_DENIED => {
-                self.authorize(Permission::Delete, namespace, key)?
-            }
+            Err(denial) if *denial == envelope::DELETE_DENIED => self.authorize(Permission::Delete, namespace, key)?,
             _ => {}
         }
         reply

@@ -9,9 +9,9 @@ use crate::common::limits;
 use crate::model::types::Consistency;
 use crate::node::Party;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
-use crate::resp::standing::{ReplyMode, ConnectionState};
+use crate::resp::standing::{ConnectionState, ReplyMode};
 use crate::resp::words::{glob_matches, integer, is};
 use crate::resp::{refusals, users};
 
@@ -44,7 +44,8 @@ impl Session {
         };
 
         let identity = std::str::from_utf8(name).ok().and_then(|name| users.authenticate(name, password)).cloned();
-        let identity = identity.ok_or(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."))?;
+        let identity = identity
+            .ok_or(CommandError::from_static("WRONGPASS invalid username-password pair or user is disabled."))?;
         let principal = Party::new(identity, self.state.address);
         self.state_mut().principal = Some(principal);
         Ok(())
@@ -64,8 +65,8 @@ pub(super) fn hello(session: &mut Session, args: &Args) -> CommandResult {
     let mut resp3 = session.state.resp3;
     let mut rest = &args[1..];
     if let [version, options @ ..] = rest {
-        let version =
-            integer(version).map_err(|_| CommandError::from_static("ERR Protocol version is not an integer or out of range"))?;
+        let version = integer(version)
+            .map_err(|_| CommandError::from_static("ERR Protocol version is not an integer or out of range"))?;
         if !(2..=3).contains(&version) {
             return Err(CommandError::from_static("NOPROTO unsupported protocol version"));
         }
@@ -132,7 +133,8 @@ pub(super) fn echo(_: &mut Session, args: &Args) -> CommandResult {
 }
 
 pub(super) fn select(session: &mut Session, args: &Args) -> CommandResult {
-    let number = integer(&args[1]).map_err(|_| CommandError::from_static("ERR value is not an integer or out of range"))?;
+    let number =
+        integer(&args[1]).map_err(|_| CommandError::from_static("ERR value is not an integer or out of range"))?;
     let number = usize::try_from(number).ok().filter(|number| *number < session.server.settings.databases.len());
     session.state_mut().database = number.ok_or(CommandError::from_static("ERR DB index is out of range"))?;
     Ok(Reply::OK)
@@ -163,7 +165,10 @@ pub(super) fn ok(_: &mut Session, _: &Args) -> CommandResult {
 
 pub(super) fn time(session: &mut Session, _: &Args) -> CommandResult {
     let current = session.server.env.wall_ms();
-    Ok(Reply::Array(vec![Reply::bulk_str(&(current / 1_000).to_string()), Reply::bulk_str(&(current % 1_000 * 1_000).to_string())]))
+    Ok(Reply::Array(vec![
+        Reply::bulk_str(&(current / 1_000).to_string()),
+        Reply::bulk_str(&(current % 1_000 * 1_000).to_string()),
+    ]))
 }
 
 /// Runs `CONSISTENCY [READ level] [WRITE level]`, which sets R and W for this connection. The level `default` selects
@@ -188,7 +193,8 @@ pub(super) fn consistency(session: &mut Session, args: &Args) -> CommandResult {
         return Err(CommandError::SYNTAX);
     }
 
-    let show = |level: Option<Consistency>| Reply::bulk_str(&level.map_or("default".to_owned(), |level| level.to_string()));
+    let show =
+        |level: Option<Consistency>| Reply::bulk_str(&level.map_or("default".to_owned(), |level| level.to_string()));
     let state = &session.state;
     Ok(Reply::Map(vec![(Reply::bulk_str("read"), show(state.r)), (Reply::bulk_str("write"), show(state.w))]))
 }
@@ -216,7 +222,12 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
             let index = match () {
                 () if is(attribute, "lib-name") => 0,
                 () if is(attribute, "lib-ver") => 1,
-                () => return Err(CommandError::err(format!("Unrecognized option '{}'", String::from_utf8_lossy(attribute)))),
+                () => {
+                    return Err(CommandError::err(format!(
+                        "Unrecognized option '{}'",
+                        String::from_utf8_lossy(attribute)
+                    )));
+                }
             };
             session.state_mut().library[index] = checked_name(text)?;
             Ok(Reply::OK)
@@ -246,7 +257,8 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
 }
 
 fn client_info(session: &Session) -> String {
-    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, principal, .. } = &*session.state;
+    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, principal, .. } =
+        &*session.state;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let user = principal.as_ref().map_or("(none)", |principal| principal.identity.name());
     format!(
@@ -265,7 +277,9 @@ pub(super) fn scripts(_: &mut Session, args: &Args) -> CommandResult {
     match &args[1..] {
         [subcommand, ..] if is(subcommand, "flush") => Ok(Reply::OK),
         [subcommand] if is(subcommand, "list") => Ok(Reply::Array(Vec::new())),
-        [subcommand, names @ ..] if is(subcommand, "exists") => Ok(Reply::Array(names.iter().map(|_| Reply::boolean(false)).collect())),
+        [subcommand, names @ ..] if is(subcommand, "exists") => {
+            Ok(Reply::Array(names.iter().map(|_| Reply::boolean(false)).collect()))
+        }
         _ => {
             let name = String::from_utf8_lossy(&args[0]).to_uppercase();
             let reason = refusals::reason_for(b"eval");
@@ -296,15 +310,17 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
     let settings = settings(session);
     match &args[1..] {
         [subcommand, patterns @ ..] if is(subcommand, "get") && !patterns.is_empty() => {
-            let is_requested =
-                |name: &str| patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()));
+            let is_requested = |name: &str| {
+                patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
+            };
             let found = settings.iter().filter(|(name, _)| is_requested(name));
             Ok(Reply::Map(found.map(|(name, value)| (Reply::bulk_str(name), Reply::bulk_str(value))).collect()))
         }
         [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
             let is_noop = |name: &Bytes, value: &Bytes| {
                 let known = settings.iter().find(|(known, _)| is(name, known));
-                known.is_some_and(|(_, current)| is(value, current)) || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting))
+                known.is_some_and(|(_, current)| is(value, current))
+                    || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting))
             };
             if pairs.chunks(2).all(|pair| is_noop(&pair[0], &pair[1])) {
                 return Ok(Reply::OK);

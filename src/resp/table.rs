@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use crate::resp::commands::{bits, dump, expiry, hashes, joins, keys, lcs, lists, ranges, scores, sets, strings};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::ParseUpdate;

@@ -39,7 +39,10 @@ impl ReloadingTls {
             latest.0 = Instant::now();
             match load_config(&self.files) {
                 Ok(config) => latest.1 = config,
-                Err(error) => tracing::warn!(error, "failed to reload certificates for the Redis listener; keeping the current ones"),
+                Err(error) => tracing::warn!(
+                    error,
+                    "failed to reload certificates for the Redis listener; keeping the current ones"
+                ),
             }
         }
         TlsAcceptor::from(latest.1.clone())

@@ -81,7 +81,9 @@ impl FromStr for Users {
 
             let password = match fields.next() {
                 Some("nopass") => None,
-                Some(hash) => Some(parse_hash(hash).ok_or_else(|| line_error(format!("{hash:?} is not a SHA-256 hash")))?),
+                Some(hash) => {
+                    Some(parse_hash(hash).ok_or_else(|| line_error(format!("{hash:?} is not a SHA-256 hash")))?)
+                }
                 None => return Err(line_error("the password is missing".to_owned())),
             };
 

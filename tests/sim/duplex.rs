@@ -162,7 +162,7 @@ fn a_link_that_is_down_takes_the_connection_of_a_node_that_is_back_without_its_w
         let pair = Pair::new(simulation);
         let node = pair.echoing(1, 1);
         let to_gone = link(&node, 2);
-        to_gone.set_gone(true);
+        to_gone.set_peer_down(true);
         sleep(12 * SETTLED).await;
         assert!(matches!(to_gone.state(), LinkState::Down { .. }));
 

@@ -260,22 +260,22 @@ fn invalid_certificates_are_reported() {
         (
             "c1",
             files("ca.crt", "n1.crt", "none.key"),
-            "D/c1.toml:12: tls.key: there is no file D/none.key; correct the path, or make the file",
+            "D/c1.toml:12: tls.key: file D/none.key does not exist; correct the path, or create the file",
         ),
         (
             "c2",
             files("ca.crt", "n1.crt", "open.key"),
-            "D/c2.toml:12: tls.key: D/open.key can be read by others than its owner (mode 0644); run: chmod 600 D/open.key",
+            "D/c2.toml:12: tls.key: D/open.key is accessible to users other than its owner (mode 0644); run: chmod 600 D/open.key",
         ),
         (
             "c3",
             files("ca.crt", "n1.crt", "n2.key"),
-            "D/c3.toml:12: tls.key: D/n2.key does not belong to the certificate in D/n1.crt; name the key that was made with this certificate, or issue both again",
+            "D/c3.toml:12: tls.key: D/n2.key does not match the certificate in D/n1.crt; use the key that belongs to this certificate, or issue both again",
         ),
         (
             "c4",
             files("ca.crt", "old.crt", "old.key"),
-            "D/c4.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its authority issue it again, or run: dynamomini certs renew D/old.crt",
+            "D/c4.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its CA reissue it, or run: dynamomini certs renew D/old.crt",
         ),
         (
             "c5",
@@ -290,22 +290,22 @@ fn invalid_certificates_are_reported() {
         (
             "c7",
             files("ca.crt", "stranger.crt", "stranger.key"),
-            "D/c7.toml:11: tls.cert: D/stranger.crt was not issued by the authority in D/ca.crt; use certificate and ca.crt of the same authority, and append intermediates to tls.cert",
+            "D/c7.toml:11: tls.cert: D/stranger.crt was not issued by the CA in D/ca.crt; use a certificate and ca.crt from the same CA, and append any intermediates to tls.cert",
         ),
         (
             "c8",
             files("n2.crt", "n1.crt", "n1.key"),
-            "D/c8.toml:10: tls.ca: D/n2.crt is not an authority's certificate; name the ca.crt of the authority that issued tls.cert",
+            "D/c8.toml:10: tls.ca: D/n2.crt is not a CA certificate; use the ca.crt of the CA that issued tls.cert",
         ),
         (
             "c9",
             files("ca.crt", "junk.crt", "n1.key"),
-            "D/c9.toml:11: tls.cert: D/junk.crt holds no certificate; name a PEM file that begins with BEGIN CERTIFICATE",
+            "D/c9.toml:11: tls.cert: D/junk.crt contains no certificate; use a PEM file that begins with BEGIN CERTIFICATE",
         ),
         (
             "c10",
             files("ca.crt", "n1.crt", "junk.key"),
-            "D/c10.toml:12: tls.key: D/junk.key holds no private key (no items found); name the PEM file of the key that belongs to tls.cert",
+            "D/c10.toml:12: tls.key: D/junk.key contains no private key (no items found); use the PEM file of the private key for tls.cert",
         ),
     ];
     for (name, to, expected) in &cases {
@@ -330,7 +330,7 @@ fn encrypted_key_is_rejected() {
         "key = \"n1.key\"",
         "key = \"sealed.key\"",
         &[
-            "D/c12.toml:12: tls.key: D/sealed.key is encrypted; name a plain copy of it: openssl pkey -in OLD -out NEW; chmod 600 NEW",
+            "D/c12.toml:12: tls.key: D/sealed.key is encrypted; use an unencrypted copy: openssl pkey -in OLD -out NEW; chmod 600 NEW",
         ],
     );
 }
@@ -373,7 +373,7 @@ fn redis_engine_settings_are_validated() {
         (
             "r5",
             "password_file = \"open.key\"",
-            "D/r5.toml:16: storage.redis.password_file: D/open.key can be read by others than its owner (mode 0644); run: chmod 600 D/open.key",
+            "D/r5.toml:16: storage.redis.password_file: D/open.key is accessible to users other than its owner (mode 0644); run: chmod 600 D/open.key",
         ),
         (
             "r6",
@@ -415,8 +415,8 @@ fn all_problems_are_reported_together() {
         "the node configuration has 4 problems:\n  \
         D/all.toml:2: cluster.nam: is not a setting; did you mean cluster.name?\n  \
         cluster.name: is missing; set it in D/all.toml, by --cluster-name, or by DYNAMOMINI_CLUSTER_NAME\n  \
-        D/all.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its authority issue it again, or run: dynamomini certs renew D/old.crt\n  \
-        D/all.toml:12: tls.key: D/open.key can be read by others than its owner (mode 0644); run: chmod 600 D/open.key"
+        D/all.toml:11: tls.cert: D/old.crt expired on 2026-07-23 14:13:20 UTC; have its CA reissue it, or run: dynamomini certs renew D/old.crt\n  \
+        D/all.toml:12: tls.key: D/open.key is accessible to users other than its owner (mode 0644); run: chmod 600 D/open.key"
     );
 }
 
@@ -435,7 +435,7 @@ fn client_config_is_validated() {
     assert_eq!(
         problems_of("k2", &text.replace("[\"n1\", 3]", "[\"n1:7400\"]").replace("web.", "n1.")),
         [
-            "D/k2.toml:6: tls.cert: D/n1.crt is the certificate of node n1, not of a client; run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that one",
+            "D/k2.toml:6: tls.cert: D/n1.crt is the certificate of node n1, not of a client; run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that certificate",
         ]
     );
 }
@@ -447,7 +447,10 @@ fn client_without_file_reports_missing_flag() {
     assert!(crate::config::client::find(None, &inputs).is_ok());
     let messages: Vec<String> =
         load_client(&inputs, HostChecks::None, NOW_MS).merged.problems.iter().map(ToString::to_string).collect();
-    assert!(messages.iter().any(|text| text.contains("cluster.name") && text.contains("--cluster-name")), "{messages:?}");
+    assert!(
+        messages.iter().any(|text| text.contains("cluster.name") && text.contains("--cluster-name")),
+        "{messages:?}"
+    );
 }
 
 #[test]

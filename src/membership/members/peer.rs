@@ -142,6 +142,7 @@ impl PeerState {
     /// Returns whether several requests to the member may be batched into one message. Batching needs a newer protocol
     /// version, and is not used while the connection spreads requests over several lanes.
     pub(crate) fn takes_together(&self) -> bool {
-        self.protocol() > Some(FIRST_PROTOCOL) && !self.peer.as_ref().is_some_and(|peer| peer.link.is_spread())
+        self.protocol() > Some(FIRST_PROTOCOL)
+            && !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())
     }
 }

@@ -192,8 +192,8 @@ impl Peers {
         if before.is_none_or(|old| (old.standing, old.process_id) != (health.standing, health.process_id))
             && let Some(peer) = known.peers.get(&node)
         {
-            peer.link.set_gone(!health.is_heard());
-            peer.link.doubt();
+            peer.link.set_peer_down(!health.is_heard());
+            peer.link.mark_suspect();
         }
     }
 
@@ -391,7 +391,7 @@ impl Peers {
         let span = tracing::debug_span!("peer_call", %node, label = request.label());
         let traced = Traced { trace: options.trace, layout: options.layout, request };
         let protocol = traced.request.protocol();
-        let asked = peer.link.request_speaking(protocol, options.deadline, |frame| encode(&traced, frame));
+        let asked = peer.link.request_with_protocol(protocol, options.deadline, |frame| encode(&traced, frame));
         let answer = asked.instrument(span).await;
 
         if let Err(error @ NetError::Unanswered { .. }) = &answer {

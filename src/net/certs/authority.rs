@@ -41,7 +41,7 @@ pub struct Issued {
 
 /// A certificate signing request for an external CA, and its private key, which is not sent to the CA.
 #[derive(Debug)]
-pub struct Requested {
+pub struct SigningRequest {
     /// The request (PKCS #10).
     pub csr_pem: String,
     /// The private key (PKCS #8).
@@ -73,7 +73,7 @@ impl Authority {
     pub fn create(env: &Env, cluster: &ClusterName, days: u32) -> Result<Self, CertsError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let mut params = authority_params(&format!("dynamomini {cluster} authority"));
-        stamp(&mut params, env, days, None)?;
+        set_validity_and_serial(&mut params, env, days, None)?;
         let cert_pem = params.self_signed(&key)?.pem();
         let not_after = params.not_after;
         Ok(Self { cert_pem, not_after, issuer: Issuer::new(params, key) })
@@ -85,8 +85,8 @@ impl Authority {
     /// Fails if either PEM text is malformed, the certificate is not a CA certificate, or the key does not match it.
     pub fn from_pem(cert: (&Path, String), key: (&Path, &str)) -> Result<Self, CertsError> {
         let pair = KeyPair::from_pem(key.1).map_err(|error| {
-            let fix = "restore it from a backup; `openssl pkcs8 -topk8 -nocrypt` converts other forms to PKCS #8";
-            CertsError::file(key.0, format!("is not a private key in PKCS #8 PEM form ({error})"), fix)
+            let fix = "restore it from a backup, or convert it to PKCS #8 with `openssl pkcs8 -topk8 -nocrypt`";
+            CertsError::file(key.0, format!("is not a PKCS #8 private key in PEM format ({error})"), fix)
         })?;
 
         let der = read_pem(cert.0, cert.1.as_bytes())?;
@@ -95,11 +95,15 @@ impl Authority {
         })?;
 
         if !parsed.is_ca() {
-            return Err(CertsError::file(cert.0, "is not an authority's certificate", "name the folder of ca.crt"));
+            return Err(CertsError::file(
+                cert.0,
+                "is not a CA certificate",
+                "specify the directory that contains ca.crt",
+            ));
         }
         if parsed.public_key().raw != pair.subject_public_key_info() {
-            let what = format!("does not belong to the certificate in {}", cert.0.display());
-            return Err(CertsError::file(key.0, what, "restore both from the same backup"));
+            let message = format!("does not match the certificate in {}", cert.0.display());
+            return Err(CertsError::file(key.0, message, "restore both from the same backup"));
         }
 
         let not_after = parsed.validity().not_after.to_datetime();
@@ -113,8 +117,11 @@ impl Authority {
     pub fn load(dir: &Path) -> Result<Self, CertsError> {
         let (cert, key) = (dir.join(CA_CERT), dir.join(CA_KEY));
         if !cert.exists() && !key.exists() {
-            let fix = format!("run `dynamomini certs init --dir {}`, or name its folder with --dir", dir.display());
-            return Err(CertsError::file(dir, "holds no authority (ca.crt, ca.key)", fix));
+            let fix = format!(
+                "run `dynamomini certs init --dir {}`, or specify the CA's directory with --dir",
+                dir.display()
+            );
+            return Err(CertsError::file(dir, "does not contain a CA (ca.crt, ca.key)", fix));
         }
         let cert_pem = store::read(&cert)?;
         let key_pem = store::read_private(&key)?;
@@ -158,11 +165,11 @@ impl Authority {
         }
 
         let root = CertificateDer::from_pem_slice(self.cert_pem.as_bytes()).map_err(|error| {
-            CertsError::refused(format!("the authority's certificate cannot be read: {error}"), "restore it")
+            CertsError::refused(format!("failed to parse the CA certificate: {error}"), "restore it from a backup")
         })?;
         if !verify::is_signed_by(&der, &root) {
-            let fix = "renew it where it was issued, or name that authority's folder with --dir";
-            return Err(CertsError::file(path, "was not issued by this authority", fix));
+            let fix = "renew it with the CA that issued it, or specify that CA's directory with --dir";
+            return Err(CertsError::file(path, "was not issued by this CA", fix));
         }
 
         let names = old.subject_alternative_name().ok().flatten();
@@ -176,13 +183,13 @@ impl Authority {
     fn renew_self(&self, env: &Env, path: &Path, old: &X509Certificate<'_>, days: u32) -> Result<String, CertsError> {
         let key = self.issuer.key();
         if old.public_key().raw != key.subject_public_key_info() {
-            let fix = "name the folder that holds its ca.key with --dir";
-            return Err(CertsError::file(path, "is another authority's certificate", fix));
+            let fix = "specify the directory that contains its ca.key with --dir";
+            return Err(CertsError::file(path, "is the certificate of a different CA", fix));
         }
 
         let name = old.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or("authority");
         let mut params = authority_params(name);
-        stamp(&mut params, env, days, None)?;
+        set_validity_and_serial(&mut params, env, days, None)?;
         Ok(params.self_signed(key)?.pem())
     }
 
@@ -198,14 +205,22 @@ impl Authority {
         days: u32,
     ) -> Result<(Identity, String), CertsError> {
         let request = CertificateSigningRequestParams::from_pem(csr_pem).map_err(|error| {
-            CertsError::file(path, format!("is not a usable certificate request ({error})"), "make it anew")
+            CertsError::file(
+                path,
+                format!("is not a valid certificate signing request ({error})"),
+                "create a new request",
+            )
         })?;
         let subject = Subject::from_sans(&request.params.subject_alt_names)?;
 
         if let Identity::Client { grants, name } = subject.identity()
             && grants.is_empty()
         {
-            return Err(CertsError::file(path, format!("client {name} asks for no grant"), "make it with --grant"));
+            return Err(CertsError::file(
+                path,
+                format!("client {name} requests no grants"),
+                "create the request with --grant",
+            ));
         }
 
         let cert_pem = self.sign(env, &subject, &request.public_key, days)?;
@@ -215,7 +230,7 @@ impl Authority {
     fn sign(&self, env: &Env, subject: &Subject, key: &impl PublicKeyData, days: u32) -> Result<String, CertsError> {
         let mut params = subject.params()?;
         params.use_authority_key_identifier_extension = true;
-        stamp(&mut params, env, days, Some(self.not_after))?;
+        set_validity_and_serial(&mut params, env, days, Some(self.not_after))?;
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 }
@@ -224,7 +239,7 @@ impl Authority {
 ///
 /// # Errors
 /// Fails if the subject's names cannot be encoded in the request.
-pub fn request(subject: &Subject) -> Result<Requested, CertsError> {
+pub fn request(subject: &Subject) -> Result<SigningRequest, CertsError> {
     request_with(subject, Algorithm::default())
 }
 
@@ -232,13 +247,13 @@ pub fn request(subject: &Subject) -> Result<Requested, CertsError> {
 ///
 /// # Errors
 /// Fails if the subject's names cannot be encoded in the request.
-pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<Requested, CertsError> {
+pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<SigningRequest, CertsError> {
     let key = KeyPair::generate_for(match algorithm {
         Algorithm::Ed25519 => &PKCS_ED25519,
         Algorithm::Ecdsa => &PKCS_ECDSA_P256_SHA256,
     })?;
     let csr_pem = subject.request_params()?.serialize_request(&key)?.pem()?;
-    Ok(Requested { csr_pem, key_pem: portable_pem(&key) })
+    Ok(SigningRequest { csr_pem, key_pem: portable_pem(&key) })
 }
 
 /// Encodes a key as PKCS #8 version 1, which all tools can read. OpenSSL before 3.5 cannot read version 2, which also
@@ -248,8 +263,8 @@ fn portable_pem(key: &KeyPair) -> String {
     const V1: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
     let der = key.serialized_der();
-    let same = der.get(5..16) == Some(&V1[5..]);
-    match der.get(16..48).filter(|_| same && der.get(2..5) == Some([2, 1, 1].as_slice())) {
+    let has_v1_layout = der.get(5..16) == Some(&V1[5..]);
+    match der.get(16..48).filter(|_| has_v1_layout && der.get(2..5) == Some([2, 1, 1].as_slice())) {
         // The 48 bytes encode to exactly one PEM line, so no wrapping is needed.
         Some(secret) => {
             let text = BASE64_STANDARD.encode([&V1, secret].concat());
@@ -269,7 +284,7 @@ fn authority_params(name: &str) -> CertificateParams {
 }
 
 /// Sets the validity period, capped at `latest`, and a random serial number.
-fn stamp(
+fn set_validity_and_serial(
     params: &mut CertificateParams,
     env: &Env,
     days: u32,
@@ -286,8 +301,8 @@ fn stamp(
     let end = now + Duration::days(i64::from(days));
 
     if latest.is_some_and(|latest| latest <= now) {
-        let fix = "renew it: `dynamomini certs renew DIR/ca.crt`, and give ca.crt to all nodes and clients";
-        return Err(CertsError::refused("the authority's own certificate has expired", fix));
+        let fix = "run `dynamomini certs renew DIR/ca.crt`, and distribute ca.crt to all nodes and clients";
+        return Err(CertsError::refused("the CA certificate has expired", fix));
     }
 
     params.not_before = now - CLOCK_SLACK;
@@ -302,8 +317,9 @@ fn stamp(
 }
 
 fn read_pem(path: &Path, pem: &[u8]) -> Result<CertificateDer<'static>, CertsError> {
-    CertificateDer::from_pem_slice(pem)
-        .map_err(|error| CertsError::file(path, format!("holds no PEM certificate ({error})"), "name a certificate"))
+    CertificateDer::from_pem_slice(pem).map_err(|error| {
+        CertsError::file(path, format!("contains no PEM certificate ({error})"), "specify a certificate file")
+    })
 }
 
 fn sans(path: &Path, names: &[GeneralName<'_>]) -> Result<Vec<SanType>, CertsError> {
@@ -315,13 +331,13 @@ fn sans(path: &Path, names: &[GeneralName<'_>]) -> Result<Vec<SanType>, CertsErr
             GeneralName::IPAddress(octets) => {
                 let v4 = <[u8; 4]>::try_from(*octets).map(std::net::IpAddr::from);
                 let address = v4.or_else(|_| <[u8; 16]>::try_from(*octets).map(std::net::IpAddr::from));
-                SanType::IpAddress(
-                    address.map_err(|_| CertsError::file(path, "holds a malformed IP name", "issue it anew"))?,
-                )
+                SanType::IpAddress(address.map_err(|_| {
+                    CertsError::file(path, "contains a malformed IP address", "issue a new certificate")
+                })?)
             }
             other => {
-                let what = format!("holds a name of a kind that is not used here: {other:?}");
-                return Err(CertsError::file(path, what, "issue a new certificate"));
+                let message = format!("contains an unsupported type of subject alternative name: {other:?}");
+                return Err(CertsError::file(path, message, "issue a new certificate"));
             }
         });
     }

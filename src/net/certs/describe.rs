@@ -106,36 +106,37 @@ pub fn date(seconds: i64) -> String {
 
 /// Describes every block of a PEM text. Returns an empty list if the text has no blocks.
 pub fn describe(pem: &str, now_ms: u64) -> Vec<Described> {
-    let mut all = Vec::new();
+    let mut blocks = Vec::new();
     for block in Pem::iter_from_buffer(separated(pem).as_bytes()) {
-        all.push(match block {
+        blocks.push(match block {
             Ok(block) => describe_block(&block.label, &block.contents, now_ms),
-            Err(error) => Described::Unreadable { what: format!("damaged PEM: {error}") },
+            Err(error) => Described::Unreadable { what: format!("malformed PEM: {error}") },
         });
     }
-    all
+    blocks
 }
 
 fn describe_block(label: &str, der: &[u8], now_ms: u64) -> Described {
-    let damaged = |error: &dyn std::fmt::Display| Described::Unreadable { what: format!("damaged {label}: {error}") };
+    let malformed =
+        |error: &dyn std::fmt::Display| Described::Unreadable { what: format!("malformed {label}: {error}") };
     match label {
         "CERTIFICATE" => match X509Certificate::from_der(der) {
             Ok((_, parsed)) => certificate(&parsed, der, now_ms),
-            Err(error) => damaged(&error),
+            Err(error) => malformed(&error),
         },
         "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => match X509CertificationRequest::from_der(der) {
             Ok((_, parsed)) => request(&parsed),
-            Err(error) => damaged(&error),
+            Err(error) => malformed(&error),
         },
         "PRIVATE KEY" => match KeyPair::try_from(der) {
             Ok(pair) => {
                 let spki = pair.subject_public_key_info();
                 Described::Key { algorithm: algorithm(&spki), public_key: Some(fingerprint(&spki)) }
             }
-            Err(error) => damaged(&error),
+            Err(error) => malformed(&error),
         },
         form if form.ends_with("PRIVATE KEY") => Described::Key { algorithm: form.to_owned(), public_key: None },
-        other => Described::Unreadable { what: format!("a block of {other}, which is not used here") },
+        other => Described::Unreadable { what: format!("unsupported block type {other}") },
     }
 }
 
@@ -176,26 +177,26 @@ fn request(parsed: &X509CertificationRequest<'_>) -> Described {
 }
 
 fn read_names(names: &[GeneralName<'_>]) -> Names {
-    let mut read = Names::default();
+    let mut result = Names::default();
     let mut uris = Vec::new();
     for name in names {
         match name {
             GeneralName::URI(uri) => uris.push(*uri),
-            GeneralName::DNSName(name) => read.hosts.push((*name).to_owned()),
-            GeneralName::IPAddress(octets) => read.hosts.push(address(octets)),
-            other => read.hosts.push(format!("{other:?}")),
+            GeneralName::DNSName(name) => result.hosts.push((*name).to_owned()),
+            GeneralName::IPAddress(octets) => result.hosts.push(address(octets)),
+            other => result.hosts.push(format!("{other:?}")),
         }
     }
 
     match Identity::from_uris(uris) {
         Ok(identity) => {
-            read.role = Some(identity.role().to_owned());
-            read.name = Some(identity.name().to_owned());
-            read.grants = identity.uris().into_iter().skip(1).collect();
+            result.role = Some(identity.role().to_owned());
+            result.name = Some(identity.name().to_owned());
+            result.grants = identity.uris().into_iter().skip(1).collect();
         }
-        Err(error) => read.fault = Some(error.to_string()),
+        Err(error) => result.fault = Some(error.to_string()),
     }
-    read
+    result
 }
 
 fn address(octets: &[u8]) -> String {

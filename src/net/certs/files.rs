@@ -8,10 +8,10 @@ use crate::common::limits;
 
 /// The reason why a file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}; {fix}")]
-pub struct Unusable {
+#[error("{message}; {fix}")]
+pub struct FileError {
     /// A description of the problem.
-    pub what: String,
+    pub message: String,
     /// The suggested fix.
     pub fix: String,
     /// Whether the file does not exist. A file that is mounted or issued externally may appear later.
@@ -22,15 +22,15 @@ pub struct Unusable {
 ///
 /// # Errors
 /// Fails if the file is missing, unreadable, too large or not text.
-pub fn readable(path: &Path) -> Result<String, Unusable> {
+pub fn read_public(path: &Path) -> Result<String, FileError> {
     read(path, false)
 }
 
 /// Reads a text file that holds a secret.
 ///
 /// # Errors
-/// Like `readable`, and also fails if anyone but the owner has access. A root-owned file may be group-readable.
-pub fn private(path: &Path) -> Result<String, Unusable> {
+/// Like `read_public`, and also fails if anyone but the owner has access. A root-owned file may be group-readable.
+pub fn read_private(path: &Path) -> Result<String, FileError> {
     read(path, true)
 }
 
@@ -45,45 +45,47 @@ fn is_exposed(mode: u32, owner: u32, group: u32, own: bool) -> bool {
     mode & if provided { 0o037 } else { 0o077 } != 0
 }
 
-fn read(path: &Path, private: bool) -> Result<String, Unusable> {
+fn read(path: &Path, private: bool) -> Result<String, FileError> {
     let shown = path.display();
-    let refuse = |what: String, fix: &str| Unusable { what, fix: fix.to_owned(), is_missing: false };
+    let file_error = |message: String, fix: &str| FileError { message, fix: fix.to_owned(), is_missing: false };
     let failed = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::NotFound => {
-            let what = format!("there is no file {shown}");
-            Unusable { is_missing: true, ..refuse(what, "correct the path, or make the file") }
+            let message = format!("file {shown} does not exist");
+            FileError { is_missing: true, ..file_error(message, "correct the path, or create the file") }
         }
-        std::io::ErrorKind::InvalidData => {
-            refuse(format!("{shown} is not text"), "name the right file, in PEM form if it is a key or certificate")
-        }
-        _ => refuse(format!("{shown} cannot be read: {error}"), "let the user that runs this read it"),
+        std::io::ErrorKind::InvalidData => file_error(
+            format!("{shown} is not a text file"),
+            "check the path; keys and certificates must be in PEM format",
+        ),
+        _ => file_error(format!("failed to read {shown}: {error}"), "give the current user read access"),
     };
 
     // Read the mode and the contents from one open handle, so that both belong to the same file.
     let mut file = std::fs::File::open(path).map_err(failed)?;
-    let found = file.metadata().map_err(failed)?;
-    if !found.is_file() {
-        return Err(refuse(format!("{shown} is not a file"), "name a file"));
+    let metadata = file.metadata().map_err(failed)?;
+    if !metadata.is_file() {
+        return Err(file_error(format!("{shown} is not a file"), "specify a regular file"));
     }
 
-    let mode = found.mode() & 0o777;
-    let own = found.uid() == rustix::process::geteuid().as_raw();
-    if private && is_exposed(mode, found.uid(), found.gid(), own) {
-        let what = format!("{shown} can be read by others than its owner (mode {mode:04o})");
+    let mode = metadata.mode() & 0o777;
+    let own = metadata.uid() == rustix::process::geteuid().as_raw();
+    if private && is_exposed(mode, metadata.uid(), metadata.gid(), own) {
+        let message = format!("{shown} is accessible to users other than its owner (mode {mode:04o})");
         // On a read-only mount not even the owner can run `chmod`, so do not suggest it.
-        let is_fixed = rustix::fs::fstatvfs(&file)
+        let is_read_only = rustix::fs::fstatvfs(&file)
             .is_ok_and(|system| system.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY));
-        let fix = if own && mode & 0o200 != 0 && !is_fixed {
+        let fix = if own && mode & 0o200 != 0 && !is_read_only {
             format!("run: chmod 600 {shown}")
         } else {
-            "have whoever provides it let only its owner and group read it (mode 0440; defaultMode of a Kubernetes secret)"
+            "have its provider restrict it to the owner and group (mode 0440, which is defaultMode for a Kubernetes \
+             secret)"
                 .to_owned()
         };
-        return Err(refuse(what, &fix));
+        return Err(file_error(message, &fix));
     }
 
-    if found.len() > limits::PEM_FILE_MAX {
-        return Err(refuse(format!("{shown} is larger than {} bytes", limits::PEM_FILE_MAX), "name the right file"));
+    if metadata.len() > limits::PEM_FILE_MAX {
+        return Err(file_error(format!("{shown} is larger than {} bytes", limits::PEM_FILE_MAX), "check the path"));
     }
 
     let mut text = String::new();
@@ -96,14 +98,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_its_owners_or_provided_by_the_system_for_a_group() {
+    fn group_access_is_allowed_only_for_system_secrets() {
         let (node, root) = (7400, 0);
         assert!(!is_exposed(0o600, node, node, true) && !is_exposed(0o400, node, node, true));
-        assert!(is_exposed(0o640, node, node, true), "the group of an ordinary user reads it");
+        assert!(is_exposed(0o640, node, node, true), "an ordinary user's group can read it");
         assert!(!is_exposed(0o440, root, node, false) && !is_exposed(0o640, root, node, false));
         assert!(!is_exposed(0o640, root, node, true), "root checks what a service reads");
         assert!(!is_exposed(0o440, root, root, true), "a container that runs as root");
-        assert!(is_exposed(0o640, root, root, true), "root can mend it");
+        assert!(is_exposed(0o640, root, root, true), "root can fix the mode");
         for mode in [0o444, 0o460, 0o404, 0o450] {
             assert!(is_exposed(mode, root, node, false) && is_exposed(mode, root, node, true), "{mode:o}");
         }

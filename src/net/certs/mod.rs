@@ -31,44 +31,44 @@ use crate::model::types::Invalid;
 #[derive(Debug, thiserror::Error)]
 pub enum CertsError {
     /// The target file already exists and was left unchanged.
-    #[error("{} exists already and was left as it is; use another name or folder, or --force to replace it", .0.display())]
+    #[error("{} already exists and was not changed; use another name or directory, or --force to replace it", .0.display())]
     Exists(PathBuf),
     /// A file cannot be used.
-    #[error("{}: {what}; {fix}", .path.display())]
+    #[error("{}: {message}; {fix}", .path.display())]
     File {
         path: PathBuf,
         /// A description of the problem.
-        what: String,
+        message: String,
         /// The suggested fix.
         fix: String,
     },
     /// The operation was rejected.
-    #[error("{what}; {fix}")]
+    #[error("{message}; {fix}")]
     Refused {
         /// A description of the problem.
-        what: String,
+        message: String,
         /// The suggested fix.
         fix: String,
     },
     /// A client certificate was requested without any grant.
     #[error(
-        "client {0} would be allowed nothing; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
+        "client {0} would have no permissions; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
     )]
     NoGrant(String),
     /// A name or number is not valid.
     #[error(transparent)]
     Invalid(#[from] Invalid),
     /// The certificate library failed for a reason unrelated to the input.
-    #[error("the certificate could not be made: {0}; this is a bug, please report it")]
+    #[error("failed to generate the certificate: {0}; this is a bug, please report it")]
     Generate(#[from] rcgen::Error),
 }
 
 impl CertsError {
-    pub(crate) fn file(path: impl Into<PathBuf>, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self::File { path: path.into(), what: what.into(), fix: fix.into() }
+    pub(crate) fn file(path: impl Into<PathBuf>, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self::File { path: path.into(), message: message.into(), fix: fix.into() }
     }
 
-    pub(crate) fn refused(what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self::Refused { what: what.into(), fix: fix.into() }
+    pub(crate) fn refused(message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self::Refused { message: message.into(), fix: fix.into() }
     }
 }

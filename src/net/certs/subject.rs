@@ -48,14 +48,14 @@ impl Subject {
             return Err(Invalid::new("number of hosts", hosts.len().to_string(), allowed).into());
         }
 
-        let mut all = vec![Host::Dns(name.as_str().to_owned())];
+        let mut parsed = vec![Host::Dns(name.as_str().to_owned())];
         for host in hosts {
             let host = Host::parse(host.as_ref())?;
-            if !all.contains(&host) {
-                all.push(host);
+            if !parsed.contains(&host) {
+                parsed.push(host);
             }
         }
-        Ok(Self { identity: Identity::Node(name), hosts: all })
+        Ok(Self { identity: Identity::Node(name), hosts: parsed })
     }
 
     /// Creates a client subject with the given grants.
@@ -90,17 +90,14 @@ impl Subject {
                 SanType::DnsName(name) => hosts.push(Host::parse(name.as_str())?),
                 SanType::IpAddress(address) => hosts.push(Host::Ip(*address)),
                 other => {
-                    let what = format!("it holds a name of a kind that is not used here: {other:?}");
-                    return Err(CertsError::refused(what, "leave it out; URI, DNS and IP names are used"));
+                    let message = format!("unsupported type of subject alternative name: {other:?}");
+                    return Err(CertsError::refused(message, "remove it; only URI, DNS and IP names are supported"));
                 }
             }
         }
 
         let identity = Identity::from_uris(uris).map_err(|error| {
-            CertsError::refused(
-                error.to_string(),
-                "see `dynamomini certs request --help` for the names that are needed",
-            )
+            CertsError::refused(error.to_string(), "see `dynamomini certs request --help` for the required names")
         })?;
         Ok(Self { identity, hosts })
     }
@@ -113,11 +110,11 @@ impl Subject {
     /// Returns the parameters of a request to an external CA. The node's bare name is omitted from the hosts: nothing
     /// needs it, and a CA that is restricted to a domain may refuse to sign it.
     pub(crate) fn request_params(&self) -> Result<CertificateParams, CertsError> {
-        let mut asked = self.clone();
+        let mut subject = self.clone();
         if let Identity::Node(name) = &self.identity {
-            asked.hosts.retain(|host| *host != Host::Dns(name.as_str().to_owned()));
+            subject.hosts.retain(|host| *host != Host::Dns(name.as_str().to_owned()));
         }
-        asked.params()
+        subject.params()
     }
 
     /// Returns the certificate parameters, except for the validity period and serial number.

@@ -13,7 +13,7 @@ use crate::net::TlsFiles;
 use crate::net::certs::authority::Algorithm;
 use crate::net::certs::describe::{Described, describe};
 use crate::net::certs::subject::parse_grant;
-use crate::net::certs::verify::Expected;
+use crate::net::certs::verify::ExpectedIdentity;
 use crate::net::certs::{Authority, CertsError, Subject, authority, store, verify};
 
 /// Returns an environment whose clock is fixed at the time of the first call, shared by all tests.
@@ -30,7 +30,7 @@ fn node(name: &str) -> Subject {
     Subject::node(NodeName::new(name).unwrap(), &["db1.example.org", "10.0.0.5", "2001:db8::5"]).unwrap()
 }
 
-fn one(pem: &str) -> Described {
+fn describe_one(pem: &str) -> Described {
     let mut all = describe(pem, now().wall_ms());
     assert_eq!(all.len(), 1, "{all:?}");
     all.remove(0)
@@ -38,10 +38,10 @@ fn one(pem: &str) -> Described {
 
 /// Returns a certificate's identity, grants, hosts, days until expiry and public key fingerprint.
 fn parts(pem: &str) -> (String, Vec<String>, Vec<String>, i64, String) {
-    match one(pem) {
+    match describe_one(pem) {
         Described::Certificate { names, days_left, public_key, authority: false, .. } => {
-            let who = format!("{} {}", names.role.unwrap(), names.name.unwrap());
-            (who, names.grants, names.hosts, days_left, public_key)
+            let identity = format!("{} {}", names.role.unwrap(), names.name.unwrap());
+            (identity, names.grants, names.hosts, days_left, public_key)
         }
         other => panic!("not a certificate: {other:?}"),
     }
@@ -55,57 +55,57 @@ fn save(dir: &Path, authority: &Authority, name: &str, cert: &str, key: &str) ->
 }
 
 #[test]
-fn what_is_issued_says_what_was_asked_for() {
+fn certificate_matches_subject() {
     let issued = authority().issue(&now(), &node("n1"), 30).unwrap();
-    let (who, grants, hosts, days, public_key) = parts(&issued.cert_pem);
-    assert_eq!((who.as_str(), days), ("node n1", 30));
+    let (identity, grants, hosts, days, public_key) = parts(&issued.cert_pem);
+    assert_eq!((identity.as_str(), days), ("node n1", 30));
     assert!(grants.is_empty());
     assert_eq!(hosts, ["n1", "db1.example.org", "10.0.0.5", "2001:db8::5"]);
-    let Described::Key { algorithm, public_key: of_key } = one(&issued.key_pem) else { panic!("not a key") };
+    let Described::Key { algorithm, public_key: of_key } = describe_one(&issued.key_pem) else { panic!("not a key") };
     assert_eq!((algorithm.as_str(), of_key), ("Ed25519", Some(public_key)));
 }
 
 #[test]
-fn a_client_carries_its_grants_and_needs_at_least_one() {
+fn client_certificate_requires_grants() {
     let grants = ["orders:get+put:us er/", "*:scan"].map(|text| parse_grant(text).unwrap());
     let client = Subject::client("web", grants.to_vec()).unwrap();
     let issued = authority().issue(&now(), &client, 30).unwrap();
-    let (who, grants, ..) = parts(&issued.cert_pem);
-    assert_eq!(who, "client web");
+    let (identity, grants, ..) = parts(&issued.cert_pem);
+    assert_eq!(identity, "client web");
     assert_eq!(grants, ["dynamomini://grant/orders/get+put/us%20er%2F", "dynamomini://grant/*/scan/"]);
     assert_eq!(
         Subject::client("web", Vec::new()).unwrap_err().to_string(),
-        "client web would be allowed nothing; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
+        "client web would have no permissions; add --grant NAMESPACE:VERBS[:PREFIX], such as --grant orders:get+put, or --all for everything"
     );
     for bad in ["orders", "orders:fly", "A:get", ":get", "orders:"] {
-        assert!(parse_grant(bad).is_err(), "{bad:?} was taken");
+        assert!(parse_grant(bad).is_err(), "{bad:?} was accepted");
     }
 }
 
 #[test]
-fn an_authority_survives_its_folder_and_its_certificates_pass_the_check() {
+fn saved_ca_issues_valid_certificates() {
     let dir = tempfile::tempdir().unwrap();
     authority().save(dir.path(), false).unwrap();
     let loaded = Authority::load(dir.path()).unwrap();
     let issued = loaded.issue(&now(), &node("n1"), 30).unwrap();
     let files = save(dir.path(), &loaded, "n1.crt", &issued.cert_pem, &issued.key_pem);
-    let expected = Expected::Node(NodeName::new("n1").unwrap());
+    let expected = ExpectedIdentity::Node(NodeName::new("n1").unwrap());
     assert_eq!(verify::check(&files, &expected, now().wall_ms()), []);
     let later = now().wall_ms() + 31 * 86_400_000;
     assert_eq!(verify::check(&files, &expected, later).len(), 1, "an expired certificate passed");
 }
 
 #[test]
-fn keys_are_private_from_the_start_and_never_overwritten_by_accident() {
+fn keys_are_private_and_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
-    let made = authority();
-    made.save(dir.path(), false).unwrap();
+    let ca = authority();
+    ca.save(dir.path(), false).unwrap();
     let key = dir.path().join(authority::CA_KEY);
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&key), 0o600);
     let before = std::fs::read(&key).unwrap();
-    let refused = authority().save(dir.path(), false).unwrap_err();
-    assert!(matches!(&refused, CertsError::Exists(path) if *path == key), "{refused}");
+    let error = authority().save(dir.path(), false).unwrap_err();
+    assert!(matches!(&error, CertsError::Exists(path) if *path == key), "{error}");
     assert!(matches!(store::write_private(&key, "x", false), Err(CertsError::Exists(_))));
     assert_eq!(std::fs::read(&key).unwrap(), before, "the key was overwritten");
     authority().save(dir.path(), true).unwrap();
@@ -114,42 +114,42 @@ fn keys_are_private_from_the_start_and_never_overwritten_by_accident() {
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left.len(), 2, "temporary files were left behind: {left:?}");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o640)).unwrap();
-    let refused = Authority::load(dir.path()).unwrap_err().to_string();
-    assert!(refused.contains("mode 0640") && refused.contains("chmod 600"), "{refused}");
+    let error = Authority::load(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("mode 0640") && error.contains("chmod 600"), "{error}");
 }
 
 #[test]
 fn a_renewed_certificate_keeps_identity_names_and_key() {
-    let made = authority();
+    let ca = authority();
     let env = now();
-    let old = made.issue(&env, &node("n1"), 10).unwrap();
-    let new = made.renew(&env, Path::new("n1.crt"), &old.cert_pem, 50).unwrap();
+    let old = ca.issue(&env, &node("n1"), 10).unwrap();
+    let new = ca.renew(&env, Path::new("n1.crt"), &old.cert_pem, 50).unwrap();
     let (before, after) = (parts(&old.cert_pem), parts(&new));
     assert_eq!((&before.0, &before.1, &before.2, &before.4), (&after.0, &after.1, &after.2, &after.4));
     assert_eq!((before.3, after.3), (10, 50));
     let foreign = authority().renew(&env, Path::new("n1.crt"), &old.cert_pem, 50).unwrap_err();
     assert_eq!(
         foreign.to_string(),
-        "n1.crt: was not issued by this authority; renew it where it was issued, or name that authority's folder with --dir"
+        "n1.crt: was not issued by this CA; renew it with the CA that issued it, or specify that CA's directory with --dir"
     );
 }
 
 #[test]
-fn a_renewed_authority_still_vouches_for_what_it_issued() {
-    let made = authority();
+fn renewed_ca_validates_old_certificates() {
+    let ca = authority();
     let env = now();
     let dir = tempfile::tempdir().unwrap();
-    made.save(dir.path(), false).unwrap();
-    let issued = made.issue(&env, &node("n1"), 30).unwrap();
-    let renewed = made.renew(&env, Path::new("ca.crt"), made.cert_pem(), 500).unwrap();
+    ca.save(dir.path(), false).unwrap();
+    let issued = ca.issue(&env, &node("n1"), 30).unwrap();
+    let renewed = ca.renew(&env, Path::new("ca.crt"), ca.cert_pem(), 500).unwrap();
     store::write_public(&dir.path().join("ca.crt"), &renewed, true).unwrap();
     let loaded = Authority::load(dir.path()).unwrap();
     let files = save(dir.path(), &loaded, "n1.crt", &issued.cert_pem, &issued.key_pem);
-    assert_eq!(verify::check(&files, &Expected::Node(NodeName::new("n1").unwrap()), env.wall_ms()), []);
+    assert_eq!(verify::check(&files, &ExpectedIdentity::Node(NodeName::new("n1").unwrap()), env.wall_ms()), []);
 }
 
 #[test]
-fn nothing_outlives_the_authority() {
+fn validity_is_capped_by_ca() {
     let issued = authority().issue(&now(), &node("n1"), 3000).unwrap();
     assert_eq!(parts(&issued.cert_pem).3, 100);
     for days in [0, limits::CERTIFICATE_DAYS_MAX + 1] {
@@ -158,37 +158,37 @@ fn nothing_outlives_the_authority() {
 }
 
 #[test]
-fn a_request_is_signed_without_its_key_leaving_home() {
-    let made = authority();
+fn signs_certificate_request() {
+    let ca = authority();
     let env = now();
     let requested = authority::request(&node("n7")).unwrap();
-    let Described::Request { names, public_key } = one(&requested.csr_pem) else { panic!("not a request") };
+    let Described::Request { names, public_key } = describe_one(&requested.csr_pem) else { panic!("not a request") };
     assert_eq!(names.name.as_deref(), Some("n7"));
-    let (identity, cert_pem) = made.sign_request(&env, Path::new("n7.csr"), &requested.csr_pem, 30).unwrap();
+    let (identity, cert_pem) = ca.sign_request(&env, Path::new("n7.csr"), &requested.csr_pem, 30).unwrap();
     assert_eq!(identity.to_string(), "node n7");
     let signed = parts(&cert_pem);
     assert_eq!((signed.0.as_str(), signed.4), ("node n7", public_key));
     let damaged = requested.csr_pem.replace("MII", "MIJ").replace("MIH", "MIJ");
-    assert!(made.sign_request(&env, Path::new("n7.csr"), &damaged, 30).is_err(), "a damaged request was signed");
+    assert!(ca.sign_request(&env, Path::new("n7.csr"), &damaged, 30).is_err(), "a damaged request was signed");
 }
 
 #[test]
 fn hosts_and_names_are_checked() {
     let name = NodeName::new("n1").unwrap();
     for bad in ["a b", "host:7400", "", "-x."] {
-        assert!(Subject::node(name.clone(), &[bad]).is_err(), "{bad:?} was taken");
+        assert!(Subject::node(name.clone(), &[bad]).is_err(), "{bad:?} was accepted");
     }
     assert!(Subject::node(name, &vec!["h"; limits::CERTIFICATE_HOSTS_MAX + 1]).is_err());
     assert!(Subject::admin("a/b").is_err());
 }
 
 #[test]
-fn damaged_files_are_described_as_such() {
+fn describes_malformed_files() {
     assert_eq!(describe("hello", 0), []);
     let broken = "-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n";
-    assert!(matches!(one(broken), Described::Unreadable { .. }));
-    let made = authority();
-    assert!(matches!(one(made.cert_pem()), Described::Certificate { authority: true, .. }));
+    assert!(matches!(describe_one(broken), Described::Unreadable { .. }));
+    let ca = authority();
+    assert!(matches!(describe_one(ca.cert_pem()), Described::Certificate { authority: true, .. }));
 }
 
 /// Runs openssl in a directory. Returns `None` if openssl is not installed.
@@ -200,7 +200,7 @@ fn openssl(dir: &Path, arguments: &[&str]) -> Option<()> {
 
 /// Signs `n1.csr` with openssl acting as the external CA, using the commands from certs/README.md. Returns false if
 /// openssl is not installed.
-fn is_signed_outside(dir: &Path) -> bool {
+fn sign_with_openssl(dir: &Path) -> bool {
     let root = "req -x509 -newkey ed25519 -noenc -keyout root.key -out ca.crt -days 30 -subj /CN=root \
         -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign,cRLSign";
     let sign =
@@ -219,51 +219,51 @@ fn split(line: &str) -> Vec<&str> {
 }
 
 /// Verifies `n1.crt` and its key in `dir` for node n1, and returns the problems.
-fn faults(dir: &Path) -> Vec<verify::Fault> {
+fn problems(dir: &Path) -> Vec<verify::TlsProblem> {
     let [ca, cert, key] = ["ca.crt", "n1.crt", "n1.key"].map(|name| dir.join(name));
     // Use the real clock: a certificate that openssl has just created is not yet valid at the fixed test time.
     let now_ms = Env::real().wall_ms();
-    verify::check(&TlsFiles { ca, cert, key }, &Expected::Node(NodeName::new("n1").unwrap()), now_ms)
+    verify::check(&TlsFiles { ca, cert, key }, &ExpectedIdentity::Node(NodeName::new("n1").unwrap()), now_ms)
 }
 
 #[test]
-fn an_outside_authority_can_sign_our_requests() {
+fn external_ca_signs_requests() {
     for algorithm in [Algorithm::Ed25519, Algorithm::Ecdsa] {
         let dir = tempfile::tempdir().unwrap();
         let requested = authority::request_with(&node("n1"), algorithm).unwrap();
         let [csr, key, cert] = ["n1.csr", "n1.key", "n1.crt"].map(|name| dir.path().join(name));
         store::write_pair((&csr, &requested.csr_pem), (&key, &requested.key_pem), false).unwrap();
-        if !is_signed_outside(dir.path()) {
+        if !sign_with_openssl(dir.path()) {
             return;
         }
         openssl(dir.path(), &split("pkey -in n1.key -noout")).unwrap();
-        assert_eq!(faults(dir.path()), [], "{algorithm:?}");
-        let who = parts(&std::fs::read_to_string(&cert).unwrap());
-        assert_eq!((who.0.as_str(), who.2.len()), ("node n1", 3));
+        assert_eq!(problems(dir.path()), [], "{algorithm:?}");
+        let summary = parts(&std::fs::read_to_string(&cert).unwrap());
+        assert_eq!((summary.0.as_str(), summary.2.len()), ("node n1", 3));
     }
 }
 
 /// Mimics cert-manager, which produces RSA and ECDSA keys in the traditional formats and an empty subject.
 #[test]
-fn keys_of_others_are_read_in_their_own_forms() {
+fn reads_traditional_key_formats() {
     for (kind, form) in [("rsa:2048", "RSA"), ("ec -pkeyopt ec_paramgen_curve:P-384", "EC")] {
         let dir = tempfile::tempdir().unwrap();
         let request = format!(
             "req -new -newkey {kind} -noenc -keyout made.key -out n1.csr -subj / -addext \
              subjectAltName=critical,URI:dynamomini://node/n1 -addext extendedKeyUsage=serverAuth,clientAuth"
         );
-        if openssl(dir.path(), &split(&request)).is_none() || !is_signed_outside(dir.path()) {
+        if openssl(dir.path(), &split(&request)).is_none() || !sign_with_openssl(dir.path()) {
             return;
         }
         openssl(dir.path(), &split("pkey -traditional -in made.key -out n1.key")).unwrap();
         let key = std::fs::read_to_string(dir.path().join("n1.key")).unwrap();
         assert!(key.starts_with(&format!("-----BEGIN {form} PRIVATE KEY-----")), "{key}");
-        assert_eq!(faults(dir.path()), []);
+        assert_eq!(problems(dir.path()), []);
     }
 }
 
 #[test]
-fn keys_are_of_the_form_that_old_programs_read() {
+fn keys_use_pkcs8_v1() {
     let requested = authority::request(&node("n1")).unwrap();
     // This prefix identifies an Ed25519 key in PKCS #8 version 1.
     assert!(
@@ -271,14 +271,12 @@ fn keys_are_of_the_form_that_old_programs_read() {
         "{}",
         requested.key_pem
     );
-    let Described::Key { public_key, .. } = one(&requested.key_pem) else { panic!("not a key") };
-    let Described::Request { public_key: of_request, names } = one(&requested.csr_pem) else { panic!("no request") };
+    let Described::Key { public_key, .. } = describe_one(&requested.key_pem) else { panic!("not a key") };
+    let Described::Request { public_key: of_request, names } = describe_one(&requested.csr_pem) else {
+        panic!("no request")
+    };
     assert_eq!(public_key, Some(of_request));
-    assert_eq!(
-        names.hosts,
-        ["db1.example.org", "10.0.0.5", "2001:db8::5"],
-        "a bare name is refused by some authorities"
-    );
+    assert_eq!(names.hosts, ["db1.example.org", "10.0.0.5", "2001:db8::5"], "some CAs reject a bare name");
 }
 
 /// Returns a root, a chain of leaf and intermediate, and the leaf's key. The arguments are days until expiry.
@@ -288,7 +286,7 @@ fn chain(intermediate: i64, leaf: i64) -> (String, String, String) {
         (params.not_before, params.not_after) = (now - time::Duration::days(9), now + time::Duration::days(days));
         params
     };
-    let above = |name: &str, days: i64| {
+    let ca_params = |name: &str, days: i64| {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -299,17 +297,17 @@ fn chain(intermediate: i64, leaf: i64) -> (String, String, String) {
     let leaf_pem = |issuer: &rcgen::Issuer<'_, rcgen::KeyPair>| {
         valid(node("n1").params().unwrap(), leaf).signed_by(&key, issuer).unwrap().pem()
     };
-    let root_params = above("root", 900);
+    let root_params = ca_params("root", 900);
     let root = root_params.self_signed(&root_key).unwrap().pem();
     let root_issuer = rcgen::Issuer::new(root_params, root_key);
-    let middle_params = above("middle", intermediate);
+    let middle_params = ca_params("middle", intermediate);
     let middle = middle_params.signed_by(&middle_key, &root_issuer).unwrap().pem();
     let leaf = leaf_pem(&rcgen::Issuer::new(middle_params, middle_key));
     (root, format!("{leaf}{middle}"), key.serialize_pem())
 }
 
 #[test]
-fn a_chain_is_good_as_long_as_all_of_it_is() {
+fn chain_expires_with_intermediate() {
     let check = |intermediate, leaf| {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
@@ -317,19 +315,19 @@ fn a_chain_is_good_as_long_as_all_of_it_is() {
         let files = TlsFiles { ca: file("ca.crt"), cert: file("n1.crt"), key: file("n1.key") };
         store::write_public(&files.ca, &root, true).unwrap();
         store::write_pair((&files.cert, &cert), (&files.key, &key), false).unwrap();
-        let ends = crate::net::TlsMaterial::load(&files).unwrap().certificate().not_after_ms;
-        let left = (ends - i64::try_from(now().wall_ms()).unwrap()) / 86_400_000;
-        (verify::check(&files, &Expected::Node(NodeName::new("n1").unwrap()), now().wall_ms()), left)
+        let expires_ms = crate::net::TlsMaterial::load(&files).unwrap().certificate().not_after_ms;
+        let left = (expires_ms - i64::try_from(now().wall_ms()).unwrap()) / 86_400_000;
+        (verify::check(&files, &ExpectedIdentity::Node(NodeName::new("n1").unwrap()), now().wall_ms()), left)
     };
-    let (faults, left) = check(30, 800);
-    assert_eq!(faults, [], "the intermediate ends before the leaf, and not yet");
-    assert!((28..=30).contains(&left), "the chain ends with the intermediate, in {left} days");
-    let (faults, _) = check(-2, 800);
-    assert!(faults[0].what.contains("an intermediate certificate in") && faults[0].transient, "{faults:?}");
+    let (problems, left) = check(30, 800);
+    assert_eq!(problems, [], "the intermediate expires before the leaf, but is still valid");
+    assert!((28..=30).contains(&left), "the chain expires with the intermediate, in {left} days");
+    let (problems, _) = check(-2, 800);
+    assert!(problems[0].message.contains("an intermediate certificate in") && problems[0].transient, "{problems:?}");
 }
 
 #[test]
-fn files_that_were_joined_without_line_breaks_or_saved_on_windows_lose_no_block() {
+fn concatenated_and_windows_pem_files_parse() {
     let (root, cert, key) = chain(30, 30);
     let all = format!("{cert}{key}");
     let joined = all.replace("-----\n-----BEGIN", "----------BEGIN");
@@ -339,30 +337,30 @@ fn files_that_were_joined_without_line_breaks_or_saved_on_windows_lose_no_block(
         store::write_public(&ca, &format!("{}{root}", authority().cert_pem().trim_end()), true).unwrap();
         store::write_pair((&cert, &text), (&key, &text), false).unwrap();
 
-        assert_eq!(faults(dir.path()), []);
+        assert_eq!(problems(dir.path()), []);
         assert_eq!(describe(&text, 0).len(), 3);
         assert_eq!(crate::net::TlsMaterial::load(&TlsFiles { ca, cert, key }).unwrap().links().len(), 3);
     }
 }
 
 #[test]
-fn files_that_are_still_empty_are_waited_for() {
+fn empty_files_are_transient_problems() {
     let dir = tempfile::tempdir().unwrap();
     save(dir.path(), &authority(), "n1.crt", "", "");
-    let faults = faults(dir.path());
-    assert!(faults.len() == 2 && faults.iter().all(|fault| fault.transient), "{faults:?}");
+    let problems = problems(dir.path());
+    assert!(problems.len() == 2 && problems.iter().all(|problem| problem.transient), "{problems:?}");
 }
 
 #[test]
-fn a_request_names_no_host_that_was_not_asked_for() {
+fn request_omits_bare_node_name() {
     let alone = Subject::node(NodeName::new("n1").unwrap(), &[""; 0]).unwrap();
     let requested = authority::request(&alone).unwrap();
-    let Described::Request { names, .. } = one(&requested.csr_pem) else { panic!("not a request") };
+    let Described::Request { names, .. } = describe_one(&requested.csr_pem) else { panic!("not a request") };
     assert_eq!(names.hosts, [""; 0]);
 
-    let made = authority();
-    let (_, cert) = made.sign_request(&now(), Path::new("n1.csr"), &requested.csr_pem, 30).unwrap();
+    let ca = authority();
+    let (_, cert) = ca.sign_request(&now(), Path::new("n1.csr"), &requested.csr_pem, 30).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    save(dir.path(), &made, "n1.crt", &cert, &requested.key_pem);
-    assert_eq!(faults(dir.path()), []);
+    save(dir.path(), &ca, "n1.crt", &cert, &requested.key_pem);
+    assert_eq!(problems(dir.path()), []);
 }

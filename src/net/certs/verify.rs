@@ -15,7 +15,7 @@ use rustls::{CertificateError, RootCertStore};
 
 use crate::model::types::NodeName;
 use crate::net::TlsFiles;
-use crate::net::certs::files::Unusable;
+use crate::net::certs::files::FileError;
 use crate::net::certs::{describe, files};
 use crate::net::identity::{Certificate, Identity};
 use crate::net::pem::separated;
@@ -23,7 +23,7 @@ use crate::net::tls::{PemFile, TlsMaterial, ring_provider};
 
 /// The identity that a certificate is expected to have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedIdentity {
     /// The node with this name.
     Node(NodeName),
     /// Any node.
@@ -34,11 +34,11 @@ pub enum Expected {
 
 /// A problem with a TLS file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
+pub struct TlsProblem {
     /// The setting that names the file: `tls.ca`, `tls.cert` or `tls.key`.
     pub key: &'static str,
     /// A description of the problem.
-    pub what: String,
+    pub message: String,
     /// The suggested fix.
     pub fix: String,
     /// Whether the problem may clear by itself: for example, the file does not exist yet, the host's clock is not set
@@ -46,28 +46,31 @@ pub struct Fault {
     pub transient: bool,
 }
 
-impl Fault {
-    fn new(key: &'static str, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { key, what: what.into(), fix: fix.into(), transient: false }
+impl TlsProblem {
+    fn new(key: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { key, message: message.into(), fix: fix.into(), transient: false }
     }
 
-    fn of(key: &'static str) -> impl Fn(Unusable) -> Self {
-        move |unusable| Self { transient: unusable.is_missing, ..Self::new(key, unusable.what, unusable.fix) }
+    fn from_file_error(key: &'static str) -> impl Fn(FileError) -> Self {
+        move |file_problem| Self {
+            transient: file_problem.is_missing,
+            ..Self::new(key, file_problem.message, file_problem.fix)
+        }
     }
 }
 
 /// Checks the three files against each other, against the expected identity and against the clock.
-pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    let mut keep = |result: Result<(), Fault>| {
-        if let Err(fault) = result {
-            faults.push(fault);
+pub fn check(tls: &TlsFiles, expected: &ExpectedIdentity, now_ms: u64) -> Vec<TlsProblem> {
+    let mut problems = Vec::new();
+    let mut record = |result: Result<(), TlsProblem>| {
+        if let Err(problem) = result {
+            problems.push(problem);
         }
     };
 
-    let ca_text = pem("tls.ca", &tls.ca, files::readable);
-    let cert_text = pem("tls.cert", &tls.cert, files::readable);
-    let key_text = pem("tls.key", &tls.key, files::private);
+    let ca_text = pem("tls.ca", &tls.ca, files::read_public);
+    let cert_text = pem("tls.cert", &tls.cert, files::read_public);
+    let key_text = pem("tls.key", &tls.key, files::read_private);
 
     let roots = ca_text.clone().and_then(|text| roots(&tls.ca, &text, now_ms));
     let chain = cert_text.clone().and_then(|text| chain("tls.cert", &tls.cert, &text));
@@ -75,21 +78,21 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
 
     if let Ok(chain) = &chain {
         // A chain expires as soon as any of its certificates does.
-        keep(chain.iter().try_for_each(|der| dates("tls.cert", &tls.cert, der, now_ms)));
-        keep(identity(&tls.cert, &chain[0], expected));
+        record(chain.iter().try_for_each(|der| check_dates("tls.cert", &tls.cert, der, now_ms)));
+        record(check_identity(&tls.cert, &chain[0], expected));
         if let Ok(key) = &key {
-            keep(keys_match(tls, chain, key));
+            record(keys_match(tls, chain, key));
         }
         if let Ok(roots) = &roots {
-            keep(signed(tls, chain, roots, expected, now_ms));
+            record(check_signatures(tls, chain, roots, expected, now_ms));
         }
     }
 
-    keep(roots.map(drop));
-    keep(chain.map(drop));
-    keep(key.map(drop));
+    record(roots.map(drop));
+    record(chain.map(drop));
+    record(key.map(drop));
 
-    if faults.is_empty()
+    if problems.is_empty()
         && let (Ok(ca), Ok(cert), Ok(key)) = (ca_text, cert_text, key_text)
     {
         // As a final check, load the files exactly as the program will at run time.
@@ -101,136 +104,146 @@ pub fn check(tls: &TlsFiles, expected: &Expected, now_ms: u64) -> Vec<Fault> {
             &ring_provider(),
         );
         if let Err(error) = loaded {
-            faults.push(Fault::new("tls.cert", error.to_string(), ""));
+            problems.push(TlsProblem::new("tls.cert", error.to_string(), ""));
         }
     }
 
     // List the problems in the order of the settings.
-    faults.sort_by_key(|fault| ["tls.ca", "tls.cert", "tls.key"].iter().position(|key| *key == fault.key));
-    faults
+    problems.sort_by_key(|problem| ["tls.ca", "tls.cert", "tls.key"].iter().position(|key| *key == problem.key));
+    problems
 }
 
-fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, Unusable>) -> Result<String, Fault> {
-    let text = read(path).map_err(Fault::of(key))?;
+fn pem(key: &'static str, path: &Path, read: fn(&Path) -> Result<String, FileError>) -> Result<String, TlsProblem> {
+    let text = read(path).map_err(TlsProblem::from_file_error(key))?;
     if text.trim().is_empty() {
         // Transient: a provisioner may create the file first and fill it once the CA has responded.
-        let fault = Fault::new(key, format!("{} is empty", path.display()), "copy or issue it again");
-        return Err(Fault { transient: true, ..fault });
+        let problem = TlsProblem::new(key, format!("{} is empty", path.display()), "copy or issue it again");
+        return Err(TlsProblem { transient: true, ..problem });
     }
     Ok(separated(&text))
 }
 
-fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, Fault> {
+fn chain(key: &'static str, path: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
     let shown = path.display();
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(Fault::new(
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    match certificates {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        Ok(_) => Err(TlsProblem::new(
             key,
-            format!("{shown} holds no certificate"),
-            "name a PEM file that begins with BEGIN CERTIFICATE",
+            format!("{shown} contains no certificate"),
+            "use a PEM file that begins with BEGIN CERTIFICATE",
         )),
-        Err(error) => Err(Fault::new(key, format!("{shown} is not PEM: {error}"), "copy or issue it again")),
+        Err(error) => Err(TlsProblem::new(key, format!("{shown} is not PEM: {error}"), "copy or issue it again")),
     }
 }
 
-fn key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, Fault> {
+fn key(path: &Path, text: &str) -> Result<PrivateKeyDer<'static>, TlsProblem> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         // A node starts unattended, so it cannot prompt for a passphrase.
         if text.contains("ENCRYPTED") {
-            let what = format!("{} is encrypted", path.display());
-            return Fault::new(
+            let message = format!("{} is encrypted", path.display());
+            return TlsProblem::new(
                 "tls.key",
-                what,
-                "name a plain copy of it: openssl pkey -in OLD -out NEW; chmod 600 NEW",
+                message,
+                "use an unencrypted copy: openssl pkey -in OLD -out NEW; chmod 600 NEW",
             );
         }
 
-        let what = format!("{} holds no private key ({error})", path.display());
-        Fault::new("tls.key", what, "name the PEM file of the key that belongs to tls.cert")
+        let message = format!("{} contains no private key ({error})", path.display());
+        TlsProblem::new("tls.key", message, "use the PEM file of the private key for tls.cert")
     })
 }
 
-fn roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, Fault> {
+fn roots(path: &Path, text: &str, now_ms: u64) -> Result<RootCertStore, TlsProblem> {
     let mut store = RootCertStore::empty();
-    let found = chain("tls.ca", path, text)?;
-    for root in &found {
+    let certificates = chain("tls.ca", path, text)?;
+    for root in &certificates {
         if !describe::is_authority(root) {
-            let what = format!("{} is not an authority's certificate", path.display());
-            return Err(Fault::new("tls.ca", what, "name the ca.crt of the authority that issued tls.cert"));
+            let message = format!("{} is not a CA certificate", path.display());
+            return Err(TlsProblem::new("tls.ca", message, "use the ca.crt of the CA that issued tls.cert"));
         }
         store.add(root.clone()).map_err(|error| {
-            Fault::new("tls.ca", format!("{} cannot be used: {error}", path.display()), "copy or issue it again")
+            TlsProblem::new("tls.ca", format!("{} cannot be used: {error}", path.display()), "copy or issue it again")
         })?;
     }
 
     // Several CAs may be listed during a rotation, so a date problem is only reported if there is a single CA.
-    let dated: Vec<Fault> = found.iter().filter_map(|root| dates("tls.ca", path, root, now_ms).err()).collect();
-    match dated.into_iter().next() {
-        Some(fault) if found.len() == 1 => Err(fault),
+    let date_problems: Vec<TlsProblem> =
+        certificates.iter().filter_map(|root| check_dates("tls.ca", path, root, now_ms).err()).collect();
+    match date_problems.into_iter().next() {
+        Some(problem) if certificates.len() == 1 => Err(problem),
         _ => Ok(store),
     }
 }
 
-fn dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms: u64) -> Result<(), Fault> {
+fn check_dates(key: &'static str, path: &Path, der: &CertificateDer<'_>, now_ms: u64) -> Result<(), TlsProblem> {
     let shown = path.display();
     let Some(validity) = describe::validity(der) else {
-        return Err(Fault::new(key, format!("{shown} cannot be read as a certificate"), "copy or issue it again"));
+        return Err(TlsProblem::new(key, format!("{shown} cannot be read as a certificate"), "copy or issue it again"));
     };
 
     let now = i64::try_from(now_ms / 1000).unwrap_or(i64::MAX);
     if now > validity.not_after {
-        let ended = describe::date(validity.not_after);
-        let fault = if key == "tls.cert" && describe::is_authority(der) {
-            let what = format!("an intermediate certificate in {shown} expired on {ended}");
-            Fault::new(key, what, "append the authority's present one in its place")
+        let expiry = describe::date(validity.not_after);
+        let problem = if key == "tls.cert" && describe::is_authority(der) {
+            let message = format!("an intermediate certificate in {shown} expired on {expiry}");
+            TlsProblem::new(key, message, "replace it with the CA's current intermediate certificate")
         } else {
-            Fault::new(
+            TlsProblem::new(
                 key,
-                format!("{shown} expired on {ended}"),
-                format!("have its authority issue it again, or run: dynamomini certs renew {shown}"),
+                format!("{shown} expired on {expiry}"),
+                format!("have its CA reissue it, or run: dynamomini certs renew {shown}"),
             )
         };
-        return Err(Fault { transient: true, ..fault });
+        return Err(TlsProblem { transient: true, ..problem });
     }
 
     if now < validity.not_before {
-        let what = format!("{shown} is not valid before {}", describe::date(validity.not_before));
-        let fault = Fault::new(key, what, "check this host's clock, or issue it again");
-        return Err(Fault { transient: true, ..fault });
+        let message = format!("{shown} is not valid before {}", describe::date(validity.not_before));
+        let problem = TlsProblem::new(key, message, "check this host's clock, or issue it again");
+        return Err(TlsProblem { transient: true, ..problem });
     }
     Ok(())
 }
 
-fn identity(path: &Path, der: &CertificateDer<'_>, expected: &Expected) -> Result<(), Fault> {
+fn check_identity(path: &Path, der: &CertificateDer<'_>, expected: &ExpectedIdentity) -> Result<(), TlsProblem> {
     let shown = path.display();
-    let found = Certificate::parse(der).map_err(|error| Fault::new("tls.cert", format!("{shown}: {error}"), ""))?;
-    match (expected, &found.identity) {
-        (Expected::Node(name), Identity::Node(found)) if found == name => Ok(()),
-        (Expected::AnyNode, Identity::Node(_)) => Ok(()),
-        (Expected::AnyNode, other) => {
-            let what = format!("{shown} is the certificate of {other}, not of a node");
-            Err(Fault::new("tls.cert", what, "run: dynamomini certs node NAME"))
+    let actual =
+        Certificate::parse(der).map_err(|error| TlsProblem::new("tls.cert", format!("{shown}: {error}"), ""))?;
+    match (expected, &actual.identity) {
+        (ExpectedIdentity::Node(name), Identity::Node(actual)) if actual == name => Ok(()),
+        (ExpectedIdentity::AnyNode, Identity::Node(_)) => Ok(()),
+        (ExpectedIdentity::AnyNode, other) => {
+            let message = format!("{shown} is the certificate of {other}, not of a node");
+            Err(TlsProblem::new("tls.cert", message, "run: dynamomini certs node NAME"))
         }
-        (Expected::Node(name), other) => {
-            let what = format!("{shown} is the certificate of {other}, not of node {name}");
-            Err(Fault::new("tls.cert", what, format!("run: dynamomini certs node {name}, or correct node.name")))
+        (ExpectedIdentity::Node(name), other) => {
+            let message = format!("{shown} is the certificate of {other}, not of node {name}");
+            Err(TlsProblem::new(
+                "tls.cert",
+                message,
+                format!("run: dynamomini certs node {name}, or correct node.name"),
+            ))
         }
-        (Expected::ClientOrAdmin, Identity::Client { .. } | Identity::Admin(_)) => Ok(()),
-        (Expected::ClientOrAdmin, other) => {
-            let what = format!("{shown} is the certificate of {other}, not of a client");
-            let fix = "run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that one";
-            Err(Fault::new("tls.cert", what, fix))
+        (ExpectedIdentity::ClientOrAdmin, Identity::Client { .. } | Identity::Admin(_)) => Ok(()),
+        (ExpectedIdentity::ClientOrAdmin, other) => {
+            let message = format!("{shown} is the certificate of {other}, not of a client");
+            let fix = "run: dynamomini certs client NAME --grant NAMESPACE:VERBS, and use that certificate";
+            Err(TlsProblem::new("tls.cert", message, fix))
         }
     }
 }
 
-fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) -> Result<(), Fault> {
+fn keys_match(
+    tls: &TlsFiles,
+    chain: &[CertificateDer<'static>],
+    key: &PrivateKeyDer<'static>,
+) -> Result<(), TlsProblem> {
     let cert = tls.cert.display();
     let key_file = tls.key.display();
     let loaded = ring_provider().key_provider.load_private_key(key.clone_key());
     let signer = loaded.map_err(|error| {
-        Fault::new(
+        TlsProblem::new(
             "tls.key",
             format!("{key_file} cannot be used: {error}"),
             "use an Ed25519, ECDSA (P-256, P-384) or RSA key",
@@ -238,65 +251,65 @@ fn keys_match(tls: &TlsFiles, chain: &[CertificateDer<'static>], key: &PrivateKe
     })?;
 
     CertifiedKey::new(chain.to_vec(), signer).keys_match().map_err(|_| {
-        let what = format!("{key_file} does not belong to the certificate in {cert}");
-        let fault =
-            Fault::new("tls.key", what, "name the key that was made with this certificate, or issue both again");
+        let message = format!("{key_file} does not match the certificate in {cert}");
+        let problem =
+            TlsProblem::new("tls.key", message, "use the key that belongs to this certificate, or issue both again");
         // Transient: a renewal replaces the two files one after the other.
-        Fault { transient: true, ..fault }
+        TlsProblem { transient: true, ..problem }
     })
 }
 
 /// Checks signatures and key usages at the time closest to now at which the whole chain is valid. Date problems are
 /// reported separately.
-fn signed(
+fn check_signatures(
     tls: &TlsFiles,
     chain: &[CertificateDer<'static>],
     roots: &RootCertStore,
-    expected: &Expected,
+    expected: &ExpectedIdentity,
     now_ms: u64,
-) -> Result<(), Fault> {
-    let end = &chain[0];
-    let rest = &chain[1..];
+) -> Result<(), TlsProblem> {
+    let leaf = &chain[0];
+    let intermediates = &chain[1..];
     let Some(when) = time_within(chain, now_ms) else { return Ok(()) };
 
-    let refused = |error: rustls::Error, usage: &str| match error {
+    let to_problem = |error: rustls::Error, usage: &str| match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            let what = format!("{} was not issued by the authority in {}", tls.cert.display(), tls.ca.display());
-            Fault::new(
+            let message = format!("{} was not issued by the CA in {}", tls.cert.display(), tls.ca.display());
+            TlsProblem::new(
                 "tls.cert",
-                what,
-                "use certificate and ca.crt of the same authority, and append intermediates to tls.cert",
+                message,
+                "use a certificate and ca.crt from the same CA, and append any intermediates to tls.cert",
             )
         }
         rustls::Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => {
-            let what = format!("{} may not be used as a {usage}", tls.cert.display());
+            let message = format!("{} may not be used as a {usage}", tls.cert.display());
             let fix = format!("issue it with the extended key usage {usage}Auth");
-            Fault::new("tls.cert", what, fix)
+            TlsProblem::new("tls.cert", message, fix)
         }
-        other => Fault::new("tls.cert", format!("{} is refused: {other}", tls.cert.display()), "issue it again"),
+        other => TlsProblem::new("tls.cert", format!("{} is invalid: {other}", tls.cert.display()), "issue it again"),
     };
 
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), ring_provider()).build();
     let verifier =
-        verifier.map_err(|error| Fault::new("tls.ca", format!("cannot be used: {error}"), "issue it again"))?;
-    verifier.verify_client_cert(end, rest, when).map_err(|error| refused(error, "client"))?;
-    if *expected != Expected::ClientOrAdmin {
-        verify_server(end, rest, roots, when).map_err(|error| refused(error, "server"))?;
+        verifier.map_err(|error| TlsProblem::new("tls.ca", format!("cannot be used: {error}"), "issue it again"))?;
+    verifier.verify_client_cert(leaf, intermediates, when).map_err(|error| to_problem(error, "client"))?;
+    if *expected != ExpectedIdentity::ClientOrAdmin {
+        verify_server(leaf, intermediates, roots, when).map_err(|error| to_problem(error, "server"))?;
     }
     Ok(())
 }
 
 fn verify_server(
-    end: &CertificateDer<'_>,
-    rest: &[CertificateDer<'_>],
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
     roots: &RootCertStore,
     when: UnixTime,
 ) -> Result<(), rustls::Error> {
-    let parsed = ParsedCertificate::try_from(end)?;
+    let parsed = ParsedCertificate::try_from(leaf)?;
     let algorithms = ring_provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&parsed, roots, rest, when, algorithms)
+    verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, when, algorithms)
 }
 
 /// Returns the time closest to now at which all of the certificates are valid, or `None` if there is no such time.

@@ -14,25 +14,25 @@ fn cluster(name: &str) -> ClusterName {
     name.parse().unwrap()
 }
 
-fn check(credential: &Credential, by: &TlsMaterial) -> Result<crate::net::Vouched, CredentialError> {
+fn check(credential: &Credential, by: &TlsMaterial) -> Result<crate::net::VerifiedCredential, CredentialError> {
     credential.check(&cluster("a"), by, &ring_provider(), NOW_MS)
 }
 
 #[test]
-fn a_node_vouches_for_what_it_signs() {
+fn signatures_verify_with_credential() {
     let material = material(NODE);
     let signer = RecordSigner::new(&material, &cluster("a")).unwrap();
-    let vouched = check(signer.credential(), &material).unwrap();
-    assert_eq!(vouched.certificate, *material.certificate());
+    let verified = check(signer.credential(), &material).unwrap();
+    assert_eq!(verified.certificate, *material.certificate());
     let signature = signer.sign(b"record");
     assert_eq!(signature.len(), 64);
-    assert!(vouched.signed(b"record", &signature) && !vouched.signed(b"another", &signature));
+    assert!(verified.verify(b"record", &signature) && !verified.verify(b"another", &signature));
     let again = RecordSigner::new(&material, &cluster("a")).unwrap();
-    assert_eq!(again.public_key(), signer.public_key(), "the key is the certificate's, not the process's");
+    assert_eq!(again.public_key(), signer.public_key(), "the key is derived from the certificate, not per process");
 }
 
 #[test]
-fn a_credential_of_another_cluster_authority_or_role_is_not_believed() {
+fn foreign_credentials_are_rejected() {
     let material = material(NODE);
     let other = RecordSigner::new(&material, &cluster("b")).unwrap();
     assert!(matches!(check(other.credential(), &material), Err(CredentialError::Unproven(_))));
@@ -47,7 +47,7 @@ fn a_credential_of_another_cluster_authority_or_role_is_not_believed() {
 }
 
 #[test]
-fn an_expired_certificate_vouches_for_nothing() {
+fn expired_credential_is_rejected() {
     let issued = authority().issue_with(&[NODE], |params| {
         params.not_before = rcgen::date_time_ymd(2020, 1, 1);
         params.not_after = rcgen::date_time_ymd(2021, 1, 1);
@@ -58,15 +58,15 @@ fn an_expired_certificate_vouches_for_nothing() {
 }
 
 #[test]
-fn damage_anywhere_in_a_credential_is_noticed() {
+fn corrupt_credential_is_rejected() {
     let material = material(NODE);
     let signer = RecordSigner::new(&material, &cluster("a")).unwrap();
-    let whole = postcard::to_stdvec(signer.credential()).unwrap();
-    for at in (0..whole.len()).step_by(7) {
-        let mut damaged = whole.clone();
-        damaged[at] ^= 0x10;
-        if let Ok(credential) = postcard::from_bytes::<Credential>(&damaged) {
-            assert!(check(&credential, &material).is_err(), "damage at {at} went unnoticed");
+    let encoded = postcard::to_stdvec(signer.credential()).unwrap();
+    for at in (0..encoded.len()).step_by(7) {
+        let mut corrupt = encoded.clone();
+        corrupt[at] ^= 0x10;
+        if let Ok(credential) = postcard::from_bytes::<Credential>(&corrupt) {
+            assert!(check(&credential, &material).is_err(), "corruption at {at} was not detected");
         }
     }
 }
@@ -85,7 +85,7 @@ fn with_key(key: &KeyPair) -> TlsMaterial {
 }
 
 #[test]
-fn certificates_with_ecdsa_keys_vouch_too() {
+fn ecdsa_credentials_verify() {
     for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384] {
         let material = with_key(&KeyPair::generate_for(algorithm).unwrap());
         let signer = RecordSigner::new(&material, &cluster("a")).unwrap();
@@ -94,14 +94,14 @@ fn certificates_with_ecdsa_keys_vouch_too() {
 }
 
 #[test]
-fn certificates_with_rsa_keys_vouch_too() {
-    let made =
+fn rsa_credentials_verify() {
+    let output =
         Command::new("openssl").args(["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"]).output();
-    let made = made.expect("openssl is needed, as for the tests of `certs`");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let key = KeyPair::from_pem(&String::from_utf8(made.stdout).unwrap()).unwrap();
+    let output = output.expect("openssl is needed, as for the tests of `certs`");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let key = KeyPair::from_pem(&String::from_utf8(output.stdout).unwrap()).unwrap();
     let material = with_key(&key);
     let signer = RecordSigner::new(&material, &cluster("a")).unwrap();
     assert!(check(signer.credential(), &material).is_ok());
-    assert_eq!(signer.sign(b"record").len(), 64, "what fits a datagram does not depend on the certificate's key");
+    assert_eq!(signer.sign(b"record").len(), 64, "the signature size does not depend on the key type");
 }

@@ -17,8 +17,8 @@ async fn server_refuses(issued: &Issued, kind: HandshakeFailure, reason: &str) {
         assert!(error.contains(reason), "{error}");
     }
     until("both were counted", || server.counters().handshakes_failed(kind) == 2).await;
-    assert_eq!(server.counters().refusals_logged.get(), 1);
-    unharmed(address).await;
+    assert_eq!(server.counters().rejections_logged.get(), 1);
+    assert_still_serving(address).await;
 }
 
 /// Issues a certificate that expired long ago.
@@ -46,18 +46,19 @@ async fn client_refuses(server: TlsMaterial, expect: Expect, kind: HandshakeFail
     assert!(matches!(error, NetError::Refused { .. }), "{error:?}");
     assert!(error.to_string().contains(reason), "{error}");
     assert_eq!(client.counters().handshakes_failed(kind), 1);
-    until("the server noticed", || server.counters().refusals_logged.get() == 1).await;
+    until("the server noticed", || server.counters().rejections_logged.get() == 1).await;
 }
 
 #[tokio::test]
 async fn a_client_of_another_authority_is_refused() {
     let other = Authority::new("another cluster").issue(&[CLIENT]);
-    server_refuses(&other, HandshakeFailure::WrongAuthority, "of this process is of another authority").await;
+    server_refuses(&other, HandshakeFailure::WrongAuthority, "this process's certificate was issued by a different CA")
+        .await;
 }
 
 #[tokio::test]
 async fn an_expired_client_is_refused() {
-    server_refuses(&expired(CLIENT), HandshakeFailure::Expired, "of this process has expired").await;
+    server_refuses(&expired(CLIENT), HandshakeFailure::Expired, "this process's certificate has expired").await;
 }
 
 #[tokio::test]
@@ -65,12 +66,12 @@ async fn a_certificate_without_a_role_is_refused() {
     // `TlsMaterial` refuses to load such a certificate, so a plain rustls client presents it.
     let (server, address) = echo_server();
     for _ in 0..2 {
-        let error = stranger(&authority().issue(&["https://example.org/"]), address).await;
+        let error = connect_unchecked(&authority().issue(&["https://example.org/"]), address).await;
         assert!(error.contains("names no role"), "{error}");
     }
     until("both were counted", || server.counters().handshakes_failed(HandshakeFailure::Role) == 2).await;
-    assert_eq!(server.counters().refusals_logged.get(), 1);
-    unharmed(address).await;
+    assert_eq!(server.counters().rejections_logged.get(), 1);
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
@@ -86,14 +87,20 @@ async fn a_peer_without_a_certificate_is_refused() {
     let error = dial(tls, address).await;
     assert!(error.contains("certificate"), "{error}");
     until("it was counted", || server.counters().handshakes_failed(HandshakeFailure::NoCertificate) == 1).await;
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
 async fn a_server_of_another_authority_is_refused() {
     let other = Authority::new("another cluster");
     let server = load(&other.issue(&[NODE]), &authority().root).unwrap();
-    client_refuses(server, Expect::AnyNode, HandshakeFailure::WrongAuthority, "its certificate is of another").await;
+    client_refuses(
+        server,
+        Expect::AnyNode,
+        HandshakeFailure::WrongAuthority,
+        "its certificate was issued by a different CA",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -103,7 +110,7 @@ async fn an_expired_server_is_refused() {
 }
 
 #[tokio::test]
-async fn who_has_a_certificate_of_the_future_is_told_so() {
+async fn not_yet_valid_certificate_is_explained() {
     let early = "correct the clocks (invalid peer certificate: certificate not valid yet";
     server_refuses(&not_yet_valid(CLIENT), HandshakeFailure::Expired, early).await;
     let server = load(&not_yet_valid(NODE), &authority().root).unwrap();
@@ -113,7 +120,7 @@ async fn who_has_a_certificate_of_the_future_is_told_so() {
 
 #[tokio::test]
 async fn a_client_that_poses_as_a_server_is_refused() {
-    let reason = "the certificate is of client c, but only a node may serve";
+    let reason = "the certificate belongs to client c, but only nodes may serve";
     client_refuses(material(CLIENT), Expect::AnyNode, HandshakeFailure::Role, reason).await;
     let restricted = authority().issue_with(&[CLIENT], |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -123,9 +130,9 @@ async fn a_client_that_poses_as_a_server_is_refused() {
 }
 
 #[tokio::test]
-async fn another_node_than_the_expected_one_is_refused() {
+async fn unexpected_node_is_refused() {
     let expect = Expect::Node("n2".parse().unwrap());
-    let reason = "the certificate is of node n1, but node n2 was expected";
+    let reason = "the certificate belongs to node n1, but node n2 was expected";
     client_refuses(material(NODE), expect, HandshakeFailure::Role, reason).await;
 }
 
@@ -135,9 +142,9 @@ async fn peers_that_share_no_protocol_version_refuse_each_other() {
     let newer = config(CLIENT, &[b"dynamomini/9"]);
     let endpoint = bind(&newer, false);
     let error = endpoint.connect_with(newer.client.clone(), address, "node").unwrap().await.unwrap_err();
-    let error = crate::net::error::lost("node", &error);
+    let error = crate::net::error::connection_lost("node", &error);
     assert!(matches!(error, NetError::Refused { .. }), "{error:?}");
-    assert!(error.to_string().contains("share no protocol version"), "{error}");
+    assert!(error.to_string().contains("no common protocol version"), "{error}");
     until("it was counted", || server.counters().handshakes_failed(HandshakeFailure::Protocol) == 1).await;
 
     let newer = bind(&newer, true);
@@ -147,12 +154,12 @@ async fn peers_that_share_no_protocol_version_refuse_each_other() {
         async move { newer.accept().await.unwrap().await.map(drop) }
     });
     let error = refused(&client, newer.local_addr().unwrap()).await;
-    assert!(error.contains("share no protocol version"), "{error}");
-    unharmed(address).await;
+    assert!(error.contains("no common protocol version"), "{error}");
+    assert_still_serving(address).await;
 }
 
 #[test]
-fn nodes_that_share_a_connection_speak_the_newest_protocol() {
+fn duplex_uses_newest_protocol() {
     assert!(crate::net::tls::DUPLEX[0].ends_with(format!("/{}", crate::net::newest_protocol()).as_bytes()));
 }
 
@@ -182,7 +189,7 @@ async fn packets_that_are_not_quic_do_no_harm() {
             socket.send_to(&vec![byte; size], address).unwrap();
         }
     }
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 fn roots() -> rustls::RootCertStore {
@@ -193,7 +200,7 @@ fn roots() -> rustls::RootCertStore {
 }
 
 /// Connects with a certificate that `TlsMaterial` would refuse to load, and returns the server's rejection.
-async fn stranger(issued: &Issued, address: SocketAddr) -> String {
+async fn connect_unchecked(issued: &Issued, address: SocketAddr) -> String {
     use rustls::pki_types::pem::PemObject;
     let chain = vec![rustls::pki_types::CertificateDer::from_pem_slice(issued.chain.as_bytes()).unwrap()];
     let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).unwrap();
@@ -213,7 +220,9 @@ async fn dial(mut tls: rustls::ClientConfig, address: SocketAddr) -> String {
     let client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let endpoint = bind(&config(CLIENT, ALPN), false);
     match endpoint.connect_with(client, address, "node").unwrap().await {
-        Ok(quic) => tokio::time::timeout(PATIENCE, quic.closed()).await.expect("it was let in").to_string(),
+        Ok(quic) => {
+            tokio::time::timeout(TIMEOUT, quic.closed()).await.expect("the connection was accepted").to_string()
+        }
         Err(error) => error.to_string(),
     }
 }

@@ -14,18 +14,18 @@ fn link(client: &Endpoint, addresses: Vec<String>) -> Link {
     Link::new(client, Expect::Node("n1".parse().unwrap()), addresses, settings, &Env::real())
 }
 
-async fn ask_link(link: &Link, body: &'static [u8]) -> Result<Bytes, NetError> {
-    link.request(PATIENCE, |buffer| buffer.put_slice(body)).await
+async fn link_request(link: &Link, body: &'static [u8]) -> Result<Bytes, NetError> {
+    link.request(TIMEOUT, |buffer| buffer.put_slice(body)).await
 }
 
 /// Sends requests until one succeeds.
 async fn until_answered(link: &Link) {
     let answered = async {
-        while ask_link(link, b"there?").await.is_err() {
+        while link_request(link, b"there?").await.is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, answered).await.expect("the link did not come back");
+    tokio::time::timeout(TIMEOUT, answered).await.expect("the link did not come back");
 }
 
 /// Returns the address of a closed port.
@@ -44,7 +44,7 @@ fn node(socket: Socket, keys: &EndpointKeys, env: &Env) -> Endpoint {
 }
 
 #[tokio::test]
-async fn a_link_connects_on_demand_and_requests_share_the_attempt() {
+async fn concurrent_requests_share_one_connection() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let link = link(&client, vec![dead_address_refused(), address.to_string()]);
@@ -52,7 +52,7 @@ async fn a_link_connects_on_demand_and_requests_share_the_attempt() {
     let requests: JoinSet<_> = (0..50)
         .map(|_| {
             let link = link.clone();
-            async move { ask_link(&link, b"hello").await }
+            async move { link_request(&link, b"hello").await }
         })
         .collect();
     assert!(requests.join_all().await.into_iter().all(|reply| reply.unwrap() == "hello"));
@@ -67,16 +67,16 @@ fn dead_address_refused() -> String {
 }
 
 #[tokio::test]
-async fn a_link_to_a_dead_peer_fails_at_once_and_follows_a_new_address() {
+async fn down_link_fails_fast_and_follows_new_address() {
     let client = endpoint(material(CLIENT));
     let link = link(&client, vec![dead_address()]);
-    let first = ask_link(&link, b"hello").await.unwrap_err();
+    let first = link_request(&link, b"hello").await.unwrap_err();
     assert!(matches!(first, NetError::NotSent { .. }), "{first:?}");
     let LinkState::Down { since, error } = link.state() else { panic!("{:?}", link.state()) };
     assert_eq!(error, first);
     let start = Instant::now();
     for _ in 0..1000 {
-        assert!(ask_link(&link, b"hello").await.unwrap_err().surely_not_executed());
+        assert!(link_request(&link, b"hello").await.unwrap_err().surely_not_executed());
     }
     assert!(start.elapsed() < Duration::from_secs(1), "requests waited for a peer that is down");
     assert!(since <= start);
@@ -86,15 +86,15 @@ async fn a_link_to_a_dead_peer_fails_at_once_and_follows_a_new_address() {
 }
 
 #[tokio::test]
-async fn a_restarted_node_is_noticed_at_once_by_its_stateless_reset() {
-    let world = Arc::new(MortalWorld::default());
+async fn stateless_reset_reveals_restart() {
+    let world = Arc::new(KillableWorld::default());
     let env = Env::new(world.clone());
     let keys = EndpointKeys::generate(&env);
     let server = node(Socket::Address("127.0.0.1:0".parse().unwrap()), &keys, &env);
     let address = server.local_addr().unwrap();
     let client = endpoint(material(CLIENT));
     let link = link(&client, vec![address.to_string()]);
-    ask_link(&link, b"hello").await.unwrap();
+    link_request(&link, b"hello").await.unwrap();
     // Simulate a crash by aborting the node's tasks. Rebinding first makes any final packets come from another address,
     // so the client is not notified.
     server.rebind(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
@@ -103,25 +103,29 @@ async fn a_restarted_node_is_noticed_at_once_by_its_stateless_reset() {
     let env = Env::real();
     let _server = rebind(address, &keys, &env).await;
     let start = Instant::now();
-    let failed = ask_link(&link, b"lost").await.unwrap_err();
+    let failed = link_request(&link, b"lost").await.unwrap_err();
     assert!(failed.to_string().contains("was restarted"), "{failed}");
     until_answered(&link).await;
-    assert!(start.elapsed() < Duration::from_secs(5), "only the idle timeout told: {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(5),
+        "the restart was only detected by the idle timeout: {:?}",
+        start.elapsed()
+    );
     assert_eq!(client.counters().reconnects.get(), 1);
 }
 
 /// The real world, except that all tasks can be aborted at once.
 #[derive(Default)]
-struct MortalWorld(Mutex<Vec<AbortHandle>>);
+struct KillableWorld(Mutex<Vec<AbortHandle>>);
 
-impl MortalWorld {
+impl KillableWorld {
     fn kill(&self) {
         self.0.lock().drain(..).for_each(|task| task.abort());
     }
 }
 
-impl World for MortalWorld {
-    #[expect(clippy::disallowed_methods, reason = "a world is what starts tasks")]
+impl World for KillableWorld {
+    #[expect(clippy::disallowed_methods, reason = "a `World` implementation must spawn tasks")]
     fn spawn(&self, task: BoxTask) {
         self.0.lock().push(tokio::spawn(task).abort_handle());
     }
@@ -133,65 +137,65 @@ async fn rebind(address: SocketAddr, keys: &EndpointKeys, env: &Env) -> Endpoint
     loop {
         match std::net::UdpSocket::bind(address) {
             Ok(socket) => return node(Socket::Bound(socket), keys, env),
-            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 #[tokio::test]
-async fn a_client_that_moves_to_another_address_keeps_its_requests_going() {
+async fn requests_survive_connection_migration() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    ask(&connection, b"hello").await.unwrap();
+    round_trip(&connection, b"hello").await.unwrap();
     let slow = background({
         let connection = connection.clone();
-        async move { ask(&connection, b"slow").await }
+        async move { round_trip(&connection, b"slow").await }
     });
     until("the slow request is on its way", || connection.pending() == 1).await;
     client.rebind(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
-    assert_eq!(ask(&connection, b"moved").await.unwrap(), "moved");
+    assert_eq!(round_trip(&connection, b"moved").await.unwrap(), "moved");
     assert_eq!(slow.await.unwrap().unwrap(), "slow");
-    assert_eq!(server.counters().handshakes_ok.get(), 1, "it connected anew instead of moving");
+    assert_eq!(server.counters().handshakes_ok.get(), 1, "the client reconnected instead of migrating");
 }
 
 #[tokio::test]
-async fn a_node_that_closes_answers_what_it_took_and_takes_nothing_more() {
+async fn close_drains_in_flight_requests() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    ask(&connection, b"hello").await.unwrap();
+    round_trip(&connection, b"hello").await.unwrap();
     let slow = background({
         let connection = connection.clone();
-        async move { ask(&connection, b"slow").await }
+        async move { round_trip(&connection, b"slow").await }
     });
     until("the node has the slow request", || server.counters().frames_received.get() == 2).await;
-    assert_eq!(server.close(PATIENCE).await, 0, "tasks had to be dropped");
+    assert_eq!(server.close(TIMEOUT).await, 0, "tasks had to be dropped");
     assert_eq!(slow.await.unwrap().unwrap(), "slow");
-    let late = ask(&connection, b"late").await.unwrap_err();
+    let late = round_trip(&connection, b"late").await.unwrap_err();
     assert!(matches!(late, NetError::NotSent { .. }), "{late:?}");
     let closed = connection.closed().await;
     assert!(closed.to_string().contains("shutting down"), "{closed}");
 }
 
 #[tokio::test]
-async fn a_request_that_outlasts_the_patience_of_a_closing_node_is_told() {
+async fn close_timeout_fails_slow_requests() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    let waits = background({
+    let request = background({
         let connection = connection.clone();
-        async move { ask(&connection, b"wait").await }
+        async move { round_trip(&connection, b"wait").await }
     });
     until("the node has the request", || server.counters().frames_received.get() == 1).await;
     assert!(server.close(Duration::from_millis(50)).await > 0);
-    let error = waits.await.unwrap().unwrap_err();
+    let error = request.await.unwrap().unwrap_err();
     assert!(matches!(error, NetError::Unanswered { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn many_peers_that_come_at_once_are_all_let_in() {
+async fn handshake_burst_is_accepted() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connect = |_| {
@@ -201,8 +205,8 @@ async fn many_peers_that_come_at_once_are_all_let_in() {
     // Exceed the number of concurrent handshakes allowed without address validation.
     let count = limits::UNVALIDATED_HANDSHAKES_MAX * 2;
     let connections = (0..count).map(connect).collect::<JoinSet<_>>().join_all().await;
-    let let_in = u64::try_from(count).unwrap();
-    until("the server let them in", || server.counters().handshakes_ok.get() == let_in).await;
+    let expected = u64::try_from(count).unwrap();
+    until("the server let them in", || server.counters().handshakes_ok.get() == expected).await;
     assert!(connections.iter().all(|connection| connection.ended().is_none()));
 }
 
@@ -213,15 +217,15 @@ async fn new_certificates_are_used_without_a_restart() {
     let old = connect(&client, address).await.unwrap();
     server.reload(&material("dynamomini://node/n9")).unwrap();
     let fresh = client.connect(address, &Expect::Node("n9".parse().unwrap()), 1).await.unwrap();
-    assert_eq!(ask(&fresh, b"new").await.unwrap(), "new");
-    assert_eq!(ask(&old, b"old").await.unwrap(), "old");
+    assert_eq!(round_trip(&fresh, b"new").await.unwrap(), "new");
+    assert_eq!(round_trip(&old, b"old").await.unwrap(), "old");
     client.reload(&material("dynamomini://client/d")).unwrap();
     let renamed = connect(&client, address).await.unwrap();
-    assert_eq!(ask(&renamed, b"who").await.unwrap(), "client d");
+    assert_eq!(round_trip(&renamed, b"who").await.unwrap(), "client d");
 }
 
 #[tokio::test]
-async fn a_pool_has_one_link_to_each_node_and_drops_those_unwanted() {
+async fn pool_shares_and_drops_links() {
     let (_server, address) = echo_server();
     let client = endpoint(material("dynamomini://node/n2"));
     let pool = Pool::new(&client, LinkSettings::default(), &Env::real());
@@ -229,7 +233,7 @@ async fn a_pool_has_one_link_to_each_node_and_drops_those_unwanted() {
     let link = pool.link(&name, &[dead_address_refused()]);
     let moved = pool.link(&name, &[address.to_string()]);
     assert_eq!(link.addresses(), moved.addresses());
-    assert_eq!(ask_link(&link, b"who").await.unwrap(), "node n2");
+    assert_eq!(link_request(&link, b"who").await.unwrap(), "node n2");
     assert_eq!(pool.links().len(), 1);
     pool.retain(|_| false);
     assert!(pool.get(&name).is_none());

@@ -27,11 +27,11 @@ fn unusable_files_are_named() {
     }
     let other = authority().issue(&[CLIENT]);
     let mixed = error(&changed(None, Some(&other.key)), root);
-    assert!(mixed.contains("the key in key.pem does not belong to the certificate in cert.pem"), "{mixed}");
+    assert!(mixed.contains("private key key.pem does not match certificate cert.pem"), "{mixed}");
 }
 
 #[test]
-fn a_certificate_says_who_it_is_and_how_long_it_lasts() {
+fn certificate_exposes_identity_and_validity() {
     let grant = "dynamomini://grant/app/get+put/user%2F";
     let material = load(&authority().issue(&[CLIENT, "https://example.org/", grant]), &authority().root).unwrap();
     assert_eq!(material.identity().uris(), [CLIENT, grant]);

@@ -25,7 +25,7 @@ use crate::net::{
 };
 
 /// A timeout that no passing test reaches.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const NODE: &str = "dynamomini://node/n1";
 const CLIENT: &str = "dynamomini://client/c";
 
@@ -72,10 +72,10 @@ struct Echo;
 impl Handler for Echo {
     async fn handle(&self, request: Incoming) -> Bytes {
         match &request.body[..] {
-            b"panic" => panic!("as asked"),
+            b"panic" => panic!("requested by the test"),
             b"panic later" => {
                 tokio::task::yield_now().await;
-                panic!("as asked")
+                panic!("requested by the test")
             }
             b"wait" => {
                 tokio::time::sleep_until(request.deadline).await;
@@ -93,8 +93,8 @@ impl Handler for Echo {
     }
 }
 
-async fn ask(connection: &Connection, body: &[u8]) -> Result<Bytes, NetError> {
-    connection.request(PATIENCE, |buffer| buffer.put_slice(body)).await
+async fn round_trip(connection: &Connection, body: &[u8]) -> Result<Bytes, NetError> {
+    connection.request(TIMEOUT, |buffer| buffer.put_slice(body)).await
 }
 
 async fn connect(client: &Endpoint, address: SocketAddr) -> Result<Connection, NetError> {
@@ -102,19 +102,19 @@ async fn connect(client: &Endpoint, address: SocketAddr) -> Result<Connection, N
 }
 
 /// Waits until the condition holds.
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn until(description: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never came true: {what}"));
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 /// Returns the `Refused` error from connecting, or from the first request if the rejection arrives after the handshake.
 async fn refused(client: &Endpoint, address: SocketAddr) -> String {
     let error = match connect(client, address).await {
-        Ok(connection) => ask(&connection, b"hello").await.unwrap_err(),
+        Ok(connection) => round_trip(&connection, b"hello").await.unwrap_err(),
         Err(error) => error,
     };
     assert!(matches!(error, NetError::Refused { .. }), "{error:?}");
@@ -122,10 +122,10 @@ async fn refused(client: &Endpoint, address: SocketAddr) -> String {
 }
 
 /// Asserts that the node still serves other clients.
-async fn unharmed(address: SocketAddr) {
+async fn assert_still_serving(address: SocketAddr) {
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    assert_eq!(ask(&connection, b"still there?").await.unwrap(), "still there?");
+    assert_eq!(round_trip(&connection, b"still there?").await.unwrap(), "still there?");
 }
 
 /// Spawns a task that runs concurrently with the test.

@@ -46,8 +46,10 @@ impl RawPeer {
 
     /// Waits until the server closes the connection, and returns the close code and reason.
     pub(super) async fn closed(&self) -> (u64, String) {
-        let error = tokio::time::timeout(PATIENCE, self.quic.closed()).await.expect("the peer was not disconnected");
-        let ConnectionError::ApplicationClosed(close) = error else { panic!("closed without a word: {error}") };
+        let error = tokio::time::timeout(TIMEOUT, self.quic.closed()).await.expect("the peer was not disconnected");
+        let ConnectionError::ApplicationClosed(close) = error else {
+            panic!("closed without an application reason: {error}")
+        };
         (close.error_code.into_inner(), String::from_utf8(close.reason.to_vec()).unwrap())
     }
 }
@@ -85,7 +87,7 @@ async fn garbage_on_a_stream_disconnects_its_sender() {
         assert_eq!(peer.closed().await, (2, "a frame is malformed".to_owned()));
     }
     assert_eq!(server.counters().peers_disconnected.get(), 4);
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
@@ -100,7 +102,7 @@ async fn an_oversized_frame_disconnects_its_sender() {
         assert_eq!(code, 2);
         assert!(reason.contains(&format!("a frame of {length} bytes")), "{reason}");
     }
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
@@ -112,11 +114,11 @@ async fn a_truncated_stream_disconnects_its_sender() {
         send.finish().unwrap();
         assert_eq!(peer.closed().await, (2, "the stream ended inside a frame".to_owned()));
     }
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
-async fn a_request_given_up_while_it_is_sent_is_not_held_against_its_sender() {
+async fn stream_reset_is_not_a_protocol_error() {
     let (_server, address) = echo_server();
     let peer = RawPeer::connect(address).await;
     let (mut send, _receive) = peer.write(&[&[2][..], &1_000_000u32.to_le_bytes(), b"begun"].concat()).await;
@@ -136,11 +138,11 @@ async fn a_peer_that_opens_too_many_lanes_is_disconnected() {
         lanes.push(peer.write(&[1]).await);
     }
     assert_eq!(peer.closed().await.0, 2);
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_its_replies_is_disconnected_and_others_are_served() {
+async fn slow_reader_is_disconnected() {
     let settings = TransportSettings { idle_timeout: Duration::from_millis(400), ..TransportSettings::default() };
     let settings = TransportSettings { keep_alive: Duration::from_millis(50), ..settings };
     let server = endpoint_with(material(NODE), settings);
@@ -157,9 +159,9 @@ async fn a_peer_that_does_not_read_its_replies_is_disconnected_and_others_are_se
             tokio::task::yield_now().await;
         }
     };
-    let (closed, ()) = tokio::join!(peer.closed(), async { tokio::join!(flood, unharmed(address)).1 });
+    let (closed, ()) = tokio::join!(peer.closed(), async { tokio::join!(flood, assert_still_serving(address)).1 });
     assert_eq!(closed.0, 3, "{closed:?}");
-    assert!(closed.1.contains("took nothing"), "{closed:?}");
+    assert!(closed.1.contains("read nothing"), "{closed:?}");
     assert_eq!(server.counters().peers_disconnected.get(), 1);
-    unharmed(address).await;
+    assert_still_serving(address).await;
 }

@@ -9,22 +9,22 @@ use super::*;
 use crate::common::limits;
 
 #[tokio::test]
-async fn small_and_large_bodies_come_back_as_they_went() {
+async fn bodies_of_all_sizes_round_trip() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
     for size in [0, 1, 1000, 65_536, 65_537, 1_000_000, limits::FRAME_MAX] {
         let body: Vec<u8> = (0..size).map(|i| u8::try_from(i % 251).unwrap()).collect();
-        assert!(ask(&connection, &body).await.unwrap() == body, "{size} bytes were changed");
-        let reply = connection.request_bytes(PATIENCE, body.clone().into()).await.unwrap();
+        assert!(round_trip(&connection, &body).await.unwrap() == body, "{size} bytes were changed");
+        let reply = connection.request_bytes(TIMEOUT, body.clone().into()).await.unwrap();
         assert!(reply == body, "{size} bytes were changed");
     }
-    assert_eq!(ask(&connection, b"large").await.unwrap().len(), 3_000_000);
-    assert_eq!(ask(&connection, b"who").await.unwrap(), "client c");
+    assert_eq!(round_trip(&connection, b"large").await.unwrap().len(), 3_000_000);
+    assert_eq!(round_trip(&connection, b"who").await.unwrap(), "client c");
     assert!(client.counters().bulk_streams.get() >= 6);
     let too_large = vec![0; limits::FRAME_MAX + 1];
-    assert!(matches!(ask(&connection, &too_large).await, Err(NetError::TooLarge { .. })));
-    let bytes = connection.request_bytes(PATIENCE, too_large.into()).await;
+    assert!(matches!(round_trip(&connection, &too_large).await, Err(NetError::TooLarge { .. })));
+    let bytes = connection.request_bytes(TIMEOUT, too_large.into()).await;
     assert!(matches!(bytes, Err(NetError::TooLarge { .. })));
     assert_eq!(connection.pending(), 0);
     assert_eq!(server.counters().peers_disconnected.get(), 0);
@@ -34,14 +34,14 @@ async fn small_and_large_bodies_come_back_as_they_went() {
 #[derive(Clone)]
 struct Gate {
     held: Arc<AtomicUsize>,
-    most: Arc<AtomicUsize>,
+    limit: Arc<AtomicUsize>,
     open: watch::Receiver<bool>,
 }
 
 impl Handler for Gate {
     async fn handle(&self, request: Incoming) -> Bytes {
         let held = self.held.fetch_add(1, Ordering::SeqCst) + 1;
-        self.most.fetch_max(held, Ordering::SeqCst);
+        self.limit.fetch_max(held, Ordering::SeqCst);
         self.open.clone().wait_for(|open| *open).await.unwrap();
         self.held.fetch_sub(1, Ordering::SeqCst);
         request.body
@@ -49,29 +49,29 @@ impl Handler for Gate {
 }
 
 #[tokio::test]
-async fn ten_thousand_requests_in_flight_are_bounded_at_the_server_and_all_answered() {
+async fn server_bounds_requests_in_flight() {
     let (opener, open) = watch::channel(false);
-    let gate = Gate { held: Arc::default(), most: Arc::default(), open };
+    let gate = Gate { held: Arc::default(), limit: Arc::default(), open };
     let server = endpoint(material(NODE));
     server.serve(gate.clone());
     let client = endpoint(material(CLIENT));
     let connection = client.connect(server.local_addr().unwrap(), &Expect::AnyNode, 2).await.unwrap();
-    let ask = |number: u32| {
+    let send = |number: u32| {
         let connection = connection.clone();
         async move {
-            let reply = connection.request(PATIENCE, |buffer| buffer.put_u32(number)).await;
+            let reply = connection.request(TIMEOUT, |buffer| buffer.put_u32(number)).await;
             reply.unwrap() == number.to_be_bytes().as_slice()
         }
     };
-    let asking: JoinSet<_> = (0..10_000).map(ask).collect();
+    let requests: JoinSet<_> = (0..10_000).map(send).collect();
     until("all are in flight", || connection.pending() == 10_000).await;
     // Each request is charged the fixed per-request cost plus its four-byte body.
     let cost = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX + 4;
-    let most = limits::REQUEST_BYTES_PER_CONNECTION_MAX / cost;
-    until("the server holds what it may", || gate.held.load(Ordering::SeqCst) == most).await;
+    let limit = limits::REQUEST_BYTES_PER_CONNECTION_MAX / cost;
+    until("the server reaches its limit", || gate.held.load(Ordering::SeqCst) == limit).await;
     opener.send(true).unwrap();
-    assert!(asking.join_all().await.into_iter().all(|right| right), "replies were mixed up");
-    assert_eq!(gate.most.load(Ordering::SeqCst), most, "the bound on requests did not hold");
+    assert!(requests.join_all().await.into_iter().all(|right| right), "replies were mixed up");
+    assert_eq!(gate.limit.load(Ordering::SeqCst), limit, "the bound on requests did not hold");
     assert_eq!(connection.pending(), 0);
 }
 
@@ -81,13 +81,13 @@ async fn lanes_used(lanes: usize) -> usize {
     let client = endpoint(material(CLIENT));
     let connection = client.connect(address, &Expect::AnyNode, lanes).await.unwrap();
     for _ in 0..100 {
-        ask(&connection, b"x").await.unwrap();
+        round_trip(&connection, b"x").await.unwrap();
     }
-    server.counters().census.read().iter().map(|party| party.lanes).sum()
+    server.counters().census.read().iter().map(|census_entry| census_entry.lanes).sum()
 }
 
 #[tokio::test]
-async fn a_connection_that_may_choose_uses_one_lane_on_a_near_path() {
+async fn auto_lanes_use_one_lane_on_loopback() {
     assert_eq!(lanes_used(4).await, 4);
     // Retry, because on a busy machine even loopback can look like a high-latency path.
     for _ in 0..20 {
@@ -99,15 +99,15 @@ async fn a_connection_that_may_choose_uses_one_lane_on_a_near_path() {
 }
 
 #[tokio::test]
-async fn what_is_packed_on_its_way_comes_back_as_it_went() {
+async fn compressed_bodies_round_trip() {
     let (server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
     let text = Bytes::from("2 apples, 1 loaf of bread; ".repeat(1_000));
-    for (body, is_packed) in [(text.clone(), true), (Bytes::from_static(b"short"), true), (text.clone(), false)] {
-        assert_eq!(connection.request_aside(PATIENCE, body.clone(), is_packed).await.unwrap(), body);
+    for (body, is_compressed) in [(text.clone(), true), (Bytes::from_static(b"short"), true), (text.clone(), false)] {
+        assert_eq!(connection.request_on_bulk_stream(TIMEOUT, body.clone(), is_compressed).await.unwrap(), body);
     }
-    for saved in [&client.counters().packing_saved, &server.counters().packing_saved] {
+    for saved in [&client.counters().compression_saved, &server.counters().compression_saved] {
         let saved = usize::try_from(saved.get()).unwrap();
         assert!((text.len() * 9 / 10..text.len()).contains(&saved), "{saved} of {} bytes", text.len());
     }
@@ -118,15 +118,15 @@ async fn cancelled_requests_leave_nothing_pending() {
     let (_server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    ask(&connection, b"open the lane").await.unwrap();
+    round_trip(&connection, b"open the lane").await.unwrap();
     for _ in 0..100 {
-        let request = Box::pin(ask(&connection, b"slow"));
+        let request = Box::pin(round_trip(&connection, b"slow"));
         // Poll the request once so that it is sent, then drop it.
         tokio::select! { biased; _ = request => panic!("answered too early"), () = std::future::ready(()) => {} }
     }
     assert_eq!(connection.pending(), 0);
     until("late replies are counted", || client.counters().replies_late.get() == 100).await;
-    assert_eq!(ask(&connection, b"next").await.unwrap(), "next");
+    assert_eq!(round_trip(&connection, b"next").await.unwrap(), "next");
 }
 
 #[tokio::test]
@@ -140,15 +140,15 @@ async fn an_unanswered_request_ends_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_costs_its_request_only() {
+async fn handler_panic_fails_only_its_request() {
     let (_server, address) = echo_server();
     let client = endpoint(material(CLIENT));
     let connection = connect(&client, address).await.unwrap();
-    for how in [&b"panic"[..], b"panic later"] {
-        let reply = ask(&connection, how).await;
+    for body in [&b"panic"[..], b"panic later"] {
+        let reply = round_trip(&connection, body).await;
         assert!(matches!(reply, Err(NetError::Unanswered { .. })), "{reply:?}");
     }
-    assert_eq!(ask(&connection, b"next").await.unwrap(), "next");
+    assert_eq!(round_trip(&connection, b"next").await.unwrap(), "next");
 }
 
 #[tokio::test]
@@ -160,16 +160,16 @@ async fn a_small_request_does_not_wait_for_a_large_one() {
     let in_bulk = background({
         let connection = connection.clone();
         let large = large.clone();
-        async move { connection.request_bytes(PATIENCE, large).await }
+        async move { connection.request_bytes(TIMEOUT, large).await }
     });
     until("the large request is on its way", || connection.peer().stats().udp_tx.bytes > 100_000).await;
-    assert_eq!(ask(&connection, b"small").await.unwrap(), "small");
+    assert_eq!(round_trip(&connection, b"small").await.unwrap(), "small");
     assert!(!in_bulk.is_finished(), "the large request was over before the small one could overtake it");
     assert!(in_bulk.await.unwrap().unwrap() == large);
 }
 
 #[tokio::test]
-async fn a_batch_of_large_packets_is_not_taken_for_one_that_the_path_does_not_carry() {
+async fn large_batches_do_not_trigger_black_hole_detection() {
     let large = TransportSettings { mtu_upper_bound: 16_384, ..TransportSettings::default() };
     let (server, client) = (endpoint_with(material(NODE), large.clone()), endpoint_with(material(CLIENT), large));
     server.serve(Echo);
@@ -177,7 +177,7 @@ async fn a_batch_of_large_packets_is_not_taken_for_one_that_the_path_does_not_ca
     until("packets are large", || connection.peer().stats().path.current_mtu > 16_000).await;
 
     for _ in 0..10 {
-        assert_eq!(ask(&connection, &[7; 150_000]).await.unwrap().len(), 150_000);
+        assert_eq!(round_trip(&connection, &[7; 150_000]).await.unwrap().len(), 150_000);
     }
     let stats = connection.peer().stats();
     assert!(stats.path.black_holes_detected == 0 && stats.path.current_mtu > 16_000, "{stats:?}");

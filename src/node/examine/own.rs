@@ -70,9 +70,12 @@ async fn storage(core: &Core) -> StorageState {
 /// Certificates that should have been renewed.
 fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
     let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
-    let is_late = |link: &&ChainLink| now_s > renewal_deadline(link.begins_s, link.ends_s);
-    let told =
-        |link: &ChainLink| CertificateExpiry { subject: link.subject.clone(), own: link.own, ends_s: link.ends_s };
+    let is_late = |link: &&ChainLink| now_s > renewal_deadline(link.not_before_s, link.not_after_s);
+    let told = |link: &ChainLink| CertificateExpiry {
+        subject: link.subject.clone(),
+        own: link.is_leaf,
+        ends_s: link.not_after_s,
+    };
     chain.iter().filter(is_late).map(told).collect()
 }
 
@@ -126,8 +129,12 @@ mod tests {
     #[test]
     fn a_certificate_that_lives_for_a_day_is_told_of_when_it_should_have_been_renewed() {
         const HOUR: i64 = 3_600;
-        let link =
-            |subject: &str, begins_s, ends_s| ChainLink { subject: subject.to_owned(), own: true, begins_s, ends_s };
+        let link = |subject: &str, begins_s, ends_s| ChainLink {
+            subject: subject.to_owned(),
+            is_leaf: true,
+            not_before_s: begins_s,
+            not_after_s: ends_s,
+        };
         let chain = [link("a day", 0, 24 * HOUR), link("ten years", -87_000 * HOUR, 600 * HOUR)];
         let told = |hour: u64| {
             let all = certificates(&chain, hour * 3_600_000);

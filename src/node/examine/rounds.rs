@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::doctor::{NodeReport, Finding};
+use crate::doctor::{Finding, NodeReport};
 use crate::wire::examine::TrafficInterval;
 
 /// What the members said of themselves, and what is wrong by that.

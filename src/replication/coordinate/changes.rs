@@ -77,7 +77,7 @@ pub(crate) async fn changes(
     tokio::select! {
         biased;
         () = coordinator.env.stopped() => ended("the node is shutting down"),
-        () = peer.gone() => ended("the connection is gone"),
+        () = peer.closed() => ended("the connection is gone"),
         done = tell(coordinator, request, scope) => done,
     }
 }

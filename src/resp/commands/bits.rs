@@ -8,7 +8,7 @@ use crate::common::limits;
 use crate::model::collection::Value;
 use crate::resp::commands::strings::{byte_range, string};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{integer, is};

@@ -5,7 +5,7 @@ use ring::digest;
 use crate::model::collection::Value;
 use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::words::{integer, is};
 use crate::wire::command::Expiry;

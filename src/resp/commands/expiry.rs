@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{integer, is};
@@ -25,7 +25,8 @@ pub(in crate::resp) enum ExpiryUnit {
 impl ExpiryUnit {
     /// Parses an `EX`, `PX`, `EXAT` or `PXAT` option.
     pub(in crate::resp) fn from_option(arg: &[u8]) -> Option<Self> {
-        let options = [("ex", Self::Seconds), ("px", Self::Millis), ("exat", Self::SecondsAt), ("pxat", Self::MillisAt)];
+        let options =
+            [("ex", Self::Seconds), ("px", Self::Millis), ("exat", Self::SecondsAt), ("pxat", Self::MillisAt)];
         options.into_iter().find(|(name, _)| is(arg, name)).map(|(_, unit)| unit)
     }
 
@@ -74,7 +75,9 @@ impl ExpireConditions {
         }
 
         if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
-            return Err(CommandError::from_static("ERR NX and XX, GT or LT options at the same time are not compatible"));
+            return Err(CommandError::from_static(
+                "ERR NX and XX, GT or LT options at the same time are not compatible",
+            ));
         }
         if conditions.gt && conditions.lt {
             return Err(CommandError::from_static("ERR GT and LT options at the same time are not compatible"));

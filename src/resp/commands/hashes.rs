@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
-use crate::resp::commands::members::{Members, sample_indices, remove, parse_sample_args};
+use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::commands::strings;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{ScanOptions, float, integer};
@@ -148,7 +148,8 @@ pub(in crate::resp) fn hincrbyfloat(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
         let fields = fields(current.value)?;
         let old = value_of(&fields, &args[2]);
-        let sum = strings::float_sum(old.as_deref(), &args[3], CommandError::from_static("ERR hash value is not a float"))?;
+        let sum =
+            strings::float_sum(old.as_deref(), &args[3], CommandError::from_static("ERR hash value is not a float"))?;
         Ok((with_field(fields, &args[2], sum.clone()), Reply::Bulk(sum)))
     })
 }

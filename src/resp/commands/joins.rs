@@ -11,7 +11,7 @@ use crate::resp::commands::lists::End;
 use crate::resp::commands::scores::{Scored, members, scored, store};
 use crate::resp::commands::{lists, scores};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{float, integer, is, limit};
@@ -88,7 +88,8 @@ impl JoinOptions {
                 rest if is(arg, "weights") && operation != SetOperation::Diff && rest.len() >= keys => {
                     let (weights, rest) = rest.split_at(keys);
                     let weights: Option<Vec<f64>> = weights.iter().map(|weight| float(weight)).collect();
-                    join_options.weights = weights.ok_or(CommandError::from_static("ERR weight value is not a float"))?;
+                    join_options.weights =
+                        weights.ok_or(CommandError::from_static("ERR weight value is not a float"))?;
                     rest
                 }
                 [aggregate, rest @ ..] if is(arg, "aggregate") && operation != SetOperation::Diff => {
@@ -257,7 +258,10 @@ pub(in crate::resp) fn lmpop_update(args: &[Bytes]) -> Parsed<'_> {
         if popped.is_empty() {
             return Ok((Write::Nothing, Reply::NullArray));
         }
-        Ok((Write::Value(Value::List(items)), Reply::Array(vec![Reply::Bulk(keys[0].clone()), Reply::bulk_array(popped)])))
+        Ok((
+            Write::Value(Value::List(items)),
+            Reply::Array(vec![Reply::Bulk(keys[0].clone()), Reply::bulk_array(popped)]),
+        ))
     })
 }
 

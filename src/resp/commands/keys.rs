@@ -12,7 +12,7 @@ use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
 use crate::resp::words::{ScanOptions, glob_matches, integer, is, literal_prefix};
@@ -189,7 +189,8 @@ pub(in crate::resp) async fn randomkey(scope: CommandScope, _: Args) -> CommandR
     for from in [start, 0] {
         let mut next = Some(from);
         while let Some(from) = next {
-            let (keys, rest) = Pages::with_prefix(&scope, &[], Some(from)).read_to_bucket_boundary(RANDOMKEY_SAMPLE).await?;
+            let (keys, rest) =
+                Pages::with_prefix(&scope, &[], Some(from)).read_to_bucket_boundary(RANDOMKEY_SAMPLE).await?;
             if !keys.is_empty() {
                 return Ok(Reply::Bulk(keys[rng.random_range(0..keys.len())].clone()));
             }
@@ -237,7 +238,9 @@ async fn flush(scope: &CommandScope, args: &Args, namespaces: BTreeSet<&Namespac
 
 pub(in crate::resp) async fn object(scope: CommandScope, args: Args) -> CommandResult {
     let [_, subcommand, key] = &args[..] else {
-        return Err(CommandError::from_static("ERR Unknown subcommand or wrong number of arguments for 'object'. Try OBJECT HELP."));
+        return Err(CommandError::from_static(
+            "ERR Unknown subcommand or wrong number of arguments for 'object'. Try OBJECT HELP.",
+        ));
     };
     let Some(value) = scope.read(key).await?.value else { return Ok(Reply::Null) };
 
@@ -256,9 +259,14 @@ pub(in crate::resp) async fn memory(scope: CommandScope, args: Args) -> CommandR
     match &args[1..] {
         [subcommand, key, ..] if is(subcommand, "usage") => {
             let state = scope.read(key).await?;
-            Ok(state.value.as_ref().map_or(Reply::Null, |_| Reply::count(RECORD_OVERHEAD + key.len() + state.stored.len())))
+            Ok(state
+                .value
+                .as_ref()
+                .map_or(Reply::Null, |_| Reply::count(RECORD_OVERHEAD + key.len() + state.stored.len())))
         }
-        _ => Err(CommandError::from_static("ERR only MEMORY USAGE is supported; see the node's metrics for its memory usage")),
+        _ => Err(CommandError::from_static(
+            "ERR only MEMORY USAGE is supported; see the node's metrics for its memory usage",
+        )),
     }
 }
 

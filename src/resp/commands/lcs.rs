@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::common::limits;
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::words::{integer, is};
 
@@ -53,15 +53,20 @@ fn runs(first: &[u8], other: &[u8]) -> Result<Vec<Run>, CommandError> {
     let width = other.len() + 1;
     let cells = (first.len() + 1).saturating_mul(width);
     if cells.saturating_mul(size_of::<u32>()) > limits::VALUE_MAX {
-        return Err(CommandError::from_static("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
+        return Err(CommandError::from_static(
+            "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len",
+        ));
     }
 
     let mut common = vec![0_u32; cells];
     for (row, byte) in (1..).zip(first) {
         for (column, other) in (1..).zip(other) {
             let index = row * width + column;
-            common[index] =
-                if byte == other { common[index - width - 1] + 1 } else { common[index - width].max(common[index - 1]) };
+            common[index] = if byte == other {
+                common[index - width - 1] + 1
+            } else {
+                common[index - width].max(common[index - 1])
+            };
         }
     }
 
@@ -91,7 +96,9 @@ fn runs(first: &[u8], other: &[u8]) -> Result<Vec<Run>, CommandError> {
 
 async fn read(scope: &CommandScope, key: &Bytes) -> Result<Bytes, CommandError> {
     let found = string(scope.read(key).await?.value);
-    found.map(Option::unwrap_or_default).map_err(|_| CommandError::from_static("ERR The specified keys must contain string values"))
+    found
+        .map(Option::unwrap_or_default)
+        .map_err(|_| CommandError::from_static("ERR The specified keys must contain string values"))
 }
 
 pub(in crate::resp) async fn lcs(scope: CommandScope, args: Args) -> CommandResult {

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::parse::Args;
 use crate::resp::refusals;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{parse_count, integer, is, index_range};
+use crate::resp::words::{index_range, integer, is, parse_count};
 
 pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
     match value.map(|value| value.read()) {
@@ -104,7 +104,8 @@ fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
         let mut list = elements(current.value)?;
         let popped = take(&mut list, end, count.unwrap_or(1));
         let write = if popped.is_empty() { Write::Nothing } else { Write::Value(Value::List(list)) };
-        let reply = if count.is_some() { Reply::bulk_array(popped) } else { Reply::bulk_or_null(popped.into_iter().next()) };
+        let reply =
+            if count.is_some() { Reply::bulk_array(popped) } else { Reply::bulk_or_null(popped.into_iter().next()) };
         Ok((write, reply))
     })
 }
@@ -173,7 +174,8 @@ pub(in crate::resp) fn lrem(args: &[Bytes]) -> Parsed<'_> {
     let count = integer(&args[2])?;
     update(move |_, current| {
         let mut list = elements(current.value)?;
-        let max_removed = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
+        let max_removed =
+            if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
         let mut removed = 0;
         let mut keep = |element: &Bytes| {
             let remove = removed < max_removed && *element == args[3];
@@ -257,7 +259,8 @@ impl LposOptions {
                 }
                 () if is(name, "count") => options.count = Some(number(value, "COUNT")?),
                 () if is(name, "maxlen") => {
-                    options.max_len = Some(number(value, "MAXLEN")?).filter(|max_len| *max_len > 0).unwrap_or(usize::MAX)
+                    options.max_len =
+                        Some(number(value, "MAXLEN")?).filter(|max_len| *max_len > 0).unwrap_or(usize::MAX)
                 }
                 () => return Err(CommandError::SYNTAX),
             }

@@ -69,13 +69,19 @@ pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option
     let [count, rest @ ..] = args else { return Ok((None, false)) };
     let count = integer(count)?;
     if count == i64::MIN {
-        return Err(CommandError::err(format!("value is out of range, value must between {} and {}", -i64::MAX, i64::MAX)));
+        return Err(CommandError::err(format!(
+            "value is out of range, value must between {} and {}",
+            -i64::MAX,
+            i64::MAX
+        )));
     }
 
     match rest {
         [] => Ok((Some(count), false)),
         // The reply has two elements per member, so twice the count must not overflow.
-        [arg] if is(arg, keyword) && count.abs() > i64::MAX / 2 => Err(CommandError::from_static("ERR value is out of range")),
+        [arg] if is(arg, keyword) && count.abs() > i64::MAX / 2 => {
+            Err(CommandError::from_static("ERR value is out of range"))
+        }
         [arg] if is(arg, keyword) => Ok((Some(count), true)),
         _ => Err(CommandError::SYNTAX),
     }

@@ -61,7 +61,10 @@ impl<'a> Pages<'a> {
 
     /// Reads at least `min_keys` keys and continues to the end of a bucket. Returns the keys and the next bucket. Stops
     /// at an earlier bucket boundary if the scan is slow.
-    pub(super) async fn read_to_bucket_boundary(&mut self, min_keys: usize) -> Result<(Vec<Bytes>, Option<u32>), CommandError> {
+    pub(super) async fn read_to_bucket_boundary(
+        &mut self,
+        min_keys: usize,
+    ) -> Result<(Vec<Bytes>, Option<u32>), CommandError> {
         let local = &self.scope.server.local;
         let timeout = self.scope.server.settings.timeout;
         let mut keys: Vec<Bytes> = Vec::new();

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use crate::model::collection::Value;
 use crate::resp::commands::scores::{Scored, members, read, scored, store};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, integer, is, index_range};
+use crate::resp::words::{float, index_range, integer, is};
 
 /// The ordering that a range refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,7 +137,9 @@ impl RangeOptions {
             ));
         }
         if options.with_scores && options.kind == RangeKind::Member {
-            return Err(CommandError::from_static("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
+            return Err(CommandError::from_static(
+                "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+            ));
         }
         Ok(options)
     }

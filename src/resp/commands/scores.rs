@@ -4,12 +4,12 @@ use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
 use crate::resp::commands::hashes::{scan_options, single_page};
-use crate::resp::commands::members::{Members, sample_indices, remove, parse_sample_args};
+use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply, format_score};
+use crate::resp::reply::{CommandError, CommandResult, Reply, format_score};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{parse_count, float, is};
+use crate::resp::words::{float, is, parse_count};
 use crate::wire::command::Expiry;
 
 /// A member with its score.

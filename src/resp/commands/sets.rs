@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::commands::hashes::{scan_options, single_page};
-use crate::resp::commands::members::{Members, sample_indices, remove, parse_sample_args};
+use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{parse_count, integer, limit};
+use crate::resp::words::{integer, limit, parse_count};
 use crate::wire::command::Expiry;
 
 fn members(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
@@ -82,7 +82,8 @@ pub(in crate::resp) fn spop(args: &[Bytes]) -> Parsed<'_> {
 
     update(move |context, current| {
         let mut members = members(current.value)?;
-        let sampled = sample_indices(context.rng(), members.len(), i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX))?;
+        let sampled =
+            sample_indices(context.rng(), members.len(), i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX))?;
         let popped: Vec<Bytes> = sampled.iter().map(|index| members[*index].clone()).collect();
         remove(&mut members, &popped, name);
 

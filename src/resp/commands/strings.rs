@@ -10,13 +10,14 @@ use crate::model::collection::{EncodedValue, Value};
 use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::decimal;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandResult, CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, integer, is, index_range};
+use crate::resp::words::{float, index_range, integer, is};
 use crate::wire::command::Expiry;
 
-const TOO_LONG: CommandError = CommandError::from_static("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
+const TOO_LONG: CommandError =
+    CommandError::from_static("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
 /// Extracts a string value. Fails if the key holds another type.
 pub(super) fn string(value: Option<EncodedValue>) -> Result<Option<Bytes>, CommandError> {
@@ -42,7 +43,11 @@ pub(in crate::resp) async fn getrange(scope: CommandScope, args: Args) -> Comman
 /// negative offsets in the wrong order give an empty range.
 pub(super) fn byte_range(first: i64, last: i64, length: usize) -> Range<usize> {
     let is_before = last < 0 && last.saturating_add(i64::try_from(length).unwrap_or(i64::MAX)) < 0;
-    if first < 0 && last < 0 && first > last { 0..0 } else { index_range(first, if is_before { 0 } else { last }, length) }
+    if first < 0 && last < 0 && first > last {
+        0..0
+    } else {
+        index_range(first, if is_before { 0 } else { last }, length)
+    }
 }
 
 pub(in crate::resp) async fn mget(scope: CommandScope, args: Args) -> CommandResult {
@@ -72,8 +77,7 @@ impl SetOptions {
         let mut options = Self::default();
         while let [arg, rest @ ..] = args {
             args = rest;
-            let condition =
-                if is(arg, "nx") { Some(OnlyIf::Absent) } else { is(arg, "xx").then_some(OnlyIf::Present) };
+            let condition = if is(arg, "nx") { Some(OnlyIf::Absent) } else { is(arg, "xx").then_some(OnlyIf::Present) };
             if let Some(condition) = condition {
                 if options.only_if.is_some_and(|other| other != condition) {
                     return Err(CommandError::SYNTAX);
@@ -83,7 +87,8 @@ impl SetOptions {
                 options.returns_old = true;
             } else if is(arg, "keepttl") && options.ttl.is_none() {
                 options.keeps_ttl = true;
-            } else if let (Some(unit), [amount, rest @ ..], false) = (ExpiryUnit::from_option(arg), rest, options.keeps_ttl)
+            } else if let (Some(unit), [amount, rest @ ..], false) =
+                (ExpiryUnit::from_option(arg), rest, options.keeps_ttl)
                 && options.ttl.as_ref().is_none_or(|(before, _)| *before == unit)
             {
                 options.ttl = Some((unit, amount.clone()));
@@ -242,7 +247,8 @@ pub(in crate::resp) fn append(args: &[Bytes]) -> Parsed<'_> {
 }
 
 pub(in crate::resp) fn setrange(args: &[Bytes]) -> Parsed<'_> {
-    let offset = usize::try_from(integer(&args[2])?).map_err(|_| CommandError::from_static("ERR offset is out of range"))?;
+    let offset =
+        usize::try_from(integer(&args[2])?).map_err(|_| CommandError::from_static("ERR offset is out of range"))?;
     let patch = &args[3];
 
     update(move |_, current| {
@@ -274,7 +280,8 @@ pub(in crate::resp) fn incrby(args: &[Bytes]) -> Parsed<'_> {
 }
 
 pub(in crate::resp) fn decrby(args: &[Bytes]) -> Parsed<'_> {
-    let increment = integer(&args[2])?.checked_neg().ok_or(CommandError::from_static("ERR decrement would overflow"))?;
+    let increment =
+        integer(&args[2])?.checked_neg().ok_or(CommandError::from_static("ERR decrement would overflow"))?;
     add(increment)
 }
 
@@ -299,7 +306,11 @@ pub(in crate::resp) fn incrbyfloat(args: &[Bytes]) -> Parsed<'_> {
 }
 
 /// Like [`sum`], for decimal numbers. Returns `not_a_float` if the stored value is not a number.
-pub(in crate::resp) fn float_sum(old: Option<&[u8]>, increment: &[u8], not_a_float: CommandError) -> Result<Bytes, CommandError> {
+pub(in crate::resp) fn float_sum(
+    old: Option<&[u8]>,
+    increment: &[u8],
+    not_a_float: CommandError,
+) -> Result<Bytes, CommandError> {
     let old = old.unwrap_or(b"0");
     float(old).ok_or(not_a_float)?;
     if float(increment).ok_or(CommandError::NOT_A_FLOAT)?.is_infinite() {

@@ -15,7 +15,7 @@ use crate::common::meter::Counter;
 use crate::membership::swim;
 use crate::model::types::ClusterName;
 use crate::net::tls::TlsError;
-use crate::net::{Credential, RecordSigner, TlsMaterial, Vouched};
+use crate::net::{Credential, RecordSigner, TlsMaterial, VerifiedCredential};
 use crate::wire::blob::Blob;
 
 type Fingerprint = [u8; 32];
@@ -49,7 +49,7 @@ impl Own {
 
 #[derive(Default)]
 struct State {
-    vouched: BTreeMap<Fingerprint, (Vouched, Blob)>,
+    vouched: BTreeMap<Fingerprint, (VerifiedCredential, Blob)>,
     /// Fingerprints of the certificates that records referenced, but that have not arrived.
     lacking: BTreeSet<Fingerprint>,
     /// Incremented whenever a credential is added.
@@ -142,7 +142,7 @@ impl CertificateNotary {
         }
     }
 
-    fn keep(&self, vouched: Vouched, encoded: Blob) {
+    fn keep(&self, vouched: VerifiedCredential, encoded: Blob) {
         let print = vouched.certificate.fingerprint;
         let mut state = self.lock();
         if state.vouched.len() >= limits::CREDENTIALS_MAX {
@@ -210,7 +210,7 @@ impl swim::Notary for CertificateNotary {
             return false;
         };
 
-        let good = vouched.node == record.name && vouched.key == *record.key && vouched.signed(bytes, signature);
+        let good = vouched.node == record.name && vouched.key == *record.key && vouched.verify(bytes, signature);
         if !good {
             self.forged.increment();
         }

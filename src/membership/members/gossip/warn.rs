@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::limits;
 use crate::common::meter::quantity;
-use crate::doctor::{renewal_deadline, describe_clock_skew};
+use crate::doctor::{describe_clock_skew, renewal_deadline};
 use crate::membership::swim::Record;
 use crate::model::types::NodeId;
 
