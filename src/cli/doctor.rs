@@ -10,7 +10,7 @@ use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context};
 use crate::client::{Client, ClientError};
 use crate::doctor;
-use crate::doctor::{Finding, NodeReport};
+use crate::doctor::{Finding, QueryResult};
 use crate::model::types::NodeName;
 use crate::node::admin;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
@@ -48,7 +48,7 @@ async fn examine_all(
     context: &Context,
     client: &Client,
     node_timeout: Duration,
-) -> Result<Vec<NodeReport>, ClientError> {
+) -> Result<Vec<QueryResult>, ClientError> {
     // Discover new members. If that fails, query the last known ones.
     if let Ok(Err(error)) = timeout(node_timeout, client.refresh()).await {
         tracing::debug!(%error, "failed to refresh the cluster view");
@@ -64,9 +64,9 @@ async fn examine_all(
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let within_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        Ok(NodeReport {
+        Ok(QueryResult {
             node: member.name.clone(),
-            result,
+            checkup: result,
             at_ms: sent_ms.saturating_add(within_ms),
             uncertainty_ms: within_ms,
         })
@@ -81,8 +81,8 @@ async fn examine_node(client: &Client, node: &NodeName) -> Result<NodeReport, Cl
     }
 }
 
-fn object(reports: &[NodeReport], findings: &[Finding]) -> Value {
-    let node = |report: &NodeReport| json!({"id": report.node.as_str(), "error": report.checkup.as_ref().err()});
+fn object(reports: &[QueryResult], findings: &[Finding]) -> Value {
+    let node = |report: &QueryResult| json!({"id": report.node.as_str(), "error": report.checkup.as_ref().err()});
     json!({
         "healthy": findings.is_empty(),
         "findings": admin::findings(findings),
@@ -90,7 +90,7 @@ fn object(reports: &[NodeReport], findings: &[Finding]) -> Value {
     })
 }
 
-fn text(reports: &[NodeReport], findings: &[Finding]) -> String {
+fn text(reports: &[QueryResult], findings: &[Finding]) -> String {
     let checked = match reports.len() {
         1 => "1 node checked".to_owned(),
         count => format!("{count} nodes checked"),

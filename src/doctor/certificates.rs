@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::doctor::words::{duration, names};
-use crate::doctor::{Finding, Kind, NodeReport, Severity, clocks, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, clocks, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::CertificateExpiry;
 
@@ -21,7 +21,7 @@ pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
     not_after_s.saturating_sub((validity_s / 4).clamp(0, EXPIRES_SOON_S))
 }
 
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     // The caller's clock may be wrong, so correct it by the median offset of the nodes.
     let median_offset = clocks::median(&clocks::offsets(reports));
     let mut expiring: BTreeMap<&CertificateExpiry, (Vec<&NodeName>, i64)> = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
 
 use crate::doctor::words::{duration, names};
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 
 /// Clock skew above this is reported.
@@ -20,9 +20,9 @@ fn describe_offset(offset_ms: i64) -> String {
 }
 
 /// Returns each node's clock offset from the caller's clock and the uncertainty of that offset, in milliseconds.
-pub(super) fn offsets(reports: &[NodeReport]) -> Vec<(&NodeName, i64, i64)> {
+pub(super) fn offsets(reports: &[QueryResult]) -> Vec<(&NodeName, i64, i64)> {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    let offset = |(report, checkup): (&'_ NodeReport, &'_ crate::wire::examine::NodeReport)| {
+    let offset = |(report, checkup): (&'_ QueryResult, &'_ crate::wire::examine::NodeReport)| {
         signed(checkup.wall_ms).saturating_sub(signed(report.at_ms))
     };
     responders(reports).map(|pair| (&pair.0.node, offset(pair), signed(pair.0.uncertainty_ms))).collect()
@@ -35,7 +35,7 @@ pub(super) fn median(offsets: &[(&NodeName, i64, i64)]) -> i64 {
     sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0)
 }
 
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     let offsets = offsets(reports);
     let remedy = |clocks: &str| format!("synchronize {clocks} with an NTP service such as chrony");
     if let [(first_node, first, uncertainty), (other, second, other_uncertainty)] = offsets[..] {

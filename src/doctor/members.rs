@@ -1,7 +1,7 @@
 //! Detects members that are down, flapping, unreachable or not ready.
 
 use crate::doctor::words::{duration, names, verb};
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -20,9 +20,9 @@ struct Observations<'a> {
 }
 
 impl<'a> Observations<'a> {
-    fn new(node: &NodeName, reports: &'a [NodeReport]) -> Self {
+    fn new(node: &NodeName, reports: &'a [QueryResult]) -> Self {
         let others = || responders(reports).filter(|(report, _)| report.node != *node);
-        let observation = |(report, checkup): (&'a NodeReport, &'a NodeReport)| {
+        let observation = |(report, checkup): (&'a QueryResult, &'a NodeReport)| {
             Some((&report.node, checkup.peers.iter().find(|peer| peer.name == *node)?))
         };
         Self { others: others().count(), observers: others().filter_map(observation).collect() }
@@ -54,11 +54,11 @@ impl<'a> Observations<'a> {
 }
 
 /// Finds members that are down, that no peer can reach, or that only the caller failed to query.
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     reports.iter().filter_map(|report| diagnose_member(report, reports)).collect()
 }
 
-fn diagnose_member(report: &NodeReport, reports: &[NodeReport]) -> Option<Finding> {
+fn diagnose_member(report: &QueryResult, reports: &[QueryResult]) -> Option<Finding> {
     let node = &report.node;
     let observations = Observations::new(&report.node, reports);
     let gone = observations.gone();
@@ -128,8 +128,8 @@ fn address_unreachable(node: &NodeName, unreached: &[(&NodeName, &ConnectFailure
 }
 
 /// Finds flapping members. Members in `diagnose_member` are skipped because they already have a finding.
-pub(super) fn flapping(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding> {
-    let flaps = |report: &NodeReport| {
+pub(super) fn flapping(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Finding> {
+    let flaps = |report: &QueryResult| {
         let node = &report.node;
         let observations = Observations::new(&report.node, reports);
         let (by, observation) = observations.observers.iter().max_by_key(|(_, observation)| observation.losses)?;
@@ -153,10 +153,10 @@ pub(super) fn flapping(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding
 }
 
 /// Finds members that are not ready, except those in `explained`, which already have a critical finding.
-pub(super) fn not_ready(reports: &[NodeReport], explained: &[NodeName]) -> Vec<Finding> {
+pub(super) fn not_ready(reports: &[QueryResult], explained: &[NodeName]) -> Vec<Finding> {
     let unready = responders(reports)
         .filter(|(report, checkup)| !checkup.not_ready.is_empty() && !explained.contains(&report.node));
-    let finding = |(report, checkup): (&NodeReport, &NodeReport)| Finding {
+    let finding = |(report, checkup): (&QueryResult, &NodeReport)| Finding {
         kind: Kind::NotReady,
         severity: Severity::Critical,
         nodes: vec![report.node.clone()],

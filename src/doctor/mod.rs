@@ -24,7 +24,7 @@ use crate::wire::examine::NodeReport;
 
 /// The result of requesting a health report from one node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct NodeReport {
+pub struct QueryResult {
     /// The node that was queried.
     pub node: NodeName,
     /// The node's report, or the reason why the request failed.
@@ -36,7 +36,7 @@ pub struct NodeReport {
 }
 
 /// Returns all findings, worst first. `reports` must hold exactly one entry per member.
-pub fn examine(reports: &[NodeReport]) -> Vec<Finding> {
+pub fn examine(reports: &[QueryResult]) -> Vec<Finding> {
     let mut findings = members::find(reports);
     let lost: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::flapping(reports, &lost));
@@ -57,6 +57,6 @@ fn critical(findings: &[Finding]) -> impl Iterator<Item = &Finding> {
 }
 
 /// Iterates over the nodes that responded, with their reports.
-fn responders(reports: &[NodeReport]) -> impl Iterator<Item = (&NodeReport, &NodeReport)> {
+fn responders(reports: &[QueryResult]) -> impl Iterator<Item = (&QueryResult, &NodeReport)> {
     reports.iter().filter_map(|report| Some((report, report.checkup.as_ref().ok()?)))
 }

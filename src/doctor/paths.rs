@@ -2,7 +2,7 @@
 
 use crate::doctor::members::UNREACHABLE_MS;
 use crate::doctor::words::{duration, names};
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -13,7 +13,7 @@ const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
 
 /// Finds blocked paths. Members in `lost` are skipped because they already have a finding.
-pub(super) fn find(reports: &[NodeReport], lost: &[NodeName]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult], lost: &[NodeName]) -> Vec<Finding> {
     let usable: Vec<(&NodeName, &NodeReport)> = responders(reports)
         .map(|(report, checkup)| (&report.node, checkup))
         .filter(|(node, _)| !lost.contains(node))

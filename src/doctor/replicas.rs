@@ -2,11 +2,11 @@
 
 use crate::common::limits;
 use crate::doctor::words::{duration, list};
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{NodeReport, SiblingWarning};
 
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (_, checkup) in responders(reports) {
         findings.extend(rejected_records(checkup));

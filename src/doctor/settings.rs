@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::doctor::words::names;
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 
 /// The value shown for a node that does not have a setting.
 const MISSING: &str = "not set";
 
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     let all_names: BTreeSet<&str> =
         responders(reports).flat_map(|(_, checkup)| checkup.settings.iter().map(|(name, _)| name.as_str())).collect();
     let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, reports)).collect();
@@ -26,7 +26,7 @@ pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
     findings
 }
 
-fn differs(name: &str, reports: &[NodeReport]) -> Option<Finding> {
+fn differs(name: &str, reports: &[QueryResult]) -> Option<Finding> {
     let mut values: BTreeMap<&str, Vec<&NodeName>> = BTreeMap::new();
     for (report, checkup) in responders(reports) {
         let own = checkup.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);

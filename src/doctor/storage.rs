@@ -2,7 +2,7 @@
 
 use crate::common::limits;
 use crate::common::meter::quantity::bytes;
-use crate::doctor::{Finding, Kind, NodeReport, Severity, responders};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageState};
 
 /// The percentages of free disk space below which a warning and a critical finding are reported.
@@ -11,7 +11,7 @@ const FREE_URGENT: u64 = 3;
 /// The percentage of the open file limit above which usage is reported.
 const FILES_HIGH: u64 = 80;
 
-pub(super) fn find(reports: &[NodeReport]) -> Vec<Finding> {
+pub(super) fn find(reports: &[QueryResult]) -> Vec<Finding> {
     responders(reports).flat_map(|(_, checkup)| check_node(checkup)).collect()
 }
 

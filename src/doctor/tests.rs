@@ -1,6 +1,6 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
-use crate::doctor::{Finding, Kind, NodeReport, Severity, examine};
+use crate::doctor::{Finding, Kind, QueryResult, Severity, examine};
 use crate::model::types::NodeName;
 use crate::wire::examine::{
     CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
@@ -20,7 +20,7 @@ fn certificate(subject: &str, own: bool, days: i64) -> CertificateExpiry {
     CertificateExpiry { subject: subject.to_owned(), own, ends_s }
 }
 
-fn healthy(node: &str) -> NodeReport {
+fn healthy(node: &str) -> QueryResult {
     let storage = StorageState { engine: "embedded".to_owned(), health: "ok".to_owned(), ..StorageState::default() };
     let checkup = NodeReport {
         node: name(node),
@@ -42,11 +42,11 @@ fn healthy(node: &str) -> NodeReport {
         hints: 0,
         tasks: Vec::new(),
     };
-    NodeReport { node: name(node), checkup: Ok(checkup), at_ms: NOW_MS, uncertainty_ms: 3 }
+    QueryResult { node: name(node), checkup: Ok(checkup), at_ms: NOW_MS, uncertainty_ms: 3 }
 }
 
 /// Examines a healthy three-node cluster after applying `change` to its reports.
-fn examine_with(change: impl FnOnce(&mut [NodeReport])) -> Vec<Finding> {
+fn examine_with(change: impl FnOnce(&mut [QueryResult])) -> Vec<Finding> {
     let mut reports = ["n1", "n2", "n3"].map(healthy);
     change(&mut reports);
     examine(&reports)
@@ -57,7 +57,7 @@ fn single_finding(change: impl FnOnce(&mut NodeReport)) -> Finding {
     only(examine_with(|reports| change(checkup(&mut reports[0]))))
 }
 
-fn checkup(report: &mut NodeReport) -> &mut NodeReport {
+fn checkup(report: &mut QueryResult) -> &mut NodeReport {
     report.checkup.as_mut().unwrap()
 }
 
@@ -169,7 +169,7 @@ fn failed_query_does_not_mean_dead() {
         &["n3"],
         &["2 of the other members are connected to it"],
     );
-    let alone = only(examine(&[NodeReport { checkup: Err("closed".to_owned()), ..healthy("n1") }]));
+    let alone = only(examine(&[QueryResult { checkup: Err("closed".to_owned()), ..healthy("n1") }]));
     assert_finding(&alone, Kind::QueryFailed, Severity::Warning, &["n1"], &["closed"]);
 }
 
@@ -387,7 +387,7 @@ fn findings_are_sorted_by_severity() {
 #[test]
 fn long_node_lists_are_truncated() {
     let names: Vec<String> = (1..=100).map(|number| format!("n{number}")).collect();
-    let mut reports: Vec<NodeReport> = names.iter().map(|name| healthy(name)).collect();
+    let mut reports: Vec<QueryResult> = names.iter().map(|name| healthy(name)).collect();
     reports[99].checkup = Err("gone".to_owned());
     reports[..99].iter_mut().for_each(|answer| checkup(answer).peers.push(unreached("n100", MemberState::Failed)));
     let finding = only(examine(&reports));

@@ -80,6 +80,6 @@ mod tests {
     fn unsupported_commands_are_not_in_table() {
         let names = UNSUPPORTED.iter().flat_map(|(names, _)| *names);
         let overlap: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some()).collect();
-        assert_eq!(overlap, [&"these are supported within a single list", &"lmove"], "these are there for one list");
+        assert_eq!(overlap, [&"rpoplpush", &"lmove"], "these are supported within a single list");
     }
 }

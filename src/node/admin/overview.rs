@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::doctor::NodeReport;
+use crate::doctor::QueryResult;
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
 use crate::wire::examine::{NodeReport, TrafficInterval};
@@ -14,7 +14,7 @@ use crate::wire::tasks::{Task, TaskKind};
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
     let Overview { cluster, partitions, members, shares, examination, activity } = overview;
-    let answers: BTreeMap<&str, &NodeReport> =
+    let answers: BTreeMap<&str, &QueryResult> =
         examination.answers.iter().map(|answer| (answer.node.as_str(), answer)).collect();
     let owned: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
     let member = |member: &MemberStatus| {
@@ -33,7 +33,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
     })
 }
 
-fn member(member: &MemberStatus, answer: Option<&NodeReport>, share: Option<&Share>) -> Value {
+fn member(member: &MemberStatus, answer: Option<&QueryResult>, share: Option<&Share>) -> Value {
     let mut object = json!({
         "id": member.name.as_str(),
         "state": member.state.as_str(),
@@ -71,7 +71,7 @@ fn told(checkup: &NodeReport) -> [(String, Value); 8] {
 }
 
 /// Lists the tasks in progress, merging the parts that run on different nodes into one entry per task.
-fn tasks(answers: &[NodeReport]) -> Vec<Value> {
+fn tasks(answers: &[QueryResult]) -> Vec<Value> {
     let mut together: BTreeMap<&str, (Task, Vec<&str>)> = BTreeMap::new();
     let all = answers.iter().filter_map(|answer| answer.checkup.as_ref().ok()).flat_map(|checkup| &checkup.tasks);
     // Copy tasks are skipped because they show up as the progress of their ownership change.

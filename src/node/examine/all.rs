@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::doctor::{self, NodeReport};
+use crate::doctor::{self, QueryResult};
 use crate::membership::members::peers::{Peers, unexpected};
 use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
@@ -58,11 +58,11 @@ async fn examine(core: &Core) -> Examination {
             Err(why) => Err(why),
         };
         let within_ms = millis(began.elapsed()) / 2;
-        NodeReport { node: name, checkup: said, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
+        QueryResult { node: name, checkup: said, at_ms: sent_ms.saturating_add(within_ms), uncertainty_ms: within_ms }
     });
 
     let (mut answers, own) = tokio::join!(join_all(asked), own::checkup(core));
-    answers.push(NodeReport { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
+    answers.push(QueryResult { node: own.node.clone(), at_ms: own.wall_ms, uncertainty_ms: 0, checkup: Ok(own) });
     answers.sort_by(|one, other| one.node.cmp(&other.node));
     let findings = doctor::examine(&answers);
     Examination { answers, findings }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::doctor::{Finding, NodeReport};
+use crate::doctor::{Finding, QueryResult};
 use crate::wire::examine::TrafficInterval;
 
 /// What the members said of themselves, and what is wrong by that.
 #[derive(Debug, Default)]
 pub struct Examination {
     /// One answer for each member.
-    pub answers: Vec<NodeReport>,
+    pub answers: Vec<QueryResult>,
     /// Worst first.
     pub findings: Vec<Finding>,
 }
