@@ -23,7 +23,7 @@ use crate::storage::embedded::format::{Content, Entry, HeaderLength};
 use crate::storage::embedded::index::{Found, Index};
 use crate::storage::embedded::log::{Log, Need, Shared};
 use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
-use crate::storage::embedded::{format, keys};
+use crate::storage::embedded::{format, key_file};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Pulse, Trouble};
 use crate::storage::{
@@ -155,7 +155,7 @@ impl EngineCore {
         let mut index = self.shared.write();
         let Some(stored) = index.files.get_mut(&number).filter(|stored| stored.listed) else { return };
         stored.listed = false;
-        let name = keys::name(&stored.name);
+        let name = key_file::name(&stored.name);
         drop(index);
 
         if let Err(error) = self.disk.remove(&name) {

@@ -19,14 +19,14 @@ pub(crate) mod core;
 pub(crate) mod disk;
 pub(crate) mod format;
 pub(crate) mod index;
-mod keys;
-pub(crate) mod load;
+mod key_file;
+pub(crate) mod recovery;
 mod log;
 pub(crate) mod open;
-mod prepare;
+mod maintenance;
 mod space;
 mod table;
-mod takeover;
+mod migration;
 mod walk;
 pub(crate) mod watermark;
 
@@ -237,7 +237,7 @@ fn open_folder(
     create_directory(directory).map_err(failed)?;
     // Locked before anything is looked at, so that two processes share neither the files nor the position file.
     let lock = Some(open::lock(directory)?);
-    let taken_over = takeover::take_over(directory, &identity, &env)?;
+    let taken_over = migration::take_over(directory, &identity, &env)?;
 
     let folder = directory.join("log");
     let position_file = PositionFile::at(directory.join("store.memo"));

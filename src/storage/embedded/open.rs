@@ -13,7 +13,7 @@ use crate::model::hash::ClusterHash;
 use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
-use crate::storage::embedded::load::{Loaded, Refusal, Wanted, load};
+use crate::storage::embedded::recovery::{Loaded, Refusal, Wanted, load};
 use crate::storage::embedded::log::Need;
 use crate::storage::epoch::{BatchTrailer, StoragePosition, Verdict};
 use crate::storage::health::Pulse;

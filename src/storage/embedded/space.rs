@@ -14,7 +14,7 @@
 use crate::common::limits;
 use crate::storage::embedded::format::{ALIGNMENT, DATA, HEAD};
 use crate::storage::embedded::index::{Index, Stored};
-use crate::storage::embedded::keys;
+use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Current, Log, Spare};
 
 /// The most that a frame takes in addition to its entries and values.
@@ -219,5 +219,5 @@ fn cleaning_demand(index: &Index) -> u64 {
 }
 
 fn file_names(spare: Spare) -> [String; 2] {
-    [keys::name(&spare.name), spare.name]
+    [key_file::name(&spare.name), spare.name]
 }

@@ -26,7 +26,7 @@ use crate::storage::redis::scripts;
 use crate::storage::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::storage::redis::sentinel::{Finding, Sentinel};
 use crate::storage::redis::server::Facts;
-use crate::storage::redis::written::Written;
+use crate::storage::redis::write_cache::Written;
 use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch};
 
 /// How to reach the server.

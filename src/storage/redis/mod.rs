@@ -12,7 +12,7 @@ mod scripts;
 mod sentinel;
 mod server;
 mod write;
-mod written;
+mod write_cache;
 
 #[cfg(test)]
 mod test_server;

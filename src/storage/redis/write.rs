@@ -12,7 +12,7 @@ use crate::model::types::Epoch;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session, Watch};
 use crate::storage::redis::scripts;
-use crate::storage::redis::written::Written;
+use crate::storage::redis::write_cache::Written;
 use crate::storage::{Held, Mutation, StorageKey, StoreError};
 
 impl Session {

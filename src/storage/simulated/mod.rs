@@ -24,7 +24,7 @@ use rand::{RngExt, SeedableRng};
 use crate::common::env::Env;
 use crate::model::types::Bucket;
 use crate::storage::embedded::index::Place;
-use crate::storage::embedded::load::{Wanted, load};
+use crate::storage::embedded::recovery::{Wanted, load};
 use crate::storage::embedded::open::Opening;
 use crate::storage::embedded::watermark;
 use crate::storage::simulated::files::{Files, Mounted};

@@ -8,7 +8,7 @@ use crate::common::limits;
 use crate::storage::embedded::core::{EngineCore, is_full};
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::index::Index;
-use crate::storage::embedded::keys;
+use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, Spare};
 use crate::storage::embedded::walk::{Chain, Evidence};
 
@@ -112,7 +112,7 @@ impl EngineCore {
     pub(super) fn list_keys(&self) -> io::Result<()> {
         loop {
             let Some((number, name, file, chain)) = self.next_unlisted() else { return Ok(()) };
-            keys::write(&*self.disk, &name, &*file, chain)?;
+            key_file::write(&*self.disk, &name, &*file, chain)?;
             if let Some(stored) = self.shared.write().files.get_mut(&number) {
                 stored.listed = true;
             }

@@ -245,7 +245,7 @@ impl Loading<'_> {
         chain: Chain<'_>,
     ) -> io::Result<()> {
         let listed = chain.last.is_some()
-            && keys::read(disk, name, chain, |at, head, listed, headers| {
+            && key_file::read(disk, name, chain, |at, head, listed, headers| {
                 self.index.learn(number, at, head, listed, Beside::Headers(headers));
                 self.trailer = Some(head.trailer);
             })

@@ -10,8 +10,8 @@ use fjall::{
 };
 
 use crate::model::types::Bucket;
-use crate::storage::embedded::takeover::journal;
-use crate::storage::embedded::takeover::journal::Tail;
+use crate::storage::embedded::migration::journal;
+use crate::storage::embedded::migration::journal::Tail;
 use crate::storage::epoch::BatchTrailer;
 
 /// A bucket that no cluster has, where facts about the storage stand.
