@@ -1,11 +1,10 @@
-//! Values that were read or written lately, by their keys. Whoever changes a record tells the cache; it knows no
-//! engine.
+//! An in-memory cache of recently read or written values. The engine must update it whenever a record changes.
 //!
-//! A lookup costs what it waits for memory, so it touches two places: a hash table, and one allocation with key and
-//! value. An overwrite uses that allocation again. When room runs out the earliest record goes, unless it was read
-//! since its last turn.
+//! Lookups are dominated by CPU cache misses, so each touches only a hash table and one allocation that holds both key
+//! and value. An overwrite reuses that allocation. Eviction uses the second-chance (CLOCK) policy: the oldest entry is
+//! evicted unless it has been read since it was last considered.
 
-#![expect(clippy::disallowed_types, reason = "the order of the tables is never seen")]
+#![expect(clippy::disallowed_types, reason = "the iteration order of the hash tables is never observed")]
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -19,49 +18,49 @@ use crate::model::hash::AlreadyHashed;
 use crate::model::types::Bucket;
 use crate::storage::Held;
 
-/// What a record takes beside its allocation: its places in a table and in the order, and what the allocator needs.
+/// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
 const OVERHEAD: usize = 112;
-/// Allocations are multiples of this, so that a value which has grown a little still fits.
-const GRAIN: usize = 64;
-/// Tables, so that none takes long to grow.
+/// Allocations are rounded up to a multiple of this size, so that a slightly larger value still fits.
+const ALLOCATION_STEP: usize = 64;
+/// The number of hash tables. Sharding keeps each resize short.
 const TABLES: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Cache {
     hasher: RandomState,
-    /// By a hash of bucket and key. Of two records with one hash the later stays.
-    tables: Vec<HashMap<u64, Record, AlreadyHashed>>,
-    /// The same hashes, in the order of their turns to go.
-    order: VecDeque<u64>,
+    /// Entries by the hash of bucket and key. On a collision, the newer entry replaces the older one.
+    tables: Vec<HashMap<u64, Entry, AlreadyHashed>>,
+    /// The hashes of all entries, in eviction order.
+    queue: VecDeque<u64>,
     bytes: usize,
     bytes_max: usize,
 }
 
 #[derive(Debug)]
-struct Record {
-    /// The key, the value, and room to spare.
+struct Entry {
+    /// The key, the value and padding.
     bytes: Arc<[u8]>,
     bucket: Bucket,
     key_end: u32,
     value_end: u32,
-    /// A record that was forgotten keeps its room until its turn comes: mostly it is written next.
-    is_known: bool,
+    /// False after invalidation. The entry keeps its allocation until eviction, because a write usually follows.
+    is_valid: bool,
     /// See [`Held`].
     is_checked: bool,
     was_read: AtomicBool,
 }
 
 impl Cache {
-    /// Room for this many bytes.
+    /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
         let tables = std::iter::repeat_with(HashMap::default).take(TABLES).collect();
-        Self { hasher: RandomState::new(), tables, order: VecDeque::new(), bytes: 0, bytes_max }
+        Self { hasher: RandomState::new(), tables, queue: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
         let hash = self.hasher.hash_one((bucket.0, key));
         let record = self.tables[table(hash)].get(&hash)?;
-        if !record.is_known || record.bucket != bucket || record.bytes[..record.key_end as usize] != *key {
+        if !record.is_valid || record.bucket != bucket || record.bytes[..record.key_end as usize] != *key {
             return None;
         }
 
@@ -74,39 +73,39 @@ impl Cache {
         Some(Held { value: Some(value), is_checked: record.is_checked, is_header: false })
     }
 
-    /// Keeps a copy of a value in place of the one before. One that is too large is forgotten instead.
+    /// Inserts or replaces a value. A value that is too large to cache invalidates the previous one.
     pub(super) fn put(&mut self, bucket: Bucket, key: &[u8], value: &[u8], is_checked: bool) {
         let length = key.len() + value.len();
-        let room = length.next_multiple_of(GRAIN);
-        let fits = value.len() <= limits::STORE_CACHED_VALUE_MAX && room + OVERHEAD <= self.bytes_max;
+        let capacity = length.next_multiple_of(ALLOCATION_STEP);
+        let fits = value.len() <= limits::STORE_CACHED_VALUE_MAX && capacity + OVERHEAD <= self.bytes_max;
         let ends = u32::try_from(key.len()).ok().zip(u32::try_from(length).ok());
-        let Some((key_end, value_end)) = ends.filter(|_| fits) else { return self.forget(bucket, key) };
+        let Some((key_end, value_end)) = ends.filter(|_| fits) else { return self.invalidate(bucket, key) };
 
         let hash = self.hasher.hash_one((bucket.0, key));
         let table = &mut self.tables[table(hash)];
-        let before = table.remove(&hash).map(|before| before.bytes);
-        match &before {
-            Some(before) => self.bytes -= before.len() + OVERHEAD,
-            None => self.order.push_back(hash),
+        let previous = table.remove(&hash).map(|previous| previous.bytes);
+        match &previous {
+            Some(previous) => self.bytes -= previous.len() + OVERHEAD,
+            None => self.queue.push_back(hash),
         }
 
-        let was_read = AtomicBool::new(before.is_some());
-        let reused = before.filter(|before| (room..=room + GRAIN).contains(&before.len()));
-        let mut bytes = reused.unwrap_or_else(|| std::iter::repeat_n(0, room).collect());
-        // This copies where a reader still has the value before.
-        let own = Arc::make_mut(&mut bytes);
-        own[..key.len()].copy_from_slice(key);
-        own[key.len()..length].copy_from_slice(value);
+        let was_read = AtomicBool::new(previous.is_some());
+        let reused = previous.filter(|previous| (capacity..=capacity + ALLOCATION_STEP).contains(&previous.len()));
+        let mut bytes = reused.unwrap_or_else(|| std::iter::repeat_n(0, capacity).collect());
+        // `make_mut` copies the allocation if a reader still holds the previous value.
+        let buffer = Arc::make_mut(&mut bytes);
+        buffer[..key.len()].copy_from_slice(key);
+        buffer[key.len()..length].copy_from_slice(value);
 
         self.bytes += bytes.len() + OVERHEAD;
-        table.insert(hash, Record { bytes, bucket, key_end, value_end, is_known: true, is_checked, was_read });
-        self.make_room(hash);
+        table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
+        self.evict(hash);
     }
 
-    pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8]) {
+    pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
         let hash = self.hasher.hash_one((bucket.0, key));
         if let Some(record) = self.tables[table(hash)].get_mut(&hash) {
-            record.is_known = false;
+            record.is_valid = false;
         }
     }
 
@@ -114,23 +113,23 @@ impl Cache {
         *self = Self::new(self.bytes_max);
     }
 
-    /// Removes records until the others fit; not the latest, which fits by itself.
-    fn make_room(&mut self, latest: u64) {
+    /// Evicts entries until the cache is within its capacity. The entry `latest` is kept; it is known to fit.
+    fn evict(&mut self, latest: u64) {
         while self.bytes > self.bytes_max
-            && let Some(hash) = self.order.pop_front()
+            && let Some(hash) = self.queue.pop_front()
         {
             let table = &mut self.tables[table(hash)];
-            let is_used = |record: &mut Record| record.is_known && std::mem::take(record.was_read.get_mut());
-            if hash == latest || table.get_mut(&hash).is_some_and(is_used) {
-                self.order.push_back(hash);
-            } else if let Some(gone) = table.remove(&hash) {
-                self.bytes -= gone.bytes.len() + OVERHEAD;
+            let is_hot = |record: &mut Entry| record.is_valid && std::mem::take(record.was_read.get_mut());
+            if hash == latest || table.get_mut(&hash).is_some_and(is_hot) {
+                self.queue.push_back(hash);
+            } else if let Some(evicted) = table.remove(&hash) {
+                self.bytes -= evicted.bytes.len() + OVERHEAD;
             }
         }
     }
 }
 
-/// By bits in the middle: a table uses those at both ends.
+/// Selects a table by the middle bits of the hash, because the tables use the bits at both ends.
 fn table(hash: u64) -> usize {
     (hash >> 32) as usize % TABLES
 }
@@ -145,16 +144,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_gives_the_latest_value_or_none_within_its_room_and_what_it_gave_never_changes(
+        fn returns_latest_value_and_stays_within_capacity(
             steps in prop::collection::vec((0..2_u32, 0..6_u8, prop::option::of((any::<u8>(), 0..300_usize))), 0..200),
         ) {
             let mut cache = Cache::new(1_500);
             let mut latest = BTreeMap::new();
-            let mut given = Vec::new();
+            let mut returned = Vec::new();
             for (bucket, key, value) in steps {
                 if let Some(held) = cache.get(Bucket(bucket), &[key]) {
                     prop_assert_eq!(Some(&held), latest.get(&(bucket, key)));
-                    given.extend((key % 2 == 0).then(|| (held, latest[&(bucket, key)].clone())));
+                    returned.extend((key % 2 == 0).then(|| (held, latest[&(bucket, key)].clone())));
                 }
 
                 if let Some((byte, length)) = value {
@@ -162,34 +161,34 @@ mod tests {
                     cache.put(Bucket(bucket), &[key], &value, byte < 128);
                     latest.insert((bucket, key), Held { value: Some(value), is_checked: byte < 128, is_header: false });
                 } else {
-                    cache.forget(Bucket(bucket), &[key]);
+                    cache.invalidate(Bucket(bucket), &[key]);
                     latest.remove(&(bucket, key));
                 }
                 prop_assert_eq!(cache.get(Bucket(bucket), &[key]), latest.get(&(bucket, key)).cloned());
 
                 let records = cache.tables.iter().flat_map(HashMap::values);
                 let bytes: usize = records.clone().map(|record| record.bytes.len() + OVERHEAD).sum();
-                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.order.len() == records.count());
+                prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == records.count());
             }
-            prop_assert!(given.iter().all(|(now, then)| now == then));
+            prop_assert!(returned.iter().all(|(now, then)| now == then));
         }
     }
 
     #[test]
-    fn what_is_read_stays_longer() {
+    fn frequently_read_value_is_not_evicted() {
         let mut cache = Cache::new(100_000);
         cache.put(Bucket(1), b"first", &[7; 1000], false);
         for n in 0..10_000_u32 {
             cache.put(Bucket(1), &n.to_be_bytes(), &[1; 1000], false);
-            assert!(cache.get(Bucket(1), b"first").is_some(), "gone after {n} although it was read all the time");
+            assert!(cache.get(Bucket(1), b"first").is_some(), "evicted after {n} inserts despite being read");
         }
         assert!((90_000..=100_000).contains(&cache.bytes));
     }
 
     #[test]
-    fn a_value_without_room_leaves_no_older_one_behind() {
-        for (room, length) in [(1_000, 1_000), (usize::MAX, limits::STORE_CACHED_VALUE_MAX + 1)] {
-            let mut cache = Cache::new(room);
+    fn oversized_value_invalidates_previous_value() {
+        for (capacity, length) in [(1_000, 1_000), (usize::MAX, limits::STORE_CACHED_VALUE_MAX + 1)] {
+            let mut cache = Cache::new(capacity);
             cache.put(Bucket(1), b"key", b"old", false);
             cache.put(Bucket(1), b"key", &vec![0; length], false);
             assert_eq!(cache.get(Bucket(1), b"key"), None);

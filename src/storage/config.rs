@@ -1,79 +1,77 @@
-//! Which storage a node uses, as plain values that somebody else has read from a file.
-//!
-//! Nothing here reads files or the environment, or checks that a server exists.
+//! The storage configuration, as plain values. Parsing and validation happen elsewhere.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// When a write is safe from a crash of the machine or the process.
+/// The policy that decides when writes are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// At some time within [`crate::common::limits::STORE_UNSYNCED_MAX`], or at [`super::Engine::flush`] or close.
+    /// Sync at least every [`crate::common::limits::STORE_UNSYNCED_MAX`], on [`super::Engine::flush`], and on close.
     Off,
-    /// Within this time; a crash loses at most the writes since.
+    /// Sync at this interval. A power cut loses at most the writes since the last sync.
     Interval(Duration),
-    /// Before the write is acknowledged.
+    /// Sync before each write is acknowledged.
     EveryBatch,
 }
 
-/// Which storage to open.
-#[expect(clippy::large_enum_variant, reason = "a node has one")]
+/// The choice of storage engine and its settings.
+#[expect(clippy::large_enum_variant, reason = "a node has only one of these values")]
 #[derive(Debug, Clone)]
 pub enum StoreConfig {
-    /// Memory of this process, gone when the engine is: for tests and trials.
+    /// An in-memory store that is lost when the engine is closed. Intended for tests and experiments.
     Memory,
     /// The embedded engine.
     Embedded {
-        /// Directory that holds the store's files; created when missing.
+        /// The directory of the store. It is created if it is missing.
         path: PathBuf,
-        /// When writes are safe.
+        /// The sync policy.
         durability: Durability,
-        /// Memory for values that were used lately, in bytes; see [`super::EmbeddedOptions`].
+        /// The capacity of the value cache, in bytes.
         cache_bytes: usize,
     },
-    /// A Redis or Valkey server of this node's own.
+    /// A Redis or Valkey server that is dedicated to this node.
     Redis(RedisConfig),
 }
 
-/// How to reach a Redis or Valkey server, version 6.0 or later.
+/// The connection settings for a Redis or Valkey server, version 6.0 or later.
 #[derive(Clone)]
 pub struct RedisConfig {
     /// `redis://[user:password@]host[:port][/db]`, `rediss://…` for TLS, or `unix:///path/to/socket?db=N`.
     pub url: String,
-    /// User of the server's access control list, in place of the URL's.
+    /// The ACL user name. Overrides the one in the URL.
     pub username: Option<String>,
-    /// Password, in place of the URL's.
+    /// The password. Overrides the one in the URL.
     pub password: Option<String>,
-    /// Database number, in place of the URL's.
+    /// The database number. Overrides the one in the URL.
     pub database: Option<u32>,
     /// Certificates for a `rediss://` server.
     pub tls: RedisTls,
-    /// Reads password and certificates anew before each connection, for files that are replaced while the node runs.
+    /// Reloads the password and certificates before each connection, so that they can be rotated without a restart.
     pub secrets: Option<RedisSecrets>,
-    /// Longest time to wait for a connection.
+    /// The timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// Longest time to wait for an answer.
+    /// The timeout for a response.
     pub response_timeout: Duration,
-    /// Memory for values that were written lately, in bytes: who overwrites one need not read it before.
+    /// The capacity in bytes of the cache of recently written values, which saves the read before an overwrite.
     pub cache_bytes: usize,
-    /// Beginning of every key that the node uses in the database.
+    /// The prefix of every Redis key that the node uses.
     pub key_prefix: String,
-    /// File in which the node remembers how far its storage had come, to notice a rollback; created when missing.
+    /// The path of the position file, which is used to detect a rollback. It is created if it is missing.
     pub state_file: PathBuf,
 }
 
-/// Gives the password, if there is one, and the certificates as they are now.
+/// A callback that returns the current password, if any, and the current certificates.
 #[derive(Clone)]
 pub struct RedisSecrets(pub Arc<dyn Fn() -> io::Result<(Option<String>, RedisTls)> + Send + Sync>);
 
 /// Certificates for TLS to Redis, in PEM.
 #[derive(Clone, Default)]
 pub struct RedisTls {
-    /// Certificate authority of the server, in place of the system's.
+    /// The CA that signed the server's certificate. Replaces the system's trust store.
     pub ca: Option<Vec<u8>>,
-    /// This node's certificate and key, if the server asks for one.
+    /// The client certificate and key, for servers that require mutual TLS.
     pub identity: Option<RedisTlsIdentity>,
 }
 
@@ -87,7 +85,7 @@ pub struct RedisTlsIdentity {
 }
 
 impl RedisConfig {
-    /// The server at this URL, with defaults for everything else.
+    /// Creates a configuration with default values for everything but the URL and the position file.
     pub fn new(url: impl Into<String>, state_file: impl Into<PathBuf>) -> Self {
         Self {
             url: url.into(),
@@ -105,7 +103,7 @@ impl RedisConfig {
     }
 }
 
-// A URL may hold a password and the TLS identity holds a key: neither may reach a log by way of `{:?}`.
+// The URL may contain a password and the TLS identity contains a private key, so `Debug` omits both.
 impl fmt::Debug for RedisConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedisConfig")

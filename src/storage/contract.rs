@@ -1,4 +1,4 @@
-//! What every engine must do, as one suite that is run against each: see [`check`] and [`check_reopening`].
+//! The conformance suite that every engine must pass ([`check`] and [`check_reopening`]), and shared test helpers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -14,7 +14,7 @@ use crate::common::limits;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 use crate::storage::{Engine, Health, Mutation, ScanPage, StorageKey, StoreError, StoreIdentity};
 
-/// A storage's owner for tests.
+/// Returns a store identity for tests.
 pub(crate) fn identity(node: &str) -> StoreIdentity {
     StoreIdentity {
         cluster: ClusterName::new("contract").unwrap(),
@@ -31,7 +31,6 @@ pub(crate) fn put(bucket: u32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -
     Mutation::Put { slot: storage_key(bucket, key), value: Bytes::copy_from_slice(value.as_ref()) }
 }
 
-/// A deletion.
 pub(crate) fn delete(bucket: u32, key: impl AsRef<[u8]>) -> Mutation {
     Mutation::Delete { slot: storage_key(bucket, key) }
 }
@@ -41,25 +40,25 @@ pub(crate) async fn get(engine: &Engine, bucket: u32, key: impl AsRef<[u8]>) -> 
     engine.get_many(&[storage_key(bucket, key)]).await.unwrap().remove(0)
 }
 
-/// Waits until the condition holds, at most ten seconds of the runtime's clock.
-pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+/// Polls until the condition holds. Panics after ten seconds on the runtime's clock.
+pub(crate) async fn eventually(condition: &str, mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !holds().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     let waited = tokio::time::timeout(Duration::from_secs(10), pin!(waiting)).await;
-    assert!(waited.is_ok(), "never came true: {what}");
+    assert!(waited.is_ok(), "timed out waiting until {condition}");
 }
 
-/// Copies a directory with all that is in it, and begins again when files come or go meanwhile.
+/// Copies a directory recursively. Starts over if files are created or removed during the copy.
 pub(crate) fn copy_all(from: &Path, to: &Path) {
-    while !copied_whole(from, to).unwrap() {
+    while !try_copy(from, to).unwrap() {
         fs::remove_dir_all(to).unwrap();
     }
 }
 
-fn copied_whole(from: &Path, to: &Path) -> io::Result<bool> {
+fn try_copy(from: &Path, to: &Path) -> io::Result<bool> {
     let names = || fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<BTreeSet<_>>>();
     fs::create_dir_all(to)?;
     let before = names()?;
@@ -75,26 +74,27 @@ fn copied_whole(from: &Path, to: &Path) -> io::Result<bool> {
     Ok(names()? == before)
 }
 
-/// Runs the whole suite against an empty engine, which is left with some records.
+/// Runs the suite against an empty engine. Some records remain afterwards.
 pub(crate) async fn check(engine: &Engine) {
-    gets_answer_in_order_and_say_what_is_missing(engine).await;
-    keys_and_values_may_hold_any_bytes(engine).await;
-    later_changes_of_a_batch_hold(engine).await;
-    what_was_not_checked_is_never_given_as_checked(engine).await;
-    batches_under_another_epoch_write_nothing(engine).await;
-    misuse_is_refused_and_writes_nothing(engine).await;
-    // While there are few: an engine may estimate many.
+    // The checks build on each other's records, so their order matters.
+    gets_preserve_request_order(engine).await;
+    keys_and_values_are_binary_safe(engine).await;
+    last_mutation_of_a_key_wins(engine).await;
+    unchecked_values_are_not_marked_checked(engine).await;
+    writes_with_wrong_epoch_are_rejected(engine).await;
+    invalid_calls_are_rejected(engine).await;
+    // This runs while the store is small, because an engine may estimate large counts.
     sizes_count_records(engine).await;
     scans_are_ordered_and_paged(engine).await;
-    scans_beside_writes_skip_and_repeat_nothing(engine).await;
-    batches_are_seen_whole_or_not_at_all(engine).await;
-    partitions_are_deleted_apart(engine).await;
-    renewed_epochs_refuse_the_old(engine).await;
+    scans_are_stable_under_concurrent_writes(engine).await;
+    batches_are_atomic(engine).await;
+    delete_bucket_leaves_other_buckets(engine).await;
+    renewed_epoch_rejects_old_epoch(engine).await;
     engine.flush().await.unwrap();
     assert!(matches!(engine.health(), Health::Ok | Health::Slow { .. }), "{:?}", engine.health());
 }
 
-/// Checks that what `open` gives keeps records and epoch when it was closed in order.
+/// Checks that records and epoch survive a clean close and reopen.
 pub(crate) async fn check_reopening<F: Future<Output = Engine>>(open: impl Fn() -> F) {
     let engine = open().await;
     let epoch = engine.epoch();
@@ -106,14 +106,14 @@ pub(crate) async fn check_reopening<F: Future<Output = Engine>>(open: impl Fn() 
     drop(clone);
     for _ in 0..2 {
         let engine = open().await;
-        assert_eq!(engine.epoch(), epoch, "the epoch changed although the storage was closed in order");
+        assert_eq!(engine.epoch(), epoch, "the epoch changed after a clean close");
         assert_eq!(get(&engine, 1, "kept").await.as_deref(), Some(&b"value"[..]));
         assert_eq!(get(&engine, 2, "gone").await, None);
         engine.close().await.unwrap();
     }
 }
 
-async fn gets_answer_in_order_and_say_what_is_missing(engine: &Engine) {
+async fn gets_preserve_request_order(engine: &Engine) {
     let batch = (0..40u32).map(|n| put(n % 3, format!("order-{n}"), n.to_be_bytes())).collect();
     engine.write(engine.epoch(), batch).await.unwrap();
     let storage_keys: Vec<_> = (0..50u32).rev().map(|n| storage_key(n % 3, format!("order-{n}"))).collect();
@@ -126,7 +126,7 @@ async fn gets_answer_in_order_and_say_what_is_missing(engine: &Engine) {
     engine.write(engine.epoch(), Vec::new()).await.unwrap();
 }
 
-async fn keys_and_values_may_hold_any_bytes(engine: &Engine) {
+async fn keys_and_values_are_binary_safe(engine: &Engine) {
     let every: Vec<u8> = (0..=255).collect();
     let long = vec![0xff; limits::STORE_KEY_MAX];
     let keys: [&[u8]; 6] = [b"\x00", b"\x00\x00", b"\xff", b"\xff\xff", &every, &long];
@@ -141,7 +141,7 @@ async fn keys_and_values_may_hold_any_bytes(engine: &Engine) {
     let found: Vec<_> = page.items.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(found, ordered);
     let page = engine.scan(Bucket(4), b"\xff", Some(b"\xff"), 100, usize::MAX).await.unwrap();
-    assert_eq!(page.items.len(), 2, "keys that begin with 0xff, behind 0xff");
+    assert_eq!(page.items.len(), 2, "expected the keys that start with 0xff and sort after 0xff");
 
     let large: Vec<u8> = (0..=250).cycle().take(limits::VALUE_MAX).collect();
     engine.write(engine.epoch(), vec![put(5, "large", &large), put(5, "empty", "")]).await.unwrap();
@@ -150,7 +150,7 @@ async fn keys_and_values_may_hold_any_bytes(engine: &Engine) {
     engine.delete_bucket(Bucket(5)).await.unwrap();
 }
 
-async fn later_changes_of_a_batch_hold(engine: &Engine) {
+async fn last_mutation_of_a_key_wins(engine: &Engine) {
     let batch =
         vec![put(6, "a", "1"), put(6, "a", "2"), delete(6, "b"), put(6, "b", "3"), put(6, "c", "4"), delete(6, "c")];
     engine.write_unsynced(engine.epoch(), batch).await.unwrap();
@@ -163,21 +163,21 @@ async fn later_changes_of_a_batch_hold(engine: &Engine) {
     assert_eq!(page, ScanPage { items, ..ScanPage::default() });
 }
 
-async fn what_was_not_checked_is_never_given_as_checked(engine: &Engine) {
+async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
     let storage_keys = [storage_key(42, "a"), storage_key(42, "b")];
     let checked = async || {
         let (held, _) = engine.get_to_write(&storage_keys, |_| false).await.unwrap();
         held.iter().map(|held| held.is_checked).collect::<Vec<_>>()
     };
     engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
-    // An engine without memory has forgotten it already.
+    // An engine without a cache has already lost the flag.
     let before = checked().await;
     engine.write(engine.epoch(), vec![put(42, "b", "y")]).await.unwrap();
     assert_eq!(checked().await, [before[0], false]);
     engine.delete_bucket(Bucket(42)).await.unwrap();
 }
 
-async fn batches_under_another_epoch_write_nothing(engine: &Engine) {
+async fn writes_with_wrong_epoch_are_rejected(engine: &Engine) {
     for other in [Epoch(0), Epoch(engine.epoch().0 + 1), Epoch(engine.epoch().0 - 1)] {
         let batch = || vec![put(7, "refused", "x"), delete(6, "b")];
         assert_eq!(engine.write(other, batch()).await, Err(StoreError::EpochChanged));
@@ -187,7 +187,7 @@ async fn batches_under_another_epoch_write_nothing(engine: &Engine) {
     assert!(get(engine, 6, "b").await.is_some());
 }
 
-async fn misuse_is_refused_and_writes_nothing(engine: &Engine) {
+async fn invalid_calls_are_rejected(engine: &Engine) {
     let too_long = vec![1; limits::STORE_KEY_MAX + 1];
     let too_many = vec![put(7, "x", "x"); limits::STORE_CALL_MAX + 1];
     for bad in [vec![put(7, "x", ""), put(7, too_long, "")], vec![put(64, "x", "")], vec![put(7, "", "")], too_many] {
@@ -214,25 +214,25 @@ async fn scans_are_ordered_and_paged(engine: &Engine) {
     let page = engine.scan(Bucket(10), b"p/", None, 1000, 900).await.unwrap();
     let held = |items: &[(Bytes, Bytes)]| items.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
     assert!(page.more && held(&page.items) >= 900, "the page ended before it was full");
-    assert!(held(&page.items[..page.items.len() - 1]) < 900, "the page went on after it was full");
+    assert!(held(&page.items[..page.items.len() - 1]) < 900, "the page continued after it was full");
     let page = engine.scan(Bucket(10), b"p/", Some(b"a"), 1, usize::MAX).await.unwrap();
     assert_eq!(page.items[0].0, key(0), "a cursor before the prefix");
     let page = engine.scan(Bucket(10), b"p/", Some(b"q"), 10, usize::MAX).await.unwrap();
-    assert_eq!(page, ScanPage::default(), "a cursor behind the prefix");
+    assert_eq!(page, ScanPage::default(), "a cursor after the prefix");
     assert_eq!(scan_all(engine, 10, b"", 100, usize::MAX).await.len(), 302);
     assert_eq!(engine.scan(Bucket(12), b"", None, 10, 10).await.unwrap(), ScanPage::default());
 }
 
-/// Records that stay are found exactly once while others come and go around the cursor.
-async fn scans_beside_writes_skip_and_repeat_nothing(engine: &Engine) {
+/// Stable records are returned exactly once while other records are inserted and deleted around the cursor.
+async fn scans_are_stable_under_concurrent_writes(engine: &Engine) {
     let steady = |n: u32| format!("s{n:04}a");
     let batch = (0..200).map(|n| put(13, steady(n), "steady")).collect();
     engine.write(engine.epoch(), batch).await.unwrap();
     let writer = async {
         for round in 0..40u32 {
-            let came = (0..20).map(|n| put(13, format!("s{:04}b{round}", n * 10), "passing"));
-            let gone = (0..20).map(|n| delete(13, format!("s{:04}b{}", n * 10, round.wrapping_sub(1))));
-            engine.write(engine.epoch(), came.chain(gone).collect()).await.unwrap();
+            let inserted = (0..20).map(|n| put(13, format!("s{:04}b{round}", n * 10), "passing"));
+            let deleted = (0..20).map(|n| delete(13, format!("s{:04}b{}", n * 10, round.wrapping_sub(1))));
+            engine.write(engine.epoch(), inserted.chain(deleted).collect()).await.unwrap();
         }
     };
     let reader = async {
@@ -249,7 +249,7 @@ async fn scans_beside_writes_skip_and_repeat_nothing(engine: &Engine) {
     tokio::join!(writer, reader);
 }
 
-async fn batches_are_seen_whole_or_not_at_all(engine: &Engine) {
+async fn batches_are_atomic(engine: &Engine) {
     let storage_keys: Vec<_> = (0..8).map(|n| storage_key(20 + n, "whole")).collect();
     let writer = async {
         for round in 0..60u32 {
@@ -257,13 +257,16 @@ async fn batches_are_seen_whole_or_not_at_all(engine: &Engine) {
             engine.write(engine.epoch(), batch).await.unwrap();
         }
     };
-    // Eight reads of one call may straddle a batch, but a batch that was seen is seen by the next call, under each
-    // storage key.
+    // The eight reads of one call may straddle a batch. But once any key of a batch has been observed, the next call
+    // must observe the batch for all of its keys.
     let reader = async {
         let mut floor = None;
         for _ in 0..60 {
             let values = engine.get_many(&storage_keys).await.unwrap();
-            assert!(values.iter().all(|value| *value >= floor), "a storage_key went back: {values:?} below {floor:?}");
+            assert!(
+                values.iter().all(|value| *value >= floor),
+                "a key went back in time: {values:?} is below {floor:?}"
+            );
             floor = values.into_iter().max().unwrap_or_default();
         }
     };
@@ -272,7 +275,7 @@ async fn batches_are_seen_whole_or_not_at_all(engine: &Engine) {
     assert_eq!(engine.get_many(&storage_keys).await.unwrap(), vec![last; 8]);
 }
 
-async fn partitions_are_deleted_apart(engine: &Engine) {
+async fn delete_bucket_leaves_other_buckets(engine: &Engine) {
     for step in 0..3 {
         let batch = (0..500).map(|n| put(31, format!("{step}-{n}"), "x")).collect();
         engine.write(engine.epoch(), batch).await.unwrap();
@@ -304,12 +307,12 @@ async fn sizes_count_records(engine: &Engine) {
     engine.write(engine.epoch(), vec![delete(system, "counted")]).await.unwrap();
 }
 
-async fn renewed_epochs_refuse_the_old(engine: &Engine) {
+async fn renewed_epoch_rejects_old_epoch(engine: &Engine) {
     engine.write(engine.epoch(), vec![put(41, "old", "x")]).await.unwrap();
     let old = engine.epoch();
     let new = engine.renew_epoch(old, "the contract says so").await.unwrap();
     assert_ne!(old, new);
-    let again = engine.renew_epoch(old, "somebody else saw the same damage").await;
+    let again = engine.renew_epoch(old, "a concurrent caller found the same corruption").await;
     assert_eq!(again, Err(StoreError::EpochChanged), "one epoch was renewed twice");
     assert_eq!(engine.epoch(), new);
     assert_eq!(engine.write(old, vec![put(41, "late", "x")]).await, Err(StoreError::EpochChanged));
@@ -318,7 +321,7 @@ async fn renewed_epochs_refuse_the_old(engine: &Engine) {
     assert!(get(engine, 41, "old").await.is_some() && get(engine, 41, "new").await.is_some());
 }
 
-/// All records with the prefix, page by page.
+/// Returns all records with the prefix, reading page by page.
 pub(crate) async fn scan_all(
     engine: &Engine,
     bucket: u32,
@@ -331,7 +334,7 @@ pub(crate) async fn scan_all(
         let after = items.last().map(|(key, _)| key.clone());
         let page = engine.scan(Bucket(bucket), prefix, after.as_deref(), limit, bytes).await.unwrap();
         assert!(page.items.len() <= limit);
-        assert!(!page.items.is_empty() || !page.more, "an empty page promised more");
+        assert!(!page.items.is_empty() || !page.more, "an empty page had `more` set");
         items.extend(page.items);
         if !page.more {
             return items;
@@ -339,7 +342,7 @@ pub(crate) async fn scan_all(
     }
 }
 
-/// Everything an engine holds.
+/// Returns all records outside the system bucket.
 pub(crate) async fn contents(engine: &Engine) -> BTreeMap<(u32, Bytes), Bytes> {
     let mut all = BTreeMap::new();
     for bucket in 0..64 {
@@ -351,7 +354,7 @@ pub(crate) async fn contents(engine: &Engine) -> BTreeMap<(u32, Bytes), Bytes> {
 }
 
 #[tokio::test]
-async fn the_memory_engine_keeps_the_contract() {
+async fn memory_engine_passes_contract() {
     let env = Env::real();
     let memory = crate::storage::Memory::new(&identity("n1"), &env);
     let engine = Engine::Memory(memory.clone());

@@ -1,13 +1,13 @@
-//! The form of all small files of a node: what kind of file it is, a checksum, and the body.
+//! The common format of a node's small files: a magic number, a checksum and a body.
 //!
-//! Each kind was released with a checksum of its own, so that is the caller's to give.
+//! The released file types use different checksums, so the caller supplies the checksum function.
 
-/// The content of a file with this body.
+/// Encodes a file with the given body.
 pub(crate) fn wrap<const N: usize>(magic: &[u8; 8], body: &[u8], checksum: impl Fn(&[u8]) -> [u8; N]) -> Vec<u8> {
     [magic.as_slice(), &checksum(body), body].concat()
 }
 
-/// The body of a file; `None` when it is damaged, or of another kind.
+/// Returns the body of a file, or `None` if the magic number or the checksum does not match.
 pub(crate) fn body<'a, const N: usize>(
     magic: &[u8; 8],
     file: &'a [u8],

@@ -1,114 +1,114 @@
-//! What can go wrong with a storage, named by what the caller can do about it.
+//! Storage errors, classified by what the caller can do about them.
 //!
-//! Two edges: opening ([`OpenError`], [`Warning`]), whose texts are for the operator and name the remedy, and working
-//! ([`StoreError`]), whose variants are for the replica. Nothing here knows how an engine found out.
+//! [`OpenError`] and [`Warning`] arise at startup. They are written for the operator and include a remedy.
+//! [`StoreError`] arises at run time and is handled by the replica.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// Why a call to the storage failed.
+/// An error from an operation on an open store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The storage is not at the caller's epoch any more: it was flushed, replaced, rolled back or found damaged.
-    /// Nothing was written. Take the new epoch and decide anew.
-    #[error("the storage changed its epoch; nothing was written: read again and retry")]
+    /// The store's epoch differs from the caller's, because the store was flushed, replaced, rolled back or found
+    /// corrupt. Nothing was written. Read again under the new epoch and retry.
+    #[error("the storage epoch changed and nothing was written; read again and retry")]
     EpochChanged,
-    /// The storage does not answer now. A write may or may not have happened; a later read tells. Retry elsewhere.
-    #[error("the storage is unavailable: {0}")]
+    /// The store is temporarily unavailable. A write may or may not have been applied. Retry on another node.
+    #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// The storage has no room for more. Nothing was written; reads work. Retry elsewhere.
-    #[error("the storage is full: {0}")]
+    /// The store is out of space. Nothing was written, and reads still work. Retry on another node.
+    #[error("the store is full: {0}")]
     Full(String),
-    /// The storage takes no writes for another reason. Nothing was written; reads work. Retry elsewhere.
-    #[error("the storage is read-only: {0}")]
+    /// The store rejects writes for another reason. Nothing was written, and reads still work. Retry on another node.
+    #[error("the store is read-only: {0}")]
     ReadOnly(String),
-    /// No answer in time. A write may or may not have happened; a later read tells.
-    #[error("the storage did not answer in time: {0}")]
+    /// The operation timed out. A write may or may not have been applied.
+    #[error("the storage operation timed out: {0}")]
     Timeout(String),
-    /// The storage contradicts itself. What was asked for cannot be had here; repair from other replicas.
-    #[error("the storage is damaged: {0}")]
+    /// The store is inconsistent. The requested data must be repaired from other replicas.
+    #[error("the store is corrupt: {0}")]
     Damaged(String),
-    /// The call breaks a rule of the interface: a bug of the caller. Nothing was done.
-    #[error("the storage was used wrongly: {0}")]
+    /// The call violates the interface, which indicates a bug in the caller. Nothing was written.
+    #[error("invalid storage operation: {0}")]
     Misuse(String),
 }
 
-/// Why a storage was not opened; the text names the remedy. Nothing was changed.
+/// An error from opening a store. The message includes a remedy, and the store is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A file or directory could not be created, read or written.
-    #[error("{path}: {error}; make sure that the directory exists and that the node's user may write to it", path = path.display())]
+    #[error("failed to access {path}: {error}; check that the directory exists and that the node's user can write to it", path = path.display())]
     File {
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
-    /// Another process has the storage open.
-    #[error("{what} is in use by another process; stop that node, or give this one a directory of its own")]
+    /// Another process has the store open.
+    #[error("{what} is in use by another process; stop that process, or give this node its own data directory")]
     InUse {
-        /// What is in use.
+        /// A description of the store.
         what: String,
     },
-    /// The storage belongs to another node, cluster or partition count.
+    /// The store belongs to another node or cluster, or has a different partition count.
     #[error(
-        "{what} belongs to {found}, but this is {expected}; give each node a storage of its own, or empty this one \
-         if its data is not needed any more"
+        "{what} belongs to {found}, but this is {expected}; give each node its own store, or empty this store \
+             if its data is no longer needed"
     )]
     Foreign {
-        /// Which storage.
+        /// A description of the store.
         what: String,
-        /// Whose it is.
+        /// The identity recorded in the store.
         found: String,
-        /// Who asked.
+        /// The identity of this node.
         expected: String,
     },
-    /// The stored data cannot be read. Whether others have it, this node cannot know.
+    /// The stored data is unreadable. The node cannot know whether other replicas have it.
     #[error(
-        "the storage in {directory} cannot be read: {reason}. Where other nodes hold what it held, as they do unless a \
-         namespace has one copy, type mv '{directory}' '{directory}.damaged' and start the node again: they fill it. \
-         Where they do not, that folder is all there is",
+        "the store in {directory} is corrupt: {reason}. If other nodes have replicas of its data, run mv \
+             '{directory}' '{directory}.damaged' and restart the node, which then refills from them. With a single \
+             node or a namespace with n = 1, this directory may be the only copy",
         directory = directory.display()
     )]
     Damaged {
-        /// Where it is.
+        /// The directory of the store.
         directory: PathBuf,
-        /// What was found.
+        /// A description of the corruption.
         reason: String,
     },
-    /// The server does not answer, refuses to let the node in, or would lose data as it is set up now.
+    /// The server does not respond, rejects the credentials, or has a configuration that would lose data.
     #[error("cannot use {what}: {reason}; {remedy}")]
     Unreachable {
-        /// Which server.
+        /// A description of the server.
         what: String,
-        /// What happened.
+        /// The cause.
         reason: String,
-        /// What to do.
+        /// The recommended action.
         remedy: String,
     },
-    /// The server or the storage is of a kind that cannot be used.
-    #[error("{what} is not suitable: {reason}; {remedy}")]
+    /// The server or the store is of an unsupported kind or version.
+    #[error("{what} is not supported: {reason}; {remedy}")]
     Unsuitable {
-        /// Which server or storage.
+        /// A description of the server or store.
         what: String,
-        /// What is wrong.
+        /// The cause.
         reason: String,
-        /// What to do.
+        /// The recommended action.
         remedy: String,
     },
-    /// The configuration of the storage cannot be right.
-    #[error("the storage's configuration is not valid: {0}")]
+    /// The storage configuration is invalid.
+    #[error("invalid storage configuration: {0}")]
     Config(String),
-    /// The process is going down.
-    #[error("the storage was not opened because the process is stopping")]
+    /// The process is shutting down.
+    #[error("the store was not opened because the process is shutting down")]
     Stopping,
 }
 
-/// Something that the operator should know about a storage that was opened all the same.
+/// A problem that does not prevent the store from opening, but that the operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
-    /// What was found, and what it may cost.
+    /// The problem and its possible consequences.
     pub finding: String,
-    /// What to do about it.
+    /// The recommended action.
     pub remedy: String,
 }
 

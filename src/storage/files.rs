@@ -1,5 +1,5 @@
-//! Files and directories of a node: replaced as a whole, and for the node's own user only, since what is in them is
-//! somebody's data. What they hold is not known here.
+//! File system helpers: atomic replacement and durable removal. New files and directories are accessible only to the
+//! node's user.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{Read, Write};
@@ -9,14 +9,14 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
-/// Held while a file is replaced: two tasks, or an engine that was dropped and the next, may be at the same one.
+/// Serializes replacements. Two tasks, or a dropped engine and its successor, could otherwise share a temporary file.
 static REPLACING: Mutex<()> = Mutex::new(());
 
-/// Replaces a file as a whole, readable by this user only; it is on disk when this returns, and a crash before that
-/// leaves the one before.
+/// Atomically replaces a file, with mode 0600. The new content is durable on return; a crash before that leaves either
+/// the old or the new content.
 ///
 /// # Errors
-/// When the file or its directory cannot be written.
+/// Fails if the file or its directory cannot be written.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let _replacing = REPLACING.lock();
     let directory = directory_of(path);
@@ -30,27 +30,27 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()?;
 
     fs::rename(&temporary, path)?;
-    // The rename itself is durable only with its directory.
+    // The rename is durable only once the directory has been synced.
     File::open(directory)?.sync_all()
 }
 
-/// Reads a file up to a length; `None` when there is none.
+/// Reads at most `max_bytes` of a file. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// When it is there and cannot be read.
-pub(crate) fn read_file(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>> {
+/// Fails if the file exists but cannot be read.
+pub(crate) fn read_file(path: &Path, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     match File::open(path) {
-        Ok(file) => file.take(most).read_to_end(&mut bytes).map(|_| Some(bytes)),
+        Ok(file) => file.take(max_bytes).read_to_end(&mut bytes).map(|_| Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Removes a file for good, also after a power cut. One that is not there is removed already.
+/// Durably removes a file. A missing file is not an error.
 ///
 /// # Errors
-/// When it cannot be removed, or not surely.
+/// Fails if the file cannot be removed or its directory cannot be synced.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -63,10 +63,10 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Makes a directory, and those above it, for this user only. One that exists stays as it is.
+/// Creates a directory and its parents with mode 0700. Existing directories keep their permissions.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Fails if a directory cannot be created.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_is_for_this_user_only_and_what_exists_stays() {
+    fn new_files_are_private_and_existing_modes_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         let (deep, file) = (dir.path().join("a/b"), dir.path().join("a/b/file"));
         replace_file(&file, b"one").unwrap();

@@ -1,6 +1,4 @@
-//! How well a storage is, in the grades that gossip spreads, and the pulse that the grades are taken from.
-//!
-//! Engines report trouble and the duration of their calls; nothing here acts on either.
+//! The health of a store, derived from the faults that its engine reports and from the latency of its calls.
 
 use std::time::Duration;
 
@@ -9,107 +7,107 @@ use tokio::time::Instant;
 
 use crate::common::limits;
 
-/// The grade of a storage, best first.
+/// The health of a store, from best to worst.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Health {
-    /// It works.
+    /// The store works normally.
     Ok,
-    /// It works, slower than [`limits::STORE_SLOW`].
+    /// The store works, but calls take longer than [`limits::STORE_SLOW`] on average.
     Slow {
         /// Moving average of the duration of a call.
         average: Duration,
     },
-    /// It answers reads and refuses writes.
+    /// The store serves reads and rejects writes.
     ReadOnly {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It works, but may lose what it acknowledges.
+    /// The store works, but may lose acknowledged writes.
     LosingData {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It does not work.
+    /// The store serves neither reads nor writes.
     Down {
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
-/// What an engine knows to be wrong with itself.
+/// A fault that an engine has detected, with its cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum Fault {
     Full(String),
     ReadOnly(String),
-    #[allow(dead_code, reason = "only an engine with a server of its own can tell, and that one may be left out")]
+    #[allow(dead_code, reason = "only the optional Redis engine reports this fault")]
     LosingData(String),
-    #[allow(dead_code, reason = "as above")]
+    #[allow(dead_code, reason = "only the optional Redis engine reports this fault")]
     Down(String),
 }
 
-/// Watches the calls of one engine.
+/// Tracks the latency and the current fault of one engine.
 #[derive(Debug, Default)]
-pub(crate) struct Pulse {
+pub(crate) struct HealthMonitor {
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     average: Duration,
-    running: usize,
-    /// When a call last began with no other running, or ended.
+    in_flight: usize,
+    /// The last time that a call finished, or started while no other call was in flight.
     last_progress: Option<Instant>,
-    trouble: Option<Trouble>,
+    fault: Option<Fault>,
 }
 
-/// One call under way; it ends when this is dropped.
+/// A call in flight. Dropping the guard records the call's duration.
 #[derive(Debug)]
-pub(crate) struct Beat<'a> {
-    pulse: &'a Pulse,
-    began: Instant,
+pub(crate) struct CallGuard<'a> {
+    monitor: &'a HealthMonitor,
+    started: Instant,
 }
 
-impl Pulse {
-    /// Notes that a call begins.
-    pub(crate) fn begin(&self) -> Beat<'_> {
-        let began = Instant::now();
+impl HealthMonitor {
+    /// Records the start of a call.
+    pub(crate) fn begin(&self) -> CallGuard<'_> {
+        let started = Instant::now();
         let mut state = self.lock();
-        if state.running == 0 {
-            state.last_progress = Some(began);
+        if state.in_flight == 0 {
+            state.last_progress = Some(started);
         }
-        state.running += 1;
+        state.in_flight += 1;
         drop(state);
-        Beat { pulse: self, began }
+        CallGuard { monitor: self, started }
     }
 
-    /// What is wrong, as last reported.
-    pub(crate) fn trouble(&self) -> Option<Trouble> {
-        self.lock().trouble.clone()
+    /// Returns the current fault, if any.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        self.lock().fault.clone()
     }
 
-    /// Reports what is wrong, or with `None` that nothing is; logs when that is news.
-    pub(crate) fn report(&self, trouble: Option<Trouble>) {
+    /// Sets or clears the current fault, and logs any change.
+    pub(crate) fn report(&self, fault: Option<Fault>) {
         let mut state = self.lock();
-        if state.trouble != trouble {
-            match &trouble {
-                Some(trouble) => tracing::warn!(?trouble, "storage in trouble"),
-                None => tracing::info!("storage well again"),
+        if state.fault != fault {
+            match &fault {
+                Some(fault) => tracing::warn!(?fault, "storage is degraded"),
+                None => tracing::info!("storage has recovered"),
             }
-            state.trouble = trouble;
+            state.fault = fault;
         }
     }
 
-    /// The grade now.
+    /// Returns the current health.
     pub(crate) fn health(&self) -> Health {
         let state = self.lock();
-        match &state.trouble {
-            Some(Trouble::Down(reason)) => return Health::Down { reason: reason.clone() },
+        match &state.fault {
+            Some(Fault::Down(reason)) => return Health::Down { reason: reason.clone() },
             _ if state.stalled() => {
-                let reason = format!("no call has finished for {} s", limits::STORE_STALLED.as_secs());
+                let reason = format!("no storage operation has completed for {} s", limits::STORE_STALLED.as_secs());
                 return Health::Down { reason };
             }
-            Some(Trouble::LosingData(reason)) => return Health::LosingData { reason: reason.clone() },
-            Some(Trouble::Full(reason) | Trouble::ReadOnly(reason)) => {
+            Some(Fault::LosingData(reason)) => return Health::LosingData { reason: reason.clone() },
+            Some(Fault::Full(reason) | Fault::ReadOnly(reason)) => {
                 return Health::ReadOnly { reason: reason.clone() };
             }
             None => {}
@@ -124,16 +122,16 @@ impl Pulse {
 
 impl State {
     fn stalled(&self) -> bool {
-        self.running > 0 && self.last_progress.is_some_and(|at| at.elapsed() > limits::STORE_STALLED)
+        self.in_flight > 0 && self.last_progress.is_some_and(|at| at.elapsed() > limits::STORE_STALLED)
     }
 }
 
-impl Drop for Beat<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.pulse.lock();
-        state.running -= 1;
+        let mut state = self.monitor.lock();
+        state.in_flight -= 1;
         state.last_progress = Some(Instant::now());
-        state.average = (state.average * 7 + self.began.elapsed()) / 8;
+        state.average = (state.average * 7 + self.started.elapsed()) / 8;
     }
 }
 
@@ -142,39 +140,39 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn slow_calls_grade_the_storage_slow_until_fast_ones_follow() {
-        let pulse = Pulse::default();
+    async fn slow_calls_degrade_health_until_fast_calls_follow() {
+        let monitor = HealthMonitor::default();
         for _ in 0..10 {
-            let _beat = pulse.begin();
+            let _call = monitor.begin();
             tokio::time::advance(limits::STORE_SLOW * 2).await;
         }
-        assert!(matches!(pulse.health(), Health::Slow { .. }), "{:?}", pulse.health());
+        assert!(matches!(monitor.health(), Health::Slow { .. }), "{:?}", monitor.health());
         for _ in 0..10 {
-            drop(pulse.begin());
+            drop(monitor.begin());
         }
-        assert_eq!(pulse.health(), Health::Ok);
+        assert_eq!(monitor.health(), Health::Ok);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_never_ends_grades_the_storage_down() {
-        let pulse = Pulse::default();
+    async fn stalled_call_marks_store_down() {
+        let monitor = HealthMonitor::default();
         tokio::time::advance(limits::STORE_STALLED * 2).await;
-        let beat = pulse.begin();
-        assert_eq!(pulse.health(), Health::Ok, "idle time is not a stall");
+        let call = monitor.begin();
+        assert_eq!(monitor.health(), Health::Ok, "idle time is not a stall");
         tokio::time::advance(limits::STORE_STALLED * 2).await;
-        assert!(matches!(pulse.health(), Health::Down { .. }));
-        drop(beat);
-        assert!(!matches!(pulse.health(), Health::Down { .. }));
+        assert!(matches!(monitor.health(), Health::Down { .. }));
+        drop(call);
+        assert!(!matches!(monitor.health(), Health::Down { .. }));
     }
 
     #[test]
-    fn trouble_outranks_slowness_and_goes_when_it_is_over() {
-        let pulse = Pulse::default();
-        pulse.report(Some(Trouble::Full("disk".into())));
-        assert_eq!(pulse.health(), Health::ReadOnly { reason: "disk".into() });
-        pulse.report(Some(Trouble::LosingData("evictions".into())));
-        assert_eq!(pulse.health(), Health::LosingData { reason: "evictions".into() });
-        pulse.report(None);
-        assert_eq!(pulse.health(), Health::Ok);
+    fn reported_fault_determines_health_until_cleared() {
+        let monitor = HealthMonitor::default();
+        monitor.report(Some(Fault::Full("disk".into())));
+        assert_eq!(monitor.health(), Health::ReadOnly { reason: "disk".into() });
+        monitor.report(Some(Fault::LosingData("evictions".into())));
+        assert_eq!(monitor.health(), Health::LosingData { reason: "evictions".into() });
+        monitor.report(None);
+        assert_eq!(monitor.health(), Health::Ok);
     }
 }

@@ -1,6 +1,6 @@
-//! The engine that keeps everything in memory: for tests, trials, and as the model the others are measured against.
+//! The in-memory engine, for tests and experiments. It is also the reference model for the other engines.
 //!
-//! It survives nothing, so each opening is a new epoch.
+//! Nothing is persisted, so every instance starts a new epoch.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use crate::common::env::Env;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::records::Records;
 use crate::storage::{
-    Health, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, Terms, epoch,
+    Health, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize, WriteOptions, epoch,
 };
 
-/// Records in memory.
+/// An in-memory store.
 #[derive(Debug, Clone)]
 pub struct Memory {
     buckets: Partitions,
@@ -21,7 +21,7 @@ pub struct Memory {
     state: Arc<Mutex<State>>,
 }
 
-/// What a storage held at some time.
+/// A snapshot of an in-memory store.
 #[derive(Debug, Clone)]
 pub struct MemoryCopy {
     epoch: Epoch,
@@ -36,34 +36,34 @@ struct State {
 }
 
 impl Memory {
-    /// An empty storage.
+    /// Creates an empty store.
     pub fn new(identity: &StoreIdentity, env: &Env) -> Self {
-        let state = State { epoch: epoch::fresh(env, &[]), closed: false, records: Records::default() };
+        let state = State { epoch: epoch::generate(env, &[]), closed: false, records: Records::default() };
         Self { buckets: identity.buckets, env: env.clone(), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// All it holds now, to be put back one day.
+    /// Takes a snapshot that can be restored later.
     pub fn copy(&self) -> MemoryCopy {
         let state = self.lock();
         MemoryCopy { epoch: state.epoch, records: state.records.clone() }
     }
 
-    /// A storage that was put back to an older copy, with whatever could have told: its epoch stays.
+    /// Creates a store from a snapshot. The epoch is kept, which simulates an undetected rollback.
     pub fn put_back(copy: MemoryCopy, identity: &StoreIdentity, env: &Env) -> Self {
         let MemoryCopy { epoch, records } = copy;
         let state = State { epoch, closed: false, records };
         Self { buckets: identity.buckets, env: env.clone(), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Loses everything, as a disk that was replaced: the epoch is new.
+    /// Removes all records and starts a new epoch, which simulates a replaced disk.
     pub fn wipe(&self) -> Epoch {
         self.go_back(MemoryCopy { epoch: self.epoch(), records: Records::default() })
     }
 
-    /// Goes back to what an older copy held, while its node runs: the epoch is new, by which the node notices.
+    /// Rolls a running store back to a snapshot. The node detects the rollback by the new epoch.
     pub fn go_back(&self, copy: MemoryCopy) -> Epoch {
         let mut state = self.lock();
-        state.epoch = epoch::fresh(&self.env, &[Some(state.epoch), Some(copy.epoch)]);
+        state.epoch = epoch::generate(&self.env, &[Some(state.epoch), Some(copy.epoch)]);
         state.records = copy.records;
         state.epoch
     }
@@ -77,61 +77,66 @@ impl Memory {
     }
 
     pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
-        let mut state = self.open()?;
+        let mut state = self.lock_open()?;
         if state.epoch != from {
             return Err(StoreError::EpochChanged);
         }
-        state.epoch = epoch::fresh(&self.env, &[Some(state.epoch)]);
+        state.epoch = epoch::generate(&self.env, &[Some(state.epoch)]);
         Ok(state.epoch)
     }
 
     pub(super) async fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
-        Ok(self.open()?.records.get_many(storage_keys))
+        Ok(self.lock_open()?.records.get_many(storage_keys))
     }
 
     pub(super) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
-        Some(self.open().ok()?.records.get_many(storage_keys))
+        Some(self.lock_open().ok()?.records.get_many(storage_keys))
     }
 
-    pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
-        let mut state = self.open()?;
+    pub(super) async fn write(
+        &self,
+        epoch: Epoch,
+        batch: Vec<Mutation>,
+        options: WriteOptions,
+    ) -> Result<(), StoreError> {
+        let mut state = self.lock_open()?;
         if state.epoch != epoch {
             return Err(StoreError::EpochChanged);
         }
-        state.records.apply(batch, terms.is_checked);
+        state.records.apply(batch, options.is_checked);
         Ok(())
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        Ok(self.open()?.records.scan(range))
+        Ok(self.lock_open()?.records.scan(range))
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        let mut state = self.open()?;
+        let mut state = self.lock_open()?;
         let keys = state.records.keys(bucket);
-        let gone = keys.len() as u64;
+        let deleted = keys.len() as u64;
         let deletions = keys.into_iter().map(|key| Mutation::Delete { slot: StorageKey { bucket, key } }).collect();
         state.records.apply(deletions, false);
-        Ok(gone)
+        Ok(deleted)
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
-        self.open().map(drop)
+        self.lock_open().map(drop)
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
-        Ok(self.open()?.records.size())
+        Ok(self.lock_open()?.records.size())
     }
 
     pub(super) fn health(&self) -> Health {
-        match self.open() {
+        match self.lock_open() {
             Ok(_) => Health::Ok,
             Err(error) => Health::Down { reason: error.to_string() },
         }
     }
 
     pub(super) async fn close(self) -> Result<(), StoreError> {
-        let mut state = self.open()?;
+        let mut state = self.lock_open()?;
         state.closed = true;
         state.records = Records::default();
         Ok(())
@@ -141,8 +146,8 @@ impl Memory {
         self.state.lock()
     }
 
-    fn open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
+    fn lock_open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.lock();
-        if state.closed { Err(StoreError::Unavailable("it was closed".to_owned())) } else { Ok(state) }
+        if state.closed { Err(StoreError::Unavailable("the store is closed".to_owned())) } else { Ok(state) }
     }
 }

@@ -1,13 +1,20 @@
-//! The storage of one node: bytes in, bytes out, in atomic batches.
+//! The local store of one node: an ordered map from keys to opaque values, with atomic batches.
 //!
-//! Three engines behind one closed enum, [`Engine`]: memory, an embedded log, and a Redis server of the node's own. In
-//! tests (feature `simulation`) the embedded one runs on a disk that fails from a seed, too. The storage knows no
-//! peers, and never expires or merges anything; only taking over an older one looks into records. What it does know about time's arrow is the storage epoch:
-//! an engine renews it whenever it may have lost what it once held (see [`epoch`](Engine::epoch)), and refuses batches
-//! that were decided under another.
+//! Start reading at [`Engine`], which dispatches to one of three engines:
 //!
-//! Calls are not cancel-safe: a dropped write may happen or not. Callers batch; one call is one transaction, one
-//! pipeline, or one script.
+//! | module | engine |
+//! |---|---|
+//! | `embedded` | the default: an append-only log with an in-memory index |
+//! | `redis` | a Redis server that is dedicated to the node |
+//! | `memory` | a map in memory, for tests |
+//!
+//! With the `simulation` feature, the embedded engine can also run on a simulated disk with fault injection.
+//!
+//! A store knows nothing about peers, and never expires or merges records. It does have an [epoch](Engine::epoch). An
+//! engine renews the epoch whenever it may have lost data, and rejects batches that were computed under another epoch.
+//!
+//! Calls are not cancel-safe: a dropped write may or may not be applied. Callers do their own batching, and each call
+//! is one log frame, Redis pipeline or Redis script.
 
 mod cache;
 mod config;
@@ -55,88 +62,88 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
-/// Where a record lies.
+/// The full key of a record: its bucket and its key within the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StorageKey {
-    /// Its bucket: one of the [`StoreIdentity::buckets`], or [`Bucket::SYSTEM`].
+    /// One of the [`StoreIdentity::buckets`], or [`Bucket::SYSTEM`].
     pub bucket: Bucket,
-    /// Its key within the bucket: 1 to [`limits::STORE_KEY_MAX`] bytes of any value.
+    /// The key within the bucket: 1 to [`limits::STORE_KEY_MAX`] arbitrary bytes.
     pub key: Bytes,
 }
 
-/// The earlier name of [`StorageKey`], which the fields of [`Mutation`] and of messages keep.
+/// The former name of [`StorageKey`]. The fields of [`Mutation`] and of wire messages still use it.
 #[deprecated(note = "use `StorageKey`")]
 pub type Slot = StorageKey;
 
 impl StorageKey {
-    /// The same without the message of which the key was a part: for whoever keeps it.
+    /// Returns a deep copy, so that retaining the key does not retain the message buffer that it points into.
     pub(crate) fn detached(&self) -> Self {
         Self { bucket: self.bucket, key: Bytes::copy_from_slice(&self.key) }
     }
 }
 
-/// One change of a batch. When a batch names a storage key twice, the later change holds.
+/// One change in a batch. If a batch changes a key twice, the later change wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mutation {
-    /// Stores the value, in place of what was there.
+    /// Inserts or replaces a record.
     Put {
-        /// Where.
+        /// The key of the record.
         slot: StorageKey,
-        /// What: up to [`limits::RECORD_MAX`] bytes.
+        /// The value, up to [`limits::RECORD_MAX`] bytes.
         value: Bytes,
     },
-    /// Removes what is there, if anything.
+    /// Removes a record if it exists.
     Delete {
-        /// Where.
+        /// The key of the record.
         slot: StorageKey,
     },
 }
 
 impl Mutation {
-    /// The storage key that is changed.
+    /// Returns the key that the mutation changes.
     pub fn storage_key(&self) -> &StorageKey {
         match self {
             Self::Put { slot: storage_key, .. } | Self::Delete { slot: storage_key } => storage_key,
         }
     }
 
-    /// The earlier name of [`Mutation::storage_key`].
+    /// The former name of [`Mutation::storage_key`].
     #[deprecated(note = "use `Mutation::storage_key`")]
     pub fn slot(&self) -> &StorageKey {
         self.storage_key()
     }
 }
 
-/// Part of a bucket's records.
+/// One page of a scan over a bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ScanPage {
     /// Keys and values in ascending order of keys.
     pub items: Vec<(Bytes, Bytes)>,
-    /// Whether there may be more after the last item.
+    /// Whether more records may follow the last item.
     pub more: bool,
-    /// Damaged places in the engine's files that were passed over: what only they knew of is missing.
+    /// The number of corrupt regions that were skipped. Records that existed only there are missing.
     pub damaged: u64,
 }
 
 impl ScanPage {
-    /// Whether something of the page cannot be read, or is missing because of damage.
+    /// Returns whether any record of the page is unreadable or missing because of corruption.
     pub fn is_damaged(&self) -> bool {
         self.damaged > 0 || self.items.iter().any(|(_, value)| *value == UNREADABLE)
     }
 }
 
-/// What an engine gives for a record that lies in a damaged place of its files. No record is empty, so whoever checks
-/// it finds it damaged, as one that was damaged on the way here; writing it anew is what repairs it.
+/// The value that an engine returns for a corrupt record. No valid record is empty, so the caller's validation fails as
+/// it does for any other corruption. Overwriting the record repairs it.
 pub const UNREADABLE: Bytes = Bytes::new();
 
-/// What is stored at a place, and whether it may have changed since somebody checked it.
+/// The result of reading one key, with flags that tell the caller how far to trust it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Held {
-    /// `None` where nothing is.
+    /// The value, or `None` if the key does not exist.
     pub(crate) value: Option<Bytes>,
-    /// Whether it was in the memory of this process ever since it came by [`Engine::write_checked`].
+    /// Whether the value has stayed in memory since [`Engine::write_checked`], and so needs no validation.
     pub(crate) is_checked: bool,
-    /// Whether it is only the beginning of the value, which holds its header: see [`Engine::get_to_write`].
+    /// Whether `value` is only the prefix that contains the record's header. See [`Engine::get_to_write`].
     pub(crate) is_header: bool,
 }
 
@@ -152,38 +159,38 @@ impl From<Held> for Option<Bytes> {
     }
 }
 
-/// How a batch is to be written.
+/// The options for writing a batch.
 #[derive(Debug, Clone, Copy)]
-struct Terms {
-    /// Whether it is to be on disk when the call returns, if the configuration wants that.
+struct WriteOptions {
+    /// Whether to sync before returning, if the configured durability requires it.
     synced: bool,
-    /// Whether its values were checked, see [`Held`].
+    /// Whether the caller has validated the values. See [`Held`].
     is_checked: bool,
 }
 
-impl Terms {
-    /// For what the engine itself has to say.
+impl WriteOptions {
+    /// A synced write of unvalidated values.
     const SYNCED: Self = Self { synced: true, is_checked: false };
 }
 
-/// How much a storage holds.
+/// The size of a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoreSize {
-    /// Records.
+    /// The number of records.
     pub keys: u64,
-    /// Those of them in [`Bucket::SYSTEM`].
+    /// The number of records in [`Bucket::SYSTEM`], which are included in `keys`.
     pub system: u64,
-    /// Bytes as the engine knows them: memory, keys and values; embedded, its files with what was overwritten there;
-    /// Redis, the memory of the whole server.
+    /// The size in bytes. The memory engine counts keys and values, the embedded engine counts its log including
+    /// garbage, and the Redis engine reports the memory of the whole server.
     pub bytes: u64,
 }
 
-/// Whose storage it is. A storage that belongs to somebody else is not opened.
+/// The owner of a store. A store with a different identity is not opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreIdentity {
     pub cluster: ClusterName,
     pub node: NodeName,
-    /// How many buckets there are: as many as partitions when the cluster was founded.
+    /// The number of buckets, which equals the partition count at the time the cluster was created.
     pub buckets: Partitions,
 }
 
@@ -194,20 +201,20 @@ impl std::fmt::Display for StoreIdentity {
     }
 }
 
-/// An open storage. Clones share it.
+/// An open store. Clones share the same store.
 #[derive(Debug, Clone)]
 pub enum Engine {
-    /// Memory of this process.
+    /// The in-memory engine.
     Memory(Memory),
-    /// Files of this node.
+    /// The embedded engine.
     Embedded(Embedded),
-    /// A Redis server.
+    /// The Redis engine.
     #[cfg(feature = "redis")]
     Redis(Redis),
 }
 
-/// Calls the same method of whichever engine it is.
-macro_rules! each {
+/// Calls the same method on whichever engine is in use.
+macro_rules! dispatch {
     ($engine:expr, $inner:ident => $call:expr) => {
         match $engine {
             Engine::Memory($inner) => $call,
@@ -219,11 +226,11 @@ macro_rules! each {
 }
 
 impl Engine {
-    /// Opens the storage, creating it when there is none, and decides whether its epoch may stay. The engine's own
-    /// tasks run in a scope inside `env`.
+    /// Opens or creates the store, and decides whether it keeps its epoch. Background tasks run in a child scope of
+    /// `env`.
     ///
     /// # Errors
-    /// [`OpenError`] says what is wrong and what to do about it; the storage is as it was.
+    /// [`OpenError`] describes the problem and its remedy. The store is left unchanged.
     pub async fn open(
         config: &StoreConfig,
         identity: &StoreIdentity,
@@ -248,23 +255,23 @@ impl Engine {
         }
     }
 
-    /// The storage epoch now. It changes when the storage was wiped, rolled back, or may have lost writes that it
-    /// acknowledged, so that no dot (node, epoch, counter) ever names two values.
+    /// Returns the current storage epoch. It changes when the store is wiped, is rolled back or may have lost
+    /// acknowledged writes, so that no dot (node, epoch, counter) ever identifies two writes.
     ///
-    /// The change may come between any two calls: the engine looks after itself, too. So whoever reads in order to
-    /// write takes the epoch before it reads; and whoever must not take a wiped storage for an empty one compares
-    /// the epoch after a read with the one that it knows.
+    /// Background tasks can change the epoch between any two calls. For a read-modify-write, take the epoch before the
+    /// read. To distinguish a wiped store from a missing key, compare the epoch after the read.
     pub fn epoch(&self) -> Epoch {
-        each!(self, engine => engine.epoch())
+        dispatch!(self, engine => engine.epoch())
     }
 
-    /// A name for the batches that it lacks, without a trace of their keys, though it has later ones; `None` where
-    /// there are none. Other losses take all from some moment on.
+    /// Returns a digest of the gaps in the log, or `None` if there are none. A gap is a range of batches that were
+    /// lost, including their keys, while later batches survived. Every other kind of loss removes a suffix of the
+    /// history.
     pub(crate) fn gaps(&self) -> Option<u64> {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
 
-    /// Whether it was not closed in order before it was opened: its node crashed, or it was copied while that ran.
+    /// Returns whether the previous session ended uncleanly: the node crashed, or the store was copied while open.
     pub(crate) fn was_left_open(&self) -> bool {
         match self {
             Self::Memory(_) => false,
@@ -274,47 +281,49 @@ impl Engine {
         }
     }
 
-    /// Gives the storage a new epoch in place of this one because the node found it damaged; it is durable when this
-    /// returns. What is stored stays. The reason is for the log.
+    /// Durably replaces the epoch `from` with a new one, for example because the node found a corrupt record. The
+    /// records are unchanged. `reason` is logged.
     ///
     /// # Errors
-    /// [`StoreError::EpochChanged`] when the storage was at another epoch already: nothing was done, so of several
-    /// renewals of one epoch only the first is made. After others the old epoch may hold or not.
+    /// [`StoreError::EpochChanged`] if the current epoch is not `from`, so only the first of several concurrent
+    /// renewals takes effect. After any other error, the epoch may or may not have changed.
     pub async fn renew_epoch(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
-        let epoch = each!(self, engine => engine.renew_epoch(from, reason).await)?;
-        tracing::warn!(%epoch, reason, "storage epoch renewed on request");
+        let epoch = dispatch!(self, engine => engine.renew_epoch(from, reason).await)?;
+        tracing::warn!(%epoch, reason, "renewed the storage epoch");
         Ok(epoch)
     }
 
-    /// Reads up to [`limits::STORE_CALL_MAX`] records, in the order asked for. One that lies in a damaged place of the
-    /// engine's files is given as [`UNREADABLE`], and the others as they are.
+    /// Reads up to [`limits::STORE_CALL_MAX`] records, in request order. A corrupt record is returned as [`UNREADABLE`]
+    /// and does not affect the others.
     ///
     /// # Errors
-    /// [`StoreError::EpochChanged`] when the storage turned out to be flushed or replaced; never "missing" then.
+    /// [`StoreError::EpochChanged`] if the store turns out to have been flushed or replaced. The keys are never
+    /// reported as missing in that case.
     pub async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.read(storage_keys).await
     }
 
     async fn read<T: From<Held> + Send + 'static>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
         self.check_read(storage_keys)?;
-        each!(self, engine => engine.get_many(storage_keys).await)
+        dispatch!(self, engine => engine.get_many(storage_keys).await)
     }
 
     fn check_read(&self, storage_keys: &[StorageKey]) -> Result<(), StoreError> {
-        let buckets = each!(self, engine => engine.buckets());
+        let buckets = dispatch!(self, engine => engine.buckets());
         check_count(storage_keys.len())?;
         storage_keys.iter().try_for_each(|storage_key| check_storage_key(storage_key, buckets))
     }
 
-    /// The same records, with whether they need to be checked.
+    /// Like [`Engine::get_many`], but also reports whether each value needs validation.
     pub(crate) async fn get_held(&self, storage_keys: &[StorageKey]) -> Result<Vec<Held>, StoreError> {
         self.read(storage_keys).await
     }
 
-    /// The same records for somebody who writes next what follows from them, and whether Redis was taken at its word of
-    /// before: then it is [`Engine::write`], or [`Engine::confirm`], that asks whether it still has them.
+    /// Reads records for a read-modify-write. If a record would have to be read from disk and `is_header_enough` allows
+    /// it, only its header may be returned.
     ///
-    /// Where a record would have to be read from disk and its header is enough, that may be all that is given.
+    /// The flag is true if the records came from the Redis engine's cache. The caller must then follow up with
+    /// [`Engine::write`] or [`Engine::confirm`], which verify that the server still has them.
     pub(crate) async fn get_to_write(
         &self,
         storage_keys: &[StorageKey],
@@ -326,25 +335,23 @@ impl Engine {
         }
         #[cfg(feature = "redis")]
         if let Self::Redis(engine) = self
-            && let Some(known) = engine.remember(storage_keys)
+            && let Some(known) = engine.get_cached(storage_keys)
         {
             return Ok((known, true));
         }
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Sees that the storage still has what [`Engine::get_to_write`] remembered at this epoch, for somebody who need
-    /// not write anything.
+    /// Verifies that cached results of [`Engine::get_to_write`] are still valid, when there is nothing to write.
     ///
     /// # Errors
-    /// As [`Engine::write`].
+    /// See [`Engine::write`].
     pub(crate) async fn confirm(&self, epoch: Epoch) -> Result<(), StoreError> {
         self.get_many(&[]).await?;
         if self.epoch() == epoch { Ok(()) } else { Err(StoreError::EpochChanged) }
     }
 
-    /// The same records if all of them are in memory, so that nobody needs to wait for them. `None` says nothing about
-    /// them.
+    /// Returns the records without blocking if all of them are in memory, and `None` otherwise.
     pub(crate) fn recall(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         self.check_read(storage_keys).ok()?;
         match self {
@@ -355,28 +362,26 @@ impl Engine {
         }
     }
 
-    /// Applies up to [`limits::STORE_CALL_MAX`] changes, all or none. They are as durable as the configuration says
-    /// when this returns.
+    /// Atomically applies up to [`limits::STORE_CALL_MAX`] mutations, with the configured durability.
     ///
     /// # Errors
-    /// [`StoreError::EpochChanged`] when the storage is not at `epoch`; then nothing was written. After
-    /// [`StoreError::Unavailable`] and [`StoreError::Timeout`] the batch may have been applied; reads tell.
+    /// [`StoreError::EpochChanged`] if the current epoch is not `epoch`; nothing is written. After
+    /// [`StoreError::Unavailable`] or [`StoreError::Timeout`], the batch may have been applied.
     pub async fn write(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), Terms::SYNCED).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions::SYNCED).await
     }
 
-    /// As [`Engine::write`], but the changes may wait until they are on disk for a later [`Engine::write`], or
-    /// [`Engine::flush`]: when one of these has returned, they are.
+    /// Like [`Engine::write`], but the batch only becomes durable with a later [`Engine::write`] or [`Engine::flush`].
     ///
     /// # Errors
-    /// As [`Engine::write`].
+    /// See [`Engine::write`].
     pub async fn write_unsynced(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), Terms { synced: false, is_checked: false }).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, is_checked: false }).await
     }
 
-    /// As one of these, for somebody who knows all values to be good, and need not check them again while they are in
-    /// memory: [`Engine::get_to_write`] says which are. `headers` says for each change, or for the first ones, how many
-    /// bytes at the beginning of its value are its header; 0 where it has none.
+    /// Like [`Engine::write`], for values that the caller has validated. While they stay in memory, reads mark them as
+    /// checked. `headers[i]` is the length of the header at the start of the value of `batch[i]`. It is 0, or omitted,
+    /// for a value without a header.
     pub(crate) async fn write_checked(
         &self,
         epoch: Epoch,
@@ -384,7 +389,7 @@ impl Engine {
         headers: Vec<usize>,
         synced: bool,
     ) -> Result<(), StoreError> {
-        self.apply(epoch, batch, headers, Terms { synced, is_checked: true }).await
+        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true }).await
     }
 
     async fn apply(
@@ -392,25 +397,25 @@ impl Engine {
         epoch: Epoch,
         batch: Vec<Mutation>,
         headers: Vec<usize>,
-        terms: Terms,
+        options: WriteOptions,
     ) -> Result<(), StoreError> {
         check_count(batch.len())?;
-        each!(self, engine => batch.iter().try_for_each(|mutation| check_mutation(mutation, engine.buckets())))?;
+        dispatch!(self, engine => batch.iter().try_for_each(|mutation| check_mutation(mutation, engine.buckets())))?;
         match self {
-            // Memory has no disk, and Redis syncs by a schedule of its own.
-            Self::Memory(engine) => engine.write(epoch, batch, terms).await,
-            Self::Embedded(engine) => engine.write(epoch, batch, headers, terms).await,
+            // The memory engine has nothing to sync, and Redis syncs on its own schedule.
+            Self::Memory(engine) => engine.write(epoch, batch, options).await,
+            Self::Embedded(engine) => engine.write(epoch, batch, headers, options).await,
             #[cfg(feature = "redis")]
-            Self::Redis(engine) => engine.write(epoch, batch, terms).await,
+            Self::Redis(engine) => engine.write(epoch, batch, options).await,
         }
     }
 
-    /// Reads a bucket's records whose keys begin with `prefix`, in order, from behind the key `after`. The page
-    /// ends after `limit` records, or after the record with which keys and values fill `bytes`. Damaged places are
-    /// passed over and told.
+    /// Reads the records of a bucket that start with `prefix` and sort after the key `after`, in key order. The page
+    /// ends after `limit` records, or with the record that brings keys and values to `bytes`. Corruption does not fail
+    /// the scan; see [`ScanPage::is_damaged`].
     ///
     /// # Errors
-    /// As [`Engine::get_many`].
+    /// See [`Engine::get_many`].
     pub async fn scan(
         &self,
         bucket: Bucket,
@@ -420,41 +425,42 @@ impl Engine {
         bytes: usize,
     ) -> Result<ScanPage, StoreError> {
         let range = ScanRange::new(bucket, prefix, after, limit, bytes)?;
-        each!(self, engine => {
+        dispatch!(self, engine => {
             check_bucket(bucket, engine.buckets())?;
             engine.scan(range).await
         })
     }
 
-    /// Deletes all records of a bucket and returns how many there were. Not atomic: after an error, or beside
-    /// concurrent writes, some may be left.
+    /// Deletes all records of a bucket and returns their number. This is not atomic: some records may remain after an
+    /// error or with concurrent writes.
     ///
     /// # Errors
-    /// As [`Engine::get_many`].
+    /// See [`Engine::get_many`].
     pub async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        each!(self, engine => {
+        dispatch!(self, engine => {
             check_bucket(bucket, engine.buckets())?;
             engine.delete_bucket(bucket).await
         })
     }
 
-    /// Makes every acknowledged write durable, as far as it is in the engine's hands: Redis keeps its own schedule.
+    /// Makes every acknowledged write durable. Redis syncs on its own schedule, so that engine only verifies that the
+    /// server still has the writes.
     ///
     /// # Errors
-    /// [`StoreError`] when that cannot be said.
+    /// Fails if the sync or the verification fails.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        each!(self, engine => engine.flush().await)
+        dispatch!(self, engine => engine.flush().await)
     }
 
-    /// How much the storage holds.
+    /// Returns the size of the store.
     ///
     /// # Errors
-    /// As [`Engine::get_many`].
+    /// See [`Engine::get_many`].
     pub async fn size(&self) -> Result<StoreSize, StoreError> {
-        each!(self, engine => engine.size().await)
+        dispatch!(self, engine => engine.size().await)
     }
 
-    /// What kind of engine it is, for people.
+    /// Returns the name of the engine.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Memory(_) => "memory",
@@ -464,12 +470,12 @@ impl Engine {
         }
     }
 
-    /// How well the storage is, as last seen; cheap.
+    /// Returns the last observed health. This does no I/O.
     pub fn health(&self) -> Health {
-        each!(self, engine => engine.health())
+        dispatch!(self, engine => engine.health())
     }
 
-    /// Ways in which the storage's own server may lose data by its settings as they are now.
+    /// Returns the ways in which the current configuration of the Redis server may lose data.
     pub async fn risks(&self) -> Vec<Warning> {
         match self {
             Self::Memory(_) | Self::Embedded(_) => Vec::new(),
@@ -478,26 +484,26 @@ impl Engine {
         }
     }
 
-    /// Closes the storage for all clones and positions it as closed in order, so that the epoch may stay next time.
+    /// Closes the store for all clones and records a clean shutdown, so that the next open can keep the epoch.
     ///
     /// # Errors
-    /// [`StoreError`] when the position could not be made: the next open will then renew the epoch.
+    /// Fails if the shutdown cannot be recorded. The next open may then renew the epoch.
     pub async fn close(self) -> Result<(), StoreError> {
         self.close_as(true).await
     }
 
-    /// Closes the storage. Unless it is to count as closed in order, the next to open it finds it left open.
-    pub(crate) async fn close_as(self, in_order: bool) -> Result<(), StoreError> {
+    /// Closes the store. Unless `clean` is set, the next open treats the store as crashed.
+    pub(crate) async fn close_as(self, clean: bool) -> Result<(), StoreError> {
         match self {
             Self::Memory(engine) => engine.close().await,
-            Self::Embedded(engine) => engine.close(in_order).await,
+            Self::Embedded(engine) => engine.close(clean).await,
             #[cfg(feature = "redis")]
-            Self::Redis(engine) => engine.close(in_order).await,
+            Self::Redis(engine) => engine.close(clean).await,
         }
     }
 }
 
-/// What a scan asks for, checked.
+/// The validated parameters of a scan.
 #[derive(Debug, Clone)]
 struct ScanRange {
     bucket: Bucket,
@@ -516,13 +522,16 @@ impl ScanRange {
         bytes: usize,
     ) -> Result<Self, StoreError> {
         if limit == 0 || limit > limits::SCAN_PAGE_MAX {
-            return Err(StoreError::Misuse(format!("a page of {limit} records: 1 to {}", limits::SCAN_PAGE_MAX)));
+            return Err(StoreError::Misuse(format!(
+                "the page limit is {limit}, but must be 1 to {}",
+                limits::SCAN_PAGE_MAX
+            )));
         }
         if prefix.len().max(after.map_or(0, <[u8]>::len)) > limits::STORE_KEY_MAX {
-            return Err(StoreError::Misuse("a prefix or cursor longer than any key".to_owned()));
+            return Err(StoreError::Misuse("the prefix or cursor exceeds the maximum key length".to_owned()));
         }
 
-        // A cursor before the prefix begins nothing that the prefix does not.
+        // A cursor that sorts before the prefix has no effect.
         let after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
         Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes })
     }
@@ -532,20 +541,20 @@ fn check_count(count: usize) -> Result<(), StoreError> {
     if count <= limits::STORE_CALL_MAX {
         return Ok(());
     }
-    Err(StoreError::Misuse(format!("{count} operations in one call: at most {}", limits::STORE_CALL_MAX)))
+    Err(StoreError::Misuse(format!("{count} operations in one call exceed the limit of {}", limits::STORE_CALL_MAX)))
 }
 
 fn check_bucket(bucket: Bucket, buckets: Partitions) -> Result<(), StoreError> {
     if bucket.0 < buckets.count() || bucket == Bucket::SYSTEM {
         return Ok(());
     }
-    Err(StoreError::Misuse(format!("bucket {bucket} of {}", buckets.count())))
+    Err(StoreError::Misuse(format!("bucket {bucket} is out of range; the store has {} buckets", buckets.count())))
 }
 
 fn check_storage_key(storage_key: &StorageKey, buckets: Partitions) -> Result<(), StoreError> {
     if storage_key.key.is_empty() || storage_key.key.len() > limits::STORE_KEY_MAX {
         return Err(StoreError::Misuse(format!(
-            "a key of {} bytes: 1 to {}",
+            "the key has {} bytes, but must have 1 to {}",
             storage_key.key.len(),
             limits::STORE_KEY_MAX
         )));
@@ -557,12 +566,16 @@ fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreE
     if let Mutation::Put { value, .. } = mutation
         && value.len() > limits::RECORD_MAX
     {
-        return Err(StoreError::Misuse(format!("a value of {} bytes: at most {}", value.len(), limits::RECORD_MAX)));
+        return Err(StoreError::Misuse(format!(
+            "a value of {} bytes exceeds the limit of {}",
+            value.len(),
+            limits::RECORD_MAX
+        )));
     }
     check_storage_key(mutation.storage_key(), buckets)
 }
 
-/// The smallest key above every key that begins with `prefix`; `None` when there is no such key.
+/// Returns the smallest key that is greater than all keys starting with `prefix`, if there is one.
 #[cfg(any(test, feature = "redis"))]
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
@@ -576,7 +589,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix_is_the_next_key_that_does_not_begin_with_it() {
+    fn prefix_end_is_first_key_without_prefix() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff"), None);

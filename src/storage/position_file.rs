@@ -1,6 +1,6 @@
-//! The small file beside a storage in which the node remembers how far that storage had come.
+//! The position file: a small file next to the store that records the store's last known position.
 //!
-//! It is replaced as a whole, so a crash leaves the old or the new one. It decides nothing: see [`super::epoch`].
+//! It is replaced atomically. [`super::epoch`] uses it to detect a store that was rolled back or replaced.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,17 +11,17 @@ use crate::storage::envelope;
 use crate::storage::epoch::SavedPosition;
 use crate::storage::files::{read_file, replace_file};
 
-/// It need not exist.
+/// The path of a position file, which may not exist yet.
 #[derive(Debug, Clone)]
 pub(crate) struct PositionFile(PathBuf);
 
-/// What was found where a position file should be.
+/// The result of reading a position file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
-    SavedPosition(SavedPosition),
-    Nothing,
-    /// Something that is not a position file of this cluster.
-    Damaged,
+pub(crate) enum PositionFileState {
+    Valid(SavedPosition),
+    Missing,
+    /// The file is corrupt or belongs to another cluster.
+    Corrupt,
 }
 
 impl PositionFile {
@@ -29,45 +29,48 @@ impl PositionFile {
         Self(path.into())
     }
 
-    /// The file's path, for messages.
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Reads the position file.
-    #[allow(dead_code, reason = "the embedded engine reads and writes it through its own folder")]
-    pub(crate) fn load(&self, hash: &ClusterHash) -> io::Result<Found> {
-        Ok(found(&self.read()?, hash))
+    /// Reads and decodes the file.
+    #[allow(dead_code, reason = "the embedded engine accesses the file through its `Disk`")]
+    pub(crate) fn load(&self, hash: &ClusterHash) -> io::Result<PositionFileState> {
+        Ok(parse(&self.read()?, hash))
     }
 
-    /// Reads the file as it is; one that is not there is empty.
+    /// Reads the raw bytes. A missing file reads as empty.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         Ok(read_file(&self.0, limits::STORE_POSITION_FILE_MAX)?.unwrap_or_default())
     }
 
-    /// Replaces the position file; it is on disk when this returns.
-    #[allow(dead_code, reason = "the embedded engine reads and writes it through its own folder")]
-    pub(crate) fn save(&self, position_file: &SavedPosition, hash: &ClusterHash) -> io::Result<()> {
-        replace_file(&self.0, &encode(position_file, hash)?)
+    /// Atomically and durably replaces the file.
+    #[allow(dead_code, reason = "the embedded engine accesses the file through its `Disk`")]
+    pub(crate) fn save(&self, saved: &SavedPosition, hash: &ClusterHash) -> io::Result<()> {
+        replace_file(&self.0, &encode(saved, hash)?)
     }
 }
 
 const MAGIC: &[u8; 8] = b"DMMEMO01";
 const DOMAIN: &[u8] = b"store memo";
 
-/// What this text is.
-pub(crate) fn found(text: &[u8], hash: &ClusterHash) -> Found {
-    if text.is_empty() { Found::Nothing } else { decode(text, hash).map_or(Found::Damaged, Found::SavedPosition) }
+/// Decodes the bytes of a position file.
+pub(crate) fn parse(bytes: &[u8], hash: &ClusterHash) -> PositionFileState {
+    if bytes.is_empty() {
+        PositionFileState::Missing
+    } else {
+        decode(bytes, hash).map_or(PositionFileState::Corrupt, PositionFileState::Valid)
+    }
 }
 
-/// The content of the file for this position.
-pub(crate) fn encode(position_file: &SavedPosition, hash: &ClusterHash) -> io::Result<Vec<u8>> {
-    let body = postcard::to_stdvec(position_file).map_err(io::Error::other)?;
+/// Encodes the bytes of a position file.
+pub(crate) fn encode(saved: &SavedPosition, hash: &ClusterHash) -> io::Result<Vec<u8>> {
+    let body = postcard::to_stdvec(saved).map_err(io::Error::other)?;
     Ok(envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
-fn decode(text: &[u8], hash: &ClusterHash) -> Option<SavedPosition> {
-    postcard::from_bytes(envelope::body(MAGIC, text, checksum(hash))?).ok()
+fn decode(bytes: &[u8], hash: &ClusterHash) -> Option<SavedPosition> {
+    postcard::from_bytes(envelope::body(MAGIC, bytes, checksum(hash))?).ok()
 }
 
 fn checksum(hash: &ClusterHash) -> impl Fn(&[u8]) -> [u8; 8] {
@@ -86,29 +89,33 @@ mod tests {
         ClusterHash::new(&ClusterName::new(name).unwrap())
     }
 
-    fn position_file() -> SavedPosition {
+    fn saved() -> SavedPosition {
         let position = StoragePosition { epoch: Epoch(9), opens: 2, commits: 1 << 40 };
-        SavedPosition { position, clean: true, synced: false, run: "abc".into() }
+        SavedPosition { position, clean: true, synced: false, run_id: "abc".into() }
     }
 
     #[test]
-    fn a_memo_is_found_again_and_a_damaged_one_is_not_believed() {
+    fn round_trips_and_detects_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let file = PositionFile::at(dir.path().join("deep/memo"));
-        assert_eq!(file.load(&hash("a")).unwrap(), Found::Nothing);
-        file.save(&position_file(), &hash("a")).unwrap();
-        file.save(&position_file(), &hash("a")).unwrap();
-        assert_eq!(file.load(&hash("a")).unwrap(), Found::SavedPosition(position_file()));
-        assert_eq!(file.load(&hash("b")).unwrap(), Found::Damaged, "another cluster's memo was believed");
+        assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Missing);
+        file.save(&saved(), &hash("a")).unwrap();
+        file.save(&saved(), &hash("a")).unwrap();
+        assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Valid(saved()));
+        assert_eq!(
+            file.load(&hash("b")).unwrap(),
+            PositionFileState::Corrupt,
+            "accepted the position file of another cluster"
+        );
 
-        let whole = fs::read(file.path()).unwrap();
-        for at in 0..whole.len() {
-            let mut bent = whole.clone();
-            bent[at] ^= 1;
-            fs::write(file.path(), &bent).unwrap();
-            assert_eq!(file.load(&hash("a")).unwrap(), Found::Damaged, "byte {at}");
-            fs::write(file.path(), &whole[..at]).unwrap();
-            assert_ne!(file.load(&hash("a")).unwrap(), Found::SavedPosition(position_file()), "cut at {at}");
+        let intact = fs::read(file.path()).unwrap();
+        for at in 0..intact.len() {
+            let mut corrupted = intact.clone();
+            corrupted[at] ^= 1;
+            fs::write(file.path(), &corrupted).unwrap();
+            assert_eq!(file.load(&hash("a")).unwrap(), PositionFileState::Corrupt, "byte {at}");
+            fs::write(file.path(), &intact[..at]).unwrap();
+            assert_ne!(file.load(&hash("a")).unwrap(), PositionFileState::Valid(saved()), "truncated at {at}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Records in memory, in order: what the engines without files are made of. Knows no epoch, no faults and no time.
+//! The ordered map behind the in-memory engine.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::model::types::Bucket;
 use crate::storage::{Held, Mutation, ScanPage, ScanRange, StorageKey, StoreSize};
 
-/// Records by place.
+/// Records by bucket and key.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Records {
     bytes: u64,
@@ -24,7 +24,7 @@ struct Record {
 }
 
 impl Records {
-    /// What is at these places, in the order asked for.
+    /// Looks up records, in request order.
     pub(crate) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Vec<T> {
         let get = |storage_key: &StorageKey| match self.records.get(&(storage_key.bucket, storage_key.key.clone())) {
             Some(Record { value, is_checked }) => {
@@ -35,7 +35,7 @@ impl Records {
         storage_keys.iter().map(|storage_key| get(storage_key).into()).collect()
     }
 
-    /// Makes all these changes, in order; `is_checked` as in [`Held`].
+    /// Applies mutations in order. See [`Held`] for `is_checked`.
     pub(crate) fn apply(&mut self, batch: Vec<Mutation>, is_checked: bool) {
         for mutation in batch {
             match mutation {
@@ -47,7 +47,7 @@ impl Records {
         }
     }
 
-    /// A page of a bucket.
+    /// Returns one page of a bucket.
     pub(crate) fn scan(&self, range: ScanRange) -> ScanPage {
         let lower = match range.after {
             Some(after) => Bound::Excluded((range.bucket, after)),
@@ -70,13 +70,13 @@ impl Records {
         page
     }
 
-    /// The keys of a bucket, in order.
+    /// Returns the keys of a bucket, in order.
     pub(crate) fn keys(&self, bucket: Bucket) -> Vec<Bytes> {
         let from = self.records.range((bucket, Bytes::new())..).map(|(key, _)| key);
         from.take_while(|(at, _)| *at == bucket).map(|(_, key)| key.clone()).collect()
     }
 
-    /// How many there are, and the bytes of their keys and values.
+    /// Returns the number of records and the total size of their keys and values.
     pub(crate) fn size(&self) -> StoreSize {
         let system = self.records.range((Bucket::SYSTEM, Bytes::new())..).count() as u64;
         StoreSize { keys: self.records.len() as u64, system, bytes: self.bytes }

@@ -1,5 +1,5 @@
-//! Files in the data directory that are replaced as a whole: checksummed, readable by the node's user only, and, unless
-//! they hold secrets, with the one before kept beside them. What is in them is not known here.
+//! Small state files in the data directory. They are checksummed, replaced atomically and readable only by the node's
+//! user. Unless a file holds secrets, its previous version is kept as a fallback.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,33 +15,33 @@ use crate::storage::envelope;
 
 const CHECKSUM: usize = 32;
 
-/// One such file, or none where nothing is kept.
+/// A state file. Without a path, saving does nothing and loading finds nothing.
 #[derive(Debug, Clone)]
 pub(crate) struct StateFile {
     path: Option<PathBuf>,
-    /// What its content begins with; another version has another one.
+    /// The magic number at the start of the file. Its last byte is the format version.
     magic: &'static [u8; 8],
-    /// Whether what was there before is kept beside it.
-    keeps_before: bool,
+    /// Whether the previous version is kept, with the extension `.old`.
+    keeps_previous: bool,
 }
 
 impl StateFile {
-    /// The file of this name in a directory; none without a directory.
+    /// Creates a handle for the file `name` in `directory`. Without a directory, nothing is persisted.
     pub(crate) fn new<'a>(directory: impl Into<Option<&'a Path>>, name: &str, magic: &'static [u8; 8]) -> Self {
-        Self { path: directory.into().map(|directory| directory.join(name)), magic, keeps_before: true }
+        Self { path: directory.into().map(|directory| directory.join(name)), magic, keeps_previous: true }
     }
 
-    /// The same for secrets: what was there before is gone once it is replaced.
+    /// Like [`Self::new`], for a file with secrets. The previous version is not kept.
     pub(crate) fn secret<'a>(directory: impl Into<Option<&'a Path>>, name: &str, magic: &'static [u8; 8]) -> Self {
-        Self { keeps_before: false, ..Self::new(directory, name, magic) }
+        Self { keeps_previous: false, ..Self::new(directory, name, magic) }
     }
 
-    /// Its path, for messages.
+    /// Returns the path for use in messages.
     pub(crate) fn path(&self) -> &Path {
         self.path.as_deref().unwrap_or(Path::new(""))
     }
 
-    /// Refuses a file that another version of the program wrote, where starting without its content would do harm.
+    /// Fails if the file has another format version. Use this where starting without the file's content is unsafe.
     pub(crate) fn check_version(&self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let (name, version) = self.magic.split_at(self.magic.len() - 1);
@@ -49,37 +49,38 @@ impl StateFile {
 
         match bytes.strip_prefix(name) {
             Some(rest) if !rest.starts_with(version) => {
-                let text = format!("another version of the program wrote {}: run that version", path.display());
+                let text = format!("{} was written by another version of dynamomini; run that version", path.display());
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
             }
             _ => Ok(()),
         }
     }
 
-    /// Replaces the content by a value, away from the threads that serve the network; it is on disk when this returns.
-    /// `turn` goes along with the write to its end, also when nobody waits for that any more: where writes must keep
-    /// their order, it is the right to write.
+    /// Serializes and saves a value on a blocking thread. The file is durable on return.
+    ///
+    /// `guard` is held until the write finishes, even if the caller is cancelled. Pass a lock guard to keep writes in
+    /// order.
     pub(crate) async fn save_value<T: Serialize, U: Send + 'static>(
         &self,
         value: &T,
-        turn: U,
+        guard: U,
         env: &Env,
     ) -> io::Result<U> {
         if self.path.is_none() {
-            return Ok(turn);
+            return Ok(guard);
         }
 
         let file = self.clone();
         let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
-        let saved = env.blocking(move || file.save(&body).map(|()| turn)).await;
-        saved.unwrap_or_else(|| Err(io::Error::other("the node is ending")))
+        let saved = env.blocking(move || file.save(&body).map(|()| guard)).await;
+        saved.unwrap_or_else(|| Err(io::Error::other("the node is shutting down")))
     }
 
-    /// Replaces the content; it is on disk when this returns, and what was there before is kept beside it or gone.
+    /// Durably replaces the content, and keeps or removes the previous version.
     pub(crate) fn save(&self, body: &[u8]) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let old = path.with_added_extension("old");
-        if self.keeps_before {
+        if self.keeps_previous {
             match fs::rename(path, &old) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -87,47 +88,47 @@ impl StateFile {
         }
 
         storage::replace_file(path, &envelope::wrap(self.magic, body, |body| self.checksum(body)))?;
-        if self.keeps_before { Ok(()) } else { storage::remove_file(&old) }
+        if self.keeps_previous { Ok(()) } else { storage::remove_file(&old) }
     }
 
-    /// Like [`StateFile::load`], as a value.
+    /// Like [`StateFile::load`], but deserializes the content.
     pub(crate) fn load_value<T: DeserializeOwned>(&self) -> io::Result<Option<T>> {
         self.load_as(|body| postcard::from_bytes(body).ok())
     }
 
-    /// The content, or that of the one before if the file is missing or damaged. `None` when there is neither.
+    /// Returns the content, or the previous version if the file is missing or corrupt, or `None` if neither is valid.
     pub(crate) fn load(&self) -> io::Result<Option<Vec<u8>>> {
         self.load_as(|body| Some(body.to_vec()))
     }
 
-    /// Like [`StateFile::load`], decoded: what does not decode is damaged, too. What is damaged and no secret is set
-    /// aside under another name.
+    /// Like [`StateFile::load`], but treats content that `decode` rejects as corrupt. A corrupt file is renamed for
+    /// inspection, unless it holds secrets.
     fn load_as<T>(&self, decode: impl Fn(&[u8]) -> Option<T>) -> io::Result<Option<T>> {
-        let Some(own) = &self.path else { return Ok(None) };
-        let mut damaged = false;
-        let before = self.keeps_before.then(|| own.with_added_extension("old"));
+        let Some(current) = &self.path else { return Ok(None) };
+        let mut is_corrupt = false;
+        let previous = self.keeps_previous.then(|| current.with_added_extension("old"));
 
-        for path in std::iter::once(own.clone()).chain(before) {
+        for path in std::iter::once(current.clone()).chain(previous) {
             let Some(bytes) = storage::read_file(&path, limits::MEMBERS_FILE_MAX)? else { continue };
             if let Some(content) = envelope::body(self.magic, &bytes, |body| self.checksum(body)).and_then(&decode) {
-                if damaged {
-                    tracing::warn!(file = %own.display(), "damaged: the one before it is used");
+                if is_corrupt {
+                    tracing::warn!(file = %current.display(), "state file is corrupt; using its previous version");
                 }
                 return Ok(Some(content));
             }
 
-            damaged = true;
-            if self.keeps_before {
-                let aside = path.with_added_extension("damaged");
-                fs::rename(&path, &aside)?;
+            is_corrupt = true;
+            if self.keeps_previous {
+                let renamed_to = path.with_added_extension("damaged");
+                fs::rename(&path, &renamed_to)?;
                 tracing::error!(
-                    file = %path.display(), aside = %aside.display(), "cannot be read: damaged, or of another version; it is kept aside"
+                    file = %path.display(), renamed_to = %renamed_to.display(), "state file is corrupt or has an unsupported format; renamed it"
                 );
             }
         }
 
-        if damaged {
-            tracing::error!(file = %own.display(), "damaged, and no undamaged one before it: begun anew");
+        if is_corrupt {
+            tracing::error!(file = %current.display(), "state file is corrupt and has no valid previous version; starting with empty state");
         }
         Ok(None)
     }
@@ -149,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_file_gives_way_to_the_one_before() {
+    fn corrupt_file_falls_back_to_previous_version() {
         let dir = tempfile::tempdir().unwrap();
         let file = StateFile::new(dir.path(), "members", b"DMTEST01");
         assert_eq!(file.load().unwrap(), None);
@@ -165,7 +166,7 @@ mod tests {
         assert_eq!(
             fs::read(file.path().with_added_extension("damaged")).unwrap(),
             bytes,
-            "it is kept for whoever wants to know"
+            "the corrupt file must be kept for inspection"
         );
         assert!(!file.path().exists());
         assert_eq!(file.load().unwrap().as_deref(), Some(b"one".as_slice()), "a crash between the renames");
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_secret_nothing_older_is_kept_nor_believed() {
+    fn secret_file_has_no_previous_version() {
         let dir = tempfile::tempdir().unwrap();
         StateFile::new(dir.path(), "keys", b"DMTEST01").save(b"zero").unwrap();
         StateFile::new(dir.path(), "keys", b"DMTEST01").save(b"one").unwrap();
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_kind_is_not_taken() {
+    fn file_with_other_magic_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         StateFile::new(dir.path(), "f", b"DMTEST01").save(b"one").unwrap();
         assert_eq!(StateFile::new(dir.path(), "f", b"DMTEST02").load().unwrap(), None);

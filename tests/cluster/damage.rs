@@ -83,7 +83,7 @@ async fn a_node_that_cannot_open_its_storage_says_what_to_type_and_is_filled_aft
     let mut said = None;
     eventually("the node says what to type", async || {
         let text = std::fs::read_to_string(&log).unwrap();
-        let command = text.rsplit_once("type ").and_then(|(_, rest)| rest.split_once(" and start"));
+        let command = text.rsplit_once("run ").and_then(|(_, rest)| rest.split_once(" and restart"));
         said = command.map(|(command, _)| command.to_owned());
         said.is_some()
     })

@@ -82,7 +82,7 @@ async fn a_node_waits_until_its_redis_has_loaded_its_data() {
     cluster.launch_redis(0);
     cluster.launch(0);
     let address = cluster.text(0, "admin").to_owned();
-    waits_for(&address, &["Redis at", "the server loads its data"]).await;
+    waits_for(&address, &["Redis at", "the server is loading its data"]).await;
     serves(&address).await;
 }
 
@@ -310,7 +310,7 @@ async fn a_node_says_that_the_authorities_of_its_host_cannot_be_read() {
         program(&["node", "--set", "storage.engine=redis", "--set", "storage.redis.url=rediss://localhost"]);
     command.env("SSL_CERT_FILE", authorities).arg("--set").arg(format!("node.data_dir={}", node.dir.path().display()));
     node.process = Some(command.arg("--config").arg(node.dir.path().join("node.toml")).spawn().unwrap());
-    waits_for(&node.admin, &["Redis at localhost", "name another with SSL_CERT_FILE"]).await;
+    waits_for(&node.admin, &["Redis at localhost", "set SSL_CERT_FILE to another file"]).await;
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
-//! Making room: what still counts of the oldest file is written again with the newest, a little with each batch.
+//! The log cleaner. It copies the live records of the oldest file to the newest, a few with each batch.
 //!
-//! Always the oldest file, so that a deletion that is met there can be left out: nothing older is left that it could
-//! hide.
+//! The cleaner always works on the oldest file. It can therefore drop the deletion entries that it finds there: no
+//! older file remains whose records they would have to hide.
 
 use std::io;
 
@@ -12,22 +12,22 @@ use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_media_error};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{Content, Entries, Entry, FrameHead, Framing, HEAD, HeaderLength};
-use crate::storage::embedded::index::Found;
-use crate::storage::embedded::log::{Cleaner, Current, Log, Shared};
+use crate::storage::embedded::index::Lookup;
+use crate::storage::embedded::log::{Cleaner, Current, Log, SharedIndex};
 use crate::storage::embedded::table::Key;
 
-/// Read at once: the head of a frame, and mostly all of its entries.
-const GLANCE: u64 = 4096;
+/// The size of the first read of a frame. It covers the head and usually all entries.
+const READ_AHEAD: u64 = 4096;
 
-/// A record that is to be written again. `None` stands for a value that cannot be read.
-pub(super) struct Moved {
+/// A live record to be copied forward. Its value is `None` if it is unreadable.
+pub(super) struct Relocated {
     bucket: Bucket,
     key: Key,
     value: Option<Bytes>,
     header: HeaderLength,
 }
 
-impl Moved {
+impl Relocated {
     pub(super) fn entry(&self) -> Entry<'_> {
         let content = self.value.as_ref().map_or(Content::Lost, |value| Content::Value(value));
         Entry { bucket: self.bucket, key: &self.key, content, header: self.header }
@@ -35,19 +35,19 @@ impl Moved {
 }
 
 /// The records that the cleaner has collected for one frame.
-struct Piece {
-    moved: Vec<Moved>,
+struct CleanBatch {
+    relocated: Vec<Relocated>,
     /// Bytes that the frame can still take.
-    room: u64,
+    space: u64,
     /// Whether a record has been left for the next frame.
     is_full: bool,
 }
 
-impl Piece {
+impl CleanBatch {
     /// Claims room for a record. The first record always fits, because it can start a new file.
     fn claim(&mut self, bytes: u64) -> bool {
-        self.is_full = bytes > self.room && !self.moved.is_empty();
-        self.room = self.room.saturating_sub(bytes);
+        self.is_full = bytes > self.space && !self.relocated.is_empty();
+        self.space = self.space.saturating_sub(bytes);
         !self.is_full
     }
 }
@@ -55,97 +55,100 @@ impl Piece {
 impl Log {
     /// Scans the next `bytes` of the oldest file and returns its live records, as many as fit in `room`. The caller
     /// writes them with the next frame. If that fails, they are found again at the end of the file.
-    pub(super) fn clean(&mut self, shared: &Shared, bytes: u64, room: u64) -> Vec<Moved> {
-        let mut piece = Piece { moved: Vec::new(), room, is_full: false };
-        let mut seen = 0;
-        while seen < bytes && !piece.is_full {
+    pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
+        let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
+        let mut scanned = 0;
+        while scanned < bytes && !batch.is_full {
             let index = shared.read();
             let newest = self.current.as_ref().map_or(self.number, Current::number);
-            let Some((&file, stored)) = index.files.range(self.cleaned + 1..newest).next() else { break };
+            let Some((&file, log_file)) = index.files.range(self.cleaned + 1..newest).next() else { break };
 
-            if !stored.is_needed() {
+            if !log_file.is_needed() {
                 self.cleaned = file;
                 continue;
             }
             if self.cleaner.file != file {
-                self.cleaner = Cleaner { file, at: stored.framing.first_frame(), ..Cleaner::default() };
+                self.cleaner = Cleaner { file, at: log_file.framing.first_frame(), ..Cleaner::default() };
             }
 
-            let (end, framing) = (stored.end, stored.framing);
-            let disk = stored.file.clone();
+            let (end, framing) = (log_file.end, log_file.framing);
+            let disk = log_file.file.clone();
             drop(index);
 
             if self.cleaner.entries.is_none() && self.cleaner.at >= end {
-                if piece.moved.is_empty() {
-                    self.cleaner.rest(shared, bytes - seen, &mut piece);
+                if batch.relocated.is_empty() {
+                    self.cleaner.collect_remaining(shared, bytes - scanned, &mut batch);
                 }
                 break;
             }
 
             let read = match self.cleaner.entries {
                 None => self.cleaner.next_frame(&*disk, framing, end).map(|()| HEAD as u64),
-                Some(_) => self.cleaner.next_record(shared, &mut piece),
+                Some(_) => self.cleaner.next_record(shared, &mut batch),
             };
             match read {
-                Ok(bytes) => seen += bytes,
+                Ok(bytes) => scanned += bytes,
                 Err(error) => {
-                    tracing::warn!(%error, "reading the oldest file of the storage, to use it again");
+                    tracing::warn!(%error, "failed to read the oldest log file for cleaning; will retry");
                     if self.cleaner.entries.is_none() {
-                        self.cleaner.pass_over(end, &error);
+                        self.cleaner.on_read_error(end, &error);
                     }
                     break;
                 }
             }
         }
-        piece.moved
+        batch.relocated
     }
 }
 
 impl Cleaner {
-    /// Takes so many bytes of what the frames of the file did not tell, because some are damaged or a batch failed.
-    fn rest(&mut self, shared: &Shared, bytes: u64, piece: &mut Piece) {
+    /// Collects up to `bytes` of the live records that the pass over the frames missed, because a frame is corrupt or a
+    /// batch failed.
+    fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) {
         if self.left.is_empty() {
-            self.left = shared.read().left_in(self.file);
+            self.left = shared.read().keys_in(self.file);
         }
 
-        let mut seen = 0;
-        while seen < bytes
+        let mut scanned = 0;
+        while scanned < bytes
             && let Some((bucket, key)) = self.left.pop()
         {
-            seen += (format::ENTRY + key.len()) as u64;
+            scanned += (format::ENTRY + key.len()) as u64;
             let index = shared.read();
-            let Some(place) = index.place(bucket, &key).filter(|place| place.file == self.file) else { continue };
+            let Some(location) = index.location(bucket, &key).filter(|location| location.file == self.file) else {
+                continue;
+            };
             let header = HeaderLength::of(index.header_bytes(bucket, &key));
             drop(index);
 
-            if !piece.claim(place.size(&key)) {
+            if !batch.claim(location.size(&key)) {
                 self.left.push((bucket, key));
                 return;
             }
-            seen += place.bytes() as u64;
+            scanned += location.bytes() as u64;
             match read(shared, bucket, &key, &mut self.failures) {
-                Ok(Some(value)) => piece.moved.push(Moved { bucket, key, value, header }),
+                Ok(Some(value)) => batch.relocated.push(Relocated { bucket, key, value, header }),
                 Ok(None) => {}
-                Err(error) => tracing::warn!(%error, "reading a record of the storage's oldest file"),
+                Err(error) => tracing::warn!(%error, "failed to read a record for cleaning; will retry"),
             }
         }
     }
 
     fn next_frame(&mut self, disk: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
-        self.frame.resize(usize::try_from(GLANCE.min(end - self.at)).unwrap_or(HEAD), 0);
+        self.frame.resize(usize::try_from(READ_AHEAD.min(end - self.at)).unwrap_or(HEAD), 0);
         disk.read(self.at, &mut self.frame)?;
-        // What a damaged frame holds is found when all others are done.
+        // Skip the rest of the file after a corrupt frame. `collect_remaining` finds its records through the index.
         let head = framing.frame_head(&self.frame).filter(|head| self.at + head.length() <= end);
         let Some(head) = head else {
             self.at = end;
             return Ok(());
         };
 
-        let seen = self.frame.len();
-        let listed = HEAD + head.entries as usize;
-        self.frame.resize(listed, 0);
-        if listed > seen {
-            disk.read(self.at + seen as u64, &mut self.frame[seen..])?;
+        let scanned = self.frame.len();
+        let metadata_end = HEAD + head.entries as usize;
+        self.frame.resize(metadata_end, 0);
+        if metadata_end > scanned {
+            disk.read(self.at + scanned as u64, &mut self.frame[scanned..])?;
         }
 
         if framing.verify(self.at, &self.frame) {
@@ -159,8 +162,9 @@ impl Cleaner {
         Ok(())
     }
 
-    /// After a failure to read the next frame: what it holds is found without it when that goes on.
-    fn pass_over(&mut self, end: u64, error: &io::Error) {
+    /// Handles a failed read of a frame. If the error persists, the rest of the file is skipped, and
+    /// `collect_remaining` finds its records through the index.
+    fn on_read_error(&mut self, end: u64, error: &io::Error) {
         self.failures += 1;
         if is_media_error(error) || self.failures > limits::STORE_READ_TRIES {
             self.at = end;
@@ -168,43 +172,45 @@ impl Cleaner {
         }
     }
 
-    /// Goes to the next record. Returns how many bytes it has.
-    fn next_record(&mut self, shared: &Shared, piece: &mut Piece) -> io::Result<u64> {
+    /// Advances by one entry and collects the record if it is live. Returns the length of the entry and its value.
+    fn next_record(&mut self, shared: &SharedIndex, batch: &mut CleanBatch) -> io::Result<u64> {
         let Some(mut entries) = self.entries else { return Ok(0) };
-        let Some(listed) = entries.next(&self.frame) else {
+        let Some(entry) = entries.next(&self.frame) else {
             self.entries = None;
             return Ok(0);
         };
 
         let head = FrameHead::decode(&self.frame).map_or(0, |head| head.length());
-        let offset = self.at - head + listed.offset;
-        let place = shared.read().place(listed.bucket, listed.key);
-        if let Some(place) = place.filter(|place| (place.file, u64::from(place.offset)) == (self.file, offset)) {
-            if !piece.claim(place.size(listed.key)) {
+        let offset = self.at - head + entry.offset;
+        let location = shared.read().location(entry.bucket, entry.key);
+        if let Some(location) =
+            location.filter(|location| (location.file, u64::from(location.offset)) == (self.file, offset))
+        {
+            if !batch.claim(location.size(entry.key)) {
                 return Ok(0);
             }
-            let bucket = listed.bucket;
-            let key = Key::from_slice(listed.key);
+            let bucket = entry.bucket;
+            let key = Key::from_slice(entry.key);
             if let Some(value) = read(shared, bucket, &key, &mut self.failures)? {
-                piece.moved.push(Moved { bucket, key, value, header: listed.header });
+                batch.relocated.push(Relocated { bucket, key, value, header: entry.header });
             }
         }
 
         self.entries = Some(entries);
-        Ok(format::ENTRY as u64 + listed.key.len() as u64 + u64::from(listed.length))
+        Ok(format::ENTRY as u64 + entry.key.len() as u64 + u64::from(entry.length))
     }
 }
 
-/// Reads a record as it is to be written again: `None` when there is none any more, `Some(None)` when its value is
-/// lost. A disk that fails to read may do better later; but one that never does must not hold up everything.
-fn read(shared: &Shared, bucket: Bucket, key: &[u8], failures: &mut u32) -> io::Result<Option<Option<Bytes>>> {
+/// Reads a record for relocation. Returns `None` if it has been deleted, and `Some(None)` if its value is lost. A
+/// failed read is retried a limited number of times, so that a permanent error cannot block cleaning.
+fn read(shared: &SharedIndex, bucket: Bucket, key: &[u8], failures: &mut u32) -> io::Result<Option<Option<Bytes>>> {
     let found = shared.read().find(bucket, key);
     let read = match found {
-        Found::Nothing => return Ok(None),
-        Found::Value(value, _) => Ok(Some(value)),
-        Found::Lost => Ok(None),
+        Lookup::Absent => return Ok(None),
+        Lookup::InMemory(value, _) => Ok(Some(value)),
+        Lookup::Lost => Ok(None),
         // Giving up here is permanent, unlike in a read, so even a media error gets all its retries.
-        Found::Stored(place, file) => place.read_strictly(&*file),
+        Lookup::OnDisk(location, file) => location.read_strictly(&*file),
     };
 
     if read.is_err() && *failures < limits::STORE_READ_TRIES {

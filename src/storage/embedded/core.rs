@@ -1,7 +1,7 @@
-//! The embedded engine proper, blocking: batches, reads, and what follows when the disk fails.
+//! The blocking core of the embedded engine: reads, batches and the handling of disk errors.
 //!
-//! Batches are made by one writer at a time, under the lock of the log; readers share the index, which is locked for
-//! moments only. Nothing here is async: [`super::Embedded`] calls it on threads that may block.
+//! Writers are serialized by the lock on the log. Readers share the index, whose lock is never held during a read or
+//! write of a record. [`super::Embedded`] calls this module on blocking threads.
 
 use std::fs::File;
 use std::io;
@@ -17,18 +17,18 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
-use crate::storage::embedded::clean::Moved;
+use crate::storage::embedded::clean::Relocated;
 use crate::storage::embedded::disk::Disk;
 use crate::storage::embedded::format::{Content, Entry, HeaderLength};
-use crate::storage::embedded::index::{Found, Index};
-use crate::storage::embedded::log::{Log, Need, Shared};
+use crate::storage::embedded::index::{Index, Lookup};
+use crate::storage::embedded::log::{Log, Purpose, SharedIndex};
 use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
 use crate::storage::embedded::{format, key_file};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
-use crate::storage::health::{Pulse, Trouble};
+use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, Terms, UNREADABLE, epoch,
-    position_file,
+    Durability, Held, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, UNREADABLE, WriteOptions,
+    epoch, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -37,30 +37,30 @@ pub(crate) struct EngineCore {
     pub(super) hash: ClusterHash,
     pub(super) buckets: Partitions,
     pub(super) env: Env,
-    pub(super) pulse: Pulse,
+    pub(super) monitor: HealthMonitor,
     pub(super) opens: u64,
-    /// A checksum of where frames were missing between others when it was opened, if any were.
+    /// A digest of the gaps that recovery found in the log, if there were any.
     pub(super) gaps: Option<u64>,
-    /// Whether the session before this one did not end in order.
+    /// Whether the previous session ended uncleanly.
     pub(super) was_left_open: bool,
-    /// The machine's run, see [`epoch::succeed_on_disk`].
-    pub(super) run: String,
+    /// The machine's boot ID. See [`epoch::next_position_on_disk`].
+    pub(super) run_id: String,
     pub(super) epoch: AtomicU64,
-    /// Number of the last batch; changed only by the writer.
+    /// The number of the last batch. Only the writer changes it.
     pub(super) commits: AtomicU64,
     pub(super) closed: AtomicBool,
-    /// Ticks of upkeep to let pass before the next try to recover, and how many tries there were.
-    pub(super) pause: AtomicU32,
-    pub(super) tries: AtomicU32,
-    /// Whether the last round of upkeep reclaimed space, so that there may be more to do even without new writes.
+    /// The maintenance ticks to skip before the next attempt to recover from a fault.
+    pub(super) backoff: AtomicU32,
+    pub(super) attempts: AtomicU32,
+    /// Whether the last round of maintenance reclaimed space, so that there may be more to do even without new writes.
     pub(super) is_reclaiming: AtomicBool,
     /// Notified when a file has been started or released, so that the spare files are adjusted.
-    pub(super) begun: Arc<Notify>,
-    pub(super) shared: Shared,
+    pub(super) files_changed: Arc<Notify>,
+    pub(super) shared: SharedIndex,
     pub(super) log: Mutex<Log>,
-    /// Held while the position file is written, so that an older one does not come last.
-    pub(super) noting: Mutex<()>,
-    /// Keeps other processes out; `None` after closing, and where the disk is a process's own.
+    /// Held while the position file is written, so that an older position cannot overwrite a newer one.
+    pub(super) position_lock: Mutex<()>,
+    /// The file lock that excludes other processes. `None` after closing and on a simulated disk.
     pub(super) lock: Mutex<Option<File>>,
 }
 
@@ -69,7 +69,7 @@ impl EngineCore {
         Epoch(self.epoch.load(Ordering::Acquire))
     }
 
-    /// The records, in order, if memory alone can tell all of them.
+    /// Returns the records if none of them requires a disk read.
     pub(super) fn recall<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Option<Vec<T>> {
         if self.closed.load(Ordering::Acquire) {
             return None;
@@ -78,7 +78,7 @@ impl EngineCore {
         storage_keys.iter().map(|storage_key| in_memory(&index, storage_key).map(T::from)).collect()
     }
 
-    /// Of each record what memory can tell: all of it, or else its header where that is enough.
+    /// Returns each record from memory: its value if cached, or else its header if `is_enough` allows that.
     pub(super) fn recall_each(
         &self,
         storage_keys: &[StorageKey],
@@ -93,9 +93,9 @@ impl EngineCore {
             .collect())
     }
 
-    /// Reads the records, in order.
+    /// Reads records, in request order.
     pub(super) fn get_many<T: From<Held>>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         self.check_open()?;
         let read = |storage_key: &StorageKey| {
             let found = self.shared.read().find(storage_key.bucket, &storage_key.key);
@@ -104,106 +104,107 @@ impl EngineCore {
         storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| unavailable(&error))
     }
 
-    /// Reads a page of a bucket from the disk, whatever memory knows: that is how damage is found.
+    /// Reads a page of a bucket. It bypasses the cache, so that scans detect corruption on disk.
     pub(super) fn scan(&self, range: &ScanRange) -> Result<ScanPage, StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         self.check_open()?;
 
-        let (listed, more) = self.shared.read().page(range);
-        let mut page = ScanPage { items: Vec::with_capacity(listed.len()), more, damaged: 0 };
-        for (key, _) in listed {
-            // Asked anew: it may have been moved since.
+        let (keys, more) = self.shared.read().page(range);
+        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, damaged: 0 };
+        for (key, _) in keys {
+            // Look the key up again, because the cleaner may have moved the record.
             let found = self.shared.read().find_stored(range.bucket, &key);
             let value = self.fetch(range.bucket, &key, found, false).map_err(|error| unavailable(&error))?;
             page.items.extend(value.value.map(|value| (key, value)));
         }
 
-        // All that was listed is gone since: whoever goes on from here would begin at the same place.
+        // All listed records have been deleted meanwhile. An empty page would not advance the caller's cursor.
         if page.items.is_empty() && page.more { self.scan(range) } else { Ok(page) }
     }
 
-    /// The value of a record of which this was found; none if there is none any more.
-    fn fetch(&self, bucket: Bucket, key: &[u8], mut found: Found, keep: bool) -> io::Result<Held> {
+    /// Resolves an index lookup to a value, reading from disk if necessary.
+    fn fetch(&self, bucket: Bucket, key: &[u8], mut found: Lookup, should_cache: bool) -> io::Result<Held> {
         loop {
-            let (place, file) = match found {
-                Found::Nothing => return Ok(Held::default()),
-                Found::Value(value, is_checked) => return Ok(Held { is_checked, ..Some(value).into() }),
-                Found::Lost => return Ok(Some(UNREADABLE).into()),
-                Found::Stored(place, file) => (place, file),
+            let (location, file) = match found {
+                Lookup::Absent => return Ok(Held::default()),
+                Lookup::InMemory(value, is_checked) => return Ok(Held { is_checked, ..Some(value).into() }),
+                Lookup::Lost => return Ok(Some(UNREADABLE).into()),
+                Lookup::OnDisk(location, file) => (location, file),
             };
 
-            if let Some(value) = place.read(&*file)? {
-                if keep && value.len() <= limits::STORE_CACHED_VALUE_MAX {
-                    self.shared.write().keep(bucket, key, &place, &value);
+            if let Some(value) = location.read(&*file)? {
+                if should_cache && value.len() <= limits::STORE_CACHED_VALUE_MAX {
+                    self.shared.write().cache_value(bucket, key, &location, &value);
                 }
                 return Ok(Some(value).into());
             }
 
-            // Either its file is used again, and the record lies elsewhere, or it is damaged.
-            if self.shared.write().forget(bucket, key, &place) {
-                tracing::warn!(%bucket, "a record lies in a damaged place of the storage's files");
-                self.unlist(place.file);
+            // The checksum failed. If the index still has the same location, the record is corrupt. Otherwise the
+            // record has moved and its old file has been reused.
+            if self.shared.write().invalidate(bucket, key, &location) {
+                tracing::warn!(%bucket, "found a corrupt record in the log");
+                self.remove_key_file(location.file);
                 return Ok(Some(UNREADABLE).into());
             }
             found = self.shared.read().find(bucket, key);
         }
     }
 
-    /// Has the keys of a damaged file written anew. Else the next start would give writers the header of a record that
-    /// hash trees know to be unreadable.
-    fn unlist(&self, number: u32) {
+    /// Removes the key file of a log file with a corrupt record, so that it is rebuilt. Otherwise the next start would
+    /// load the header of a record that the hash trees know to be unreadable.
+    fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
-        let Some(stored) = index.files.get_mut(&number).filter(|stored| stored.listed) else { return };
-        stored.listed = false;
-        let name = key_file::name(&stored.name);
+        let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
+        log_file.has_key_file = false;
+        let name = key_file::name(&log_file.name);
         drop(index);
 
         if let Err(error) = self.disk.remove(&name) {
-            tracing::warn!(%error, name, "removing the keys of a damaged file of the storage");
+            tracing::warn!(%error, name, "failed to remove the key file of a corrupt log file");
         }
     }
 
-    /// Applies a batch at the given epoch; one that need not be synced goes to disk with the next that is.
-    pub(super) fn write(&self, epoch: Epoch, batch: Batch<'_>, terms: Terms) -> Result<(), StoreError> {
-        let _beat = self.pulse.begin();
+    /// Applies a batch if the epoch matches. An unsynced batch becomes durable with the next sync.
+    pub(super) fn write(&self, epoch: Epoch, batch: Batch<'_>, options: WriteOptions) -> Result<(), StoreError> {
+        let _call = self.monitor.begin();
         let mut log = self.writer();
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);
         }
-        self.commit(&mut log, batch, Terms { synced: terms.synced && self.synced(), ..terms })
+        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.synced(), ..options })
     }
 
-    /// Deletes up to [`limits::STORE_DELETE_STEP`] records of a bucket. Returns how many there were.
+    /// Deletes up to [`limits::STORE_DELETE_STEP`] records of a bucket, and returns their number.
     pub(super) fn delete_some(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         let mut log = self.writer();
 
         let prefix = Bytes::new();
         let limit = limits::STORE_DELETE_STEP;
         let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX };
-        let (listed, _) = self.shared.read().page(&range);
-        let gone = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
-        let deletions: Vec<_> = listed.into_iter().map(gone).collect();
+        let (keys, _) = self.shared.read().page(&range);
+        let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
+        let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();
 
         if !deletions.is_empty() {
             let batch = Batch { mutations: &deletions, headers: &[] };
-            self.commit(&mut log, batch, Terms { synced: self.synced(), is_checked: false })?;
+            self.commit(&mut log, batch, WriteOptions { synced: self.synced(), is_checked: false })?;
         }
         Ok(deletions.len() as u64)
     }
 
-    /// Makes a new epoch durable, in place of this one.
+    /// Durably replaces the epoch `from` with a new one.
     pub(super) fn renew_epoch(&self, from: Epoch) -> Result<Epoch, StoreError> {
-        let _beat = self.pulse.begin();
-        // By the one writer, so that no batch decided under the old epoch can come after it.
+        let _call = self.monitor.begin();
+        // Hold the writer lock, so that no batch of the old epoch can follow the change.
         let mut log = self.writer();
         if self.epoch() != from {
             return Err(StoreError::EpochChanged);
         }
 
-        let epoch = epoch::fresh(&self.env, &[Some(from)]);
+        let epoch = epoch::generate(&self.env, &[Some(from)]);
         self.epoch.store(epoch.0, Ordering::Release);
-        self.commit(&mut log, Batch::default(), Terms::SYNCED)?;
+        self.commit(&mut log, Batch::default(), WriteOptions::SYNCED)?;
 
         drop(log);
         self.save_position(false).map_err(|error| unavailable(&error))?;
@@ -212,7 +213,7 @@ impl EngineCore {
 
     /// Makes everything durable.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         let mut log = self.writer();
         self.check_open()?;
         log.sync(&self.shared).map_err(|error| self.failed(&error))
@@ -223,18 +224,18 @@ impl EngineCore {
         Ok(self.shared.read().size())
     }
 
-    /// Writes a batch, with a share of what the oldest file still holds.
-    fn commit(&self, log: &mut Log, batch: Batch<'_>, terms: Terms) -> Result<(), StoreError> {
+    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of the oldest file.
+    fn commit(&self, log: &mut Log, batch: Batch<'_>, options: WriteOptions) -> Result<(), StoreError> {
         self.check_open()?;
         self.check_writable()?;
 
-        let reason = match self.pulse.trouble() {
-            Some(Trouble::Full(reason)) => reason,
+        let reason = match self.monitor.fault() {
+            Some(Fault::Full(reason)) => reason,
             _ => {
-                let is_crowded = log.is_crowded(&self.shared.read());
+                let needs_cleaning = log.needs_cleaning(&self.shared.read());
                 let share = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
-                let moved = if is_crowded { log.clean(&self.shared, share, u64::MAX) } else { Vec::new() };
-                match self.append(log, &moved, batch, terms, Need::Records) {
+                let relocated = if needs_cleaning { log.clean(&self.shared, share, u64::MAX) } else { Vec::new() };
+                match self.append(log, &relocated, batch, options, Purpose::Records) {
                     Err(StoreError::Full(reason)) => reason,
                     result => return result,
                 }
@@ -246,25 +247,29 @@ impl EngineCore {
         let is_admitted = batch.mutations.is_empty()
             || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
         drop(index);
-        if is_admitted { self.append(log, &[], batch, terms, Need::Upkeep) } else { Err(StoreError::Full(reason)) }
+        if is_admitted {
+            self.append(log, &[], batch, options, Purpose::Maintenance)
+        } else {
+            Err(StoreError::Full(reason))
+        }
     }
 
     fn append(
         &self,
         log: &mut Log,
-        moved: &[Moved],
+        relocated: &[Relocated],
         batch: Batch<'_>,
-        terms: Terms,
-        need: Need,
+        options: WriteOptions,
+        purpose: Purpose,
     ) -> Result<(), StoreError> {
         let trailer = self.next_trailer(false);
-        let files = log.number;
-        // What is new comes last, so that it holds.
-        let entries = moved.iter().map(Moved::entry).chain(batch.entries());
-        let written = log.append(&self.shared, &trailer, entries, (terms, need));
+        let file_number = log.number;
+        // The batch comes last, so that it overrides a relocated record with the same key.
+        let entries = relocated.iter().map(Relocated::entry).chain(batch.entries());
+        let written = log.append(&self.shared, &trailer, entries, (options, purpose));
 
-        if log.number != files {
-            self.begun.notify_one();
+        if log.number != file_number {
+            self.files_changed.notify_one();
         }
         written.map_err(|error| self.failed(&error))?;
         self.commits.store(trailer.position.commits, Ordering::Release);
@@ -276,20 +281,20 @@ impl EngineCore {
         let mut log = self.writer();
         self.check_open()?;
 
-        let is_full = matches!(self.pulse.trouble(), Some(Trouble::Full(_)));
+        let is_full = matches!(self.monitor.fault(), Some(Fault::Full(_)));
         let Some(step) = log.next_reclaim_step(&self.shared.read(), is_full) else { return Ok(false) };
         match step {
             ReclaimStep::Clean => self.clean_piece(&mut log, is_full)?,
             ReclaimStep::Rotate => {
-                log.begin(&self.shared, 0, Need::Upkeep).map_err(|error| self.failed(&error))?;
-                self.begun.notify_one();
+                log.start_file(&self.shared, 0, Purpose::Maintenance).map_err(|error| self.failed(&error))?;
+                self.files_changed.notify_one();
             }
             ReclaimStep::Release => {
                 log.release(&self.shared).map_err(|error| self.failed(&error))?;
-                self.begun.notify_one();
+                self.files_changed.notify_one();
                 // The released files may be enough to accept new records again.
-                self.tries.store(0, Ordering::Release);
-                self.pause.store(0, Ordering::Release);
+                self.attempts.store(0, Ordering::Release);
+                self.backoff.store(0, Ordering::Release);
             }
         }
         Ok(true)
@@ -297,69 +302,71 @@ impl EngineCore {
 
     fn clean_piece(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
         // Files are filled to the end; otherwise cleaning could use more space than it frees.
-        let room = log.room_in_current();
-        let moved = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, room);
-        if moved.is_empty() {
+        let space = log.space_in_current();
+        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space);
+        if relocated.is_empty() {
             return Ok(());
         }
 
         if is_full {
-            let names = log.take_spares_to_merge(format::length(moved.iter().map(Moved::entry)));
+            let names = log.take_spares_to_merge(format::length(relocated.iter().map(Relocated::entry)));
             names.iter().try_for_each(|name| self.disk.remove(name)).map_err(|error| self.failed(&error))?;
         }
-        let terms = Terms { synced: self.synced(), is_checked: false };
-        self.append(log, &moved, Batch::default(), terms, Need::Upkeep)
+        let options = WriteOptions { synced: self.synced(), is_checked: false };
+        self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance)
     }
 
-    /// After trouble, finds out whether the disk works again: what was not on it is written anew, and there is room for
-    /// more.
+    /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once the spare files are complete and
+    /// all unsynced frames have been rewritten and synced.
     pub(super) fn recover(&self) {
-        if self.pulse.trouble().is_none() || self.closed.load(Ordering::Acquire) {
+        if self.monitor.fault().is_none() || self.closed.load(Ordering::Acquire) {
             return;
         }
-        if self.pause.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1)).is_ok() {
+        if self.backoff.fetch_update(Ordering::AcqRel, Ordering::Acquire, |ticks| ticks.checked_sub(1)).is_ok() {
             return;
         }
 
-        let tries = self.tries.fetch_add(1, Ordering::AcqRel);
-        let pause = 1u32.checked_shl(tries).map_or(limits::STORE_RECOVERY_PAUSE_MAX, |pause| pause - 1);
-        self.pause.store(pause.min(limits::STORE_RECOVERY_PAUSE_MAX), Ordering::Release);
+        let attempts = self.attempts.fetch_add(1, Ordering::AcqRel);
+        let backoff = 1u32.checked_shl(attempts).map_or(limits::STORE_RECOVERY_PAUSE_MAX, |backoff| backoff - 1);
+        self.backoff.store(backoff.min(limits::STORE_RECOVERY_PAUSE_MAX), Ordering::Release);
 
         let recovered = self.prepare().and_then(|()| {
             let mut log = self.writer();
             // If a write has failed, there is no current file, and this starts a new one.
             let trailer = self.next_trailer(false);
-            log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
+            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))?;
             self.commits.store(trailer.position.commits, Ordering::Release);
             Ok(())
         });
 
         match recovered {
             Ok(()) => {
-                self.tries.store(0, Ordering::Release);
-                self.pulse.report(None);
-                self.begun.notify_one();
+                self.attempts.store(0, Ordering::Release);
+                self.monitor.report(None);
+                self.files_changed.notify_one();
             }
-            Err(error) => tracing::debug!(%error, "the storage's disk still fails"),
+            Err(error) => tracing::debug!(%error, "the disk is still failing; will retry"),
         }
     }
 
-    /// Writes down how far the storage has come.
+    /// Writes the current position to the position file.
     pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
-        let _noting = self.noting.lock();
-        let saved = SavedPosition { position: self.position(), clean, synced: self.synced(), run: self.run.clone() };
-        self.disk.write_note(&position_file::encode(&saved, &self.hash)?)
+        let _noting = self.position_lock.lock();
+        let saved =
+            SavedPosition { position: self.position(), clean, synced: self.synced(), run_id: self.run_id.clone() };
+        self.disk.write_position_file(&position_file::encode(&saved, &self.hash)?)
     }
 
-    /// Closes the storage; the next start finds it closed in order if it is `clean`.
+    /// Closes the store, and records a clean shutdown if `clean` is set.
     pub(super) fn close(&self, clean: bool) -> Result<(), StoreError> {
         let mut log = self.writer();
         if self.closed.swap(true, Ordering::AcqRel) {
-            return Err(StoreError::Unavailable("it was closed before".to_owned()));
+            return Err(StoreError::Unavailable("the store is closed".to_owned()));
         }
 
         let trailer = self.next_trailer(clean);
-        let written = log.append(&self.shared, &trailer, std::iter::empty(), (Terms::SYNCED, Need::Upkeep));
+        let written =
+            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance));
         let closed = written.and_then(|()| {
             self.commits.store(trailer.position.commits, Ordering::Release);
             self.save_position(clean)
@@ -368,14 +375,13 @@ impl EngineCore {
         self.shared.write().clear();
         log.current = None;
         log.spares.clear();
-        // Closing is not enough: a child that is just being started has the file open, too.
+        // Unlock explicitly: a child process that has been forked but not yet executed shares the file descriptor.
         let lock = self.lock.lock().take();
         let unlocked = lock.map_or(Ok(()), |lock| lock.unlock());
         closed.and(unlocked).map_err(|error| unavailable(&error))
     }
 
-    /// After a failure that another file did not help against: says what is wrong, and returns the error for the
-    /// caller.
+    /// Reports a write error that switching files did not resolve, and converts it for the caller.
     pub(super) fn failed(&self, error: &io::Error) -> StoreError {
         if error.kind() == ErrorKind::InvalidInput {
             return StoreError::Misuse(error.to_string());
@@ -383,25 +389,25 @@ impl EngineCore {
 
         let reason = error.to_string();
         if is_full(error) {
-            self.pulse.report(Some(Trouble::Full(reason.clone())));
+            self.monitor.report(Some(Fault::Full(reason.clone())));
             return StoreError::Full(reason);
         }
-        self.pulse.report(Some(Trouble::ReadOnly(reason.clone())));
+        self.monitor.report(Some(Fault::ReadOnly(reason.clone())));
         StoreError::Unavailable(reason)
     }
 
     /// Fails if nothing at all may be written. A full disk still accepts deletes.
     fn check_writable(&self) -> Result<(), StoreError> {
-        match self.pulse.trouble() {
-            Some(Trouble::ReadOnly(reason)) => Err(StoreError::ReadOnly(reason)),
-            Some(Trouble::Down(reason)) => Err(StoreError::Unavailable(reason)),
-            Some(Trouble::Full(_) | Trouble::LosingData(_)) | None => Ok(()),
+        match self.monitor.fault() {
+            Some(Fault::ReadOnly(reason)) => Err(StoreError::ReadOnly(reason)),
+            Some(Fault::Down(reason)) => Err(StoreError::Unavailable(reason)),
+            Some(Fault::Full(_) | Fault::LosingData(_)) | None => Ok(()),
         }
     }
 
     fn check_open(&self) -> Result<(), StoreError> {
         let closed = self.closed.load(Ordering::Acquire);
-        if closed { Err(StoreError::Unavailable("it was closed".to_owned())) } else { Ok(()) }
+        if closed { Err(StoreError::Unavailable("the store is closed".to_owned())) } else { Ok(()) }
     }
 
     pub(super) fn position(&self) -> StoragePosition {
@@ -426,11 +432,11 @@ impl EngineCore {
     }
 }
 
-/// What is to be written at once.
+/// The mutations that are written in one frame.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Batch<'a> {
     pub(super) mutations: &'a [Mutation],
-    /// For each of them, or of the first ones, the bytes of its value's header.
+    /// The header length of each mutation's value. Missing entries mean that the value has no header.
     pub(super) headers: &'a [usize],
 }
 
@@ -441,8 +447,8 @@ impl<'a> Batch<'a> {
         let (mut added, mut removed, mut deletes) = (0, 0, false);
         for (at, mutation) in self.mutations.iter().enumerate() {
             let StorageKey { bucket, key } = mutation.storage_key();
-            let old = index.place(*bucket, key);
-            removed += old.map_or(0, |place| place.size(key));
+            let old = index.location(*bucket, key);
+            removed += old.map_or(0, |location| location.size(key));
             let Mutation::Put { value, .. } = mutation else {
                 deletes = true;
                 continue;
@@ -477,13 +483,13 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// A record, if memory alone can tell it.
+/// Returns a record if it requires no disk read.
 fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<Held> {
     match index.find(storage_key.bucket, &storage_key.key) {
-        Found::Nothing => Some(Held::default()),
-        Found::Value(value, is_checked) => Some(Held { is_checked, ..Some(value).into() }),
-        Found::Lost => Some(Some(UNREADABLE).into()),
-        Found::Stored(..) => None,
+        Lookup::Absent => Some(Held::default()),
+        Lookup::InMemory(value, is_checked) => Some(Held { is_checked, ..Some(value).into() }),
+        Lookup::Lost => Some(Some(UNREADABLE).into()),
+        Lookup::OnDisk(..) => None,
     }
 }
 
@@ -491,7 +497,7 @@ fn unavailable(error: &io::Error) -> StoreError {
     StoreError::Unavailable(error.to_string())
 }
 
-/// Whether this says that there was no room on the disk.
+/// Checks whether an error means that the disk is out of space.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
 }

@@ -1,7 +1,6 @@
-//! What the embedded engine asks of a disk: files that are read and written by place, and synced.
+//! The file system interface of the embedded engine: positional reads and writes, and syncs.
 //!
-//! A trait, so that the same engine runs in simulations on a disk that fails from a seed. Nothing here knows what the
-//! files hold.
+//! It is a trait so that simulations can run the same engine on a disk with injected faults.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -18,21 +17,21 @@ use crate::storage::position_file::PositionFile;
 /// The error number of "Input/output error", which is the same on every Unix.
 pub(crate) const EIO: i32 = 5;
 
-/// A folder on a disk, with a small note beside it.
+/// The log directory, and the position file next to it.
 pub(crate) trait Disk: Send + Sync + 'static {
-    /// The names of its files.
+    /// Lists the names of the files.
     fn names(&self) -> io::Result<Vec<String>>;
-    /// Opens a file that is there, to read and write it.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Makes an empty file in place of whatever has this name; a power cut leaves it there.
+    /// Durably creates an empty file, replacing any file with the same name.
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Removes a file for good.
+    /// Durably removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// The note beside the folder; empty when there is none.
-    fn read_note(&self) -> io::Result<Vec<u8>>;
-    /// Replaces the note as a whole; it is on disk when this returns.
-    fn write_note(&self, note: &[u8]) -> io::Result<()>;
-    /// How long the next call is to take, where time is simulated.
+    /// Reads the position file. A missing file reads as empty.
+    fn read_position_file(&self) -> io::Result<Vec<u8>>;
+    /// Atomically and durably replaces the position file.
+    fn write_position_file(&self, bytes: &[u8]) -> io::Result<()>;
+    /// Returns the simulated latency of the next call.
     fn delay(&self) -> Duration {
         Duration::ZERO
     }
@@ -40,21 +39,20 @@ pub(crate) trait Disk: Send + Sync + 'static {
 
 /// An open file.
 pub(crate) trait DiskFile: Send + Sync {
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     fn length(&self) -> io::Result<u64>;
     /// Returns the bytes that the disk has allocated to it, at most its length. A copy of a store may have holes in place
     /// of the preallocated zeros, and a full disk cannot write to those.
     fn allocated(&self) -> io::Result<u64> {
         self.length()
     }
-    /// Fills the buffer from this place on. [`io::ErrorKind::UnexpectedEof`] says that the file ends before.
+    /// Fills the buffer from offset `at`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
-    /// Writes from this place on. Only a sync that succeeds makes it safe from a power cut.
+    /// Writes at offset `at`. The bytes are durable only after a successful sync.
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes what was written safe. After a failure nobody knows what of it is, and a later success says nothing about
-    /// it.
+    /// Makes earlier writes durable. After a failure their state is unknown, even if a later sync succeeds.
     fn sync(&self) -> io::Result<()>;
-    /// Gives back its room behind this length.
+    /// Truncates the file to `length`.
     fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
@@ -100,24 +98,24 @@ pub(crate) fn read_salvaging(file: &dyn DiskFile, mut at: u64, mut into: &mut [u
     Ok(unreadable)
 }
 
-/// A folder of the system's.
-pub(crate) struct Folder {
+/// A directory on the real file system.
+pub(crate) struct Directory {
     path: PathBuf,
-    note: PositionFile,
+    position_file: PositionFile,
 }
 
-impl Folder {
-    /// The folder at this path, which is made when it is not there, and the note at the other one.
-    pub(crate) fn open(path: PathBuf, note: PositionFile) -> io::Result<Self> {
+impl Directory {
+    /// Opens the directory, creating it if necessary.
+    pub(crate) fn open(path: PathBuf, position_file: PositionFile) -> io::Result<Self> {
         create_directory(&path)?;
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { path, note })
+        Ok(Self { path, position_file })
     }
 }
 
-impl Disk for Folder {
+impl Disk for Directory {
     fn names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
@@ -137,12 +135,12 @@ impl Disk for Folder {
         remove_file(&self.path.join(name))
     }
 
-    fn read_note(&self) -> io::Result<Vec<u8>> {
-        self.note.read()
+    fn read_position_file(&self) -> io::Result<Vec<u8>> {
+        self.position_file.read()
     }
 
-    fn write_note(&self, note: &[u8]) -> io::Result<()> {
-        replace_file(self.note.path(), note)
+    fn write_position_file(&self, bytes: &[u8]) -> io::Result<()> {
+        replace_file(self.position_file.path(), bytes)
     }
 }
 

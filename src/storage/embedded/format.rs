@@ -1,7 +1,6 @@
-//! The log byte by byte: the head of a file, and frames.
+//! The encoding of log files: file heads and frames. `docs/design/stored-form.md` has the byte layout.
 //!
-//! Pure: bytes in, values out. Whatever the bytes are, reading them ends, and takes nothing for whole that is not.
-//! `docs/design/stored-form.md` has the layout.
+//! This module does no I/O. Decoding terminates without a panic on any input.
 
 use siphasher::sip::SipHasher13;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,15 +12,16 @@ use crate::storage::epoch::{BatchTrailer, StoragePosition};
 pub(crate) const DATA: u64 = 2 * BLOCK as u64;
 /// The unit in which disks and the page cache fail.
 pub(crate) const BLOCK: usize = 4096;
-/// Bytes of a frame's head.
+/// The length of a frame's head.
 pub(crate) const HEAD: usize = 64;
-/// Bytes that an entry takes beside its key and value.
+/// The length of an entry, excluding its key and value.
 pub(crate) const ENTRY: usize = 20;
-/// Frames begin at multiples of this, which makes them quick to look for.
+/// Frames start at multiples of this offset, which speeds up the search for a frame.
 pub(crate) const ALIGNMENT: u64 = ALIGNED as u64;
 const ALIGNED: usize = 8;
-/// Headers are kept in multiples of this: one byte says how long they are, and the next one mostly fits the same room.
-const HEADER_GRAIN: usize = 16;
+/// Header lengths are rounded up to a multiple of this size. The length then fits in one byte, and an updated header
+/// usually fits in the same index row.
+const HEADER_STEP: usize = 16;
 
 /// The format that this program writes. It also reads format 2; format 1 was a fjall database.
 pub(crate) const VERSION: u8 = 3;
@@ -40,7 +40,8 @@ const GAP: usize = 16;
 const CLEAN: u32 = 1;
 const SYNCED: u32 = 2;
 
-/// The frames before and behind others that are missing. With them it is told from one that has grown since.
+/// A range of missing frames: the numbers of the frames before and after it. Recording both lets recovery tell a known
+/// gap from one that has grown.
 pub(crate) type Gap = (u64, u64);
 
 /// A random secret, drawn each time a log file is started. It never leaves the node.
@@ -111,33 +112,33 @@ impl Framing {
     }
 }
 
-/// What a file says of itself and of those before it.
+/// The head of a log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileHead {
-    /// Its number. Files are used again under higher ones.
+    /// The file's sequence number. A reused file gets a new, higher number.
     pub(crate) number: u32,
-    /// The number of the oldest file that still counts.
+    /// The number of the oldest file that is still part of the log.
     pub(crate) oldest: u32,
-    /// The last frame before this file that counts.
+    /// The number of the last valid frame before this file.
     pub(crate) follows: u64,
-    /// Where frames are known to be missing since a file was damaged.
+    /// The known ranges of missing frames.
     pub(crate) gaps: Vec<Gap>,
-    /// Whose storage it is.
+    /// The identity of the store.
     pub(crate) owner: String,
     pub(crate) framing: Framing,
 }
 
-/// What the beginning of a file turned out to be.
+/// The result of decoding the start of a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Beginning {
-    /// The head of a file of the log.
+pub(crate) enum FileStart {
+    /// A valid file head.
     Head(FileHead),
-    /// The same of a version that this program does not know.
-    Later(u8),
-    /// Nothing was written here yet.
+    /// A file head with a newer format version.
+    NewerFormat(u8),
+    /// The file has never been started.
     Unused,
-    /// Something else.
-    Damaged,
+    /// Neither copy of the head is valid.
+    Corrupt,
 }
 
 impl FileHead {
@@ -163,9 +164,9 @@ impl FileHead {
 
         head.extend_from_slice(salt);
         head.extend_from_slice(owner);
-        for (before, behind) in gaps {
+        for (before, after) in gaps {
             head.extend_from_slice(&before.to_le_bytes());
-            head.extend_from_slice(&behind.to_le_bytes());
+            head.extend_from_slice(&after.to_le_bytes());
         }
         let checksum = xxh3_64(&head[16..]).to_le_bytes();
         head[8..16].copy_from_slice(&checksum);
@@ -179,7 +180,7 @@ impl FileHead {
     }
 }
 
-impl Beginning {
+impl FileStart {
     /// Decodes the first [`DATA`] bytes of a file.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let copy_at = |at: usize| file_head(bytes.get(at..)?).filter(|head| head.framing.head_offsets().contains(&at));
@@ -192,7 +193,7 @@ impl Beginning {
         }
 
         let version = bytes.strip_prefix(FILE_MAGIC).and_then(|rest| rest.first().copied());
-        version.filter(|version| *version > VERSION).map_or(Self::Damaged, Self::Later)
+        version.filter(|version| *version > VERSION).map_or(Self::Corrupt, Self::NewerFormat)
     }
 }
 
@@ -224,28 +225,27 @@ fn gap(bytes: &[u8]) -> Option<Gap> {
     Some((u64::from_le_bytes(array(bytes, 0)?), u64::from_le_bytes(array(bytes, 8)?)))
 }
 
-/// What a frame says of itself. It is the batch with the number `trailer.position.commits`.
+/// The head of a frame. The frame's number is `trailer.position.commits`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameHead {
-    /// How far the storage had come.
+    /// The store's position after this frame.
     pub(crate) trailer: BatchTrailer,
-    /// The number of the frame before it.
+    /// The number of the previous frame.
     pub(crate) previous: u64,
-    /// The last frame that was surely on disk when this one was written.
+    /// The last frame that was known to be on disk when this frame was written.
     pub(crate) durable: u64,
-    /// Bytes of the entries.
+    /// The total length of the entries.
     pub(crate) entries: u32,
-    /// Bytes of the values behind them.
+    /// The total length of the values, which follow the entries.
     pub(crate) values: u32,
 }
 
 impl FrameHead {
-    /// The number of the frame.
     pub(crate) fn number(&self) -> u64 {
         self.trailer.position.commits
     }
 
-    /// Bytes up to where the next frame may begin.
+    /// Returns the length of the frame, including padding.
     pub(crate) fn length(&self) -> u64 {
         (HEAD as u64 + u64::from(self.entries) + u64::from(self.values)).next_multiple_of(ALIGNMENT)
     }
@@ -266,13 +266,13 @@ impl FrameHead {
     }
 }
 
-/// What a frame says of one record.
+/// The content of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content<'a> {
     Value(&'a [u8]),
-    /// That there is none any more.
+    /// The record was deleted.
     Deleted,
-    /// That there was one, which could not be read when its file was used again.
+    /// The record exists, but its value was unreadable when the cleaner relocated it.
     Lost,
 }
 
@@ -285,46 +285,46 @@ pub(crate) struct Entry<'a> {
     pub(crate) header: HeaderLength,
 }
 
-/// How much of a value's beginning is its *header*: all that the writer of the next value needs to know of it.
+/// The length of a value's *header*: the prefix that holds everything needed to overwrite the record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HeaderLength(u8);
 
 impl HeaderLength {
-    /// Of a value that has no header.
+    /// The value has no header.
     pub(crate) const NONE: Self = Self(0);
 
-    /// At least so many bytes. One that is too long to be told is none.
+    /// Rounds `bytes` up to an encodable length. A header that is too long is treated as absent.
     pub(crate) fn of(bytes: usize) -> Self {
-        u8::try_from(bytes.div_ceil(HEADER_GRAIN)).map_or(Self::NONE, Self)
+        u8::try_from(bytes.div_ceil(HEADER_STEP)).map_or(Self::NONE, Self)
     }
 }
 
-/// A record as the list at the beginning of a frame has it.
+/// An entry decoded from a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Listed<'a> {
+pub(crate) struct DecodedEntry<'a> {
     pub(crate) bucket: Bucket,
     pub(crate) key: &'a [u8],
     pub(crate) kind: Kind,
-    /// Where its value begins, from the beginning of the frame.
+    /// The offset of the value from the start of the frame.
     pub(crate) offset: u64,
     pub(crate) length: u32,
     pub(crate) checksum: u64,
     pub(crate) header: HeaderLength,
 }
 
-impl Listed<'_> {
-    /// Bytes at the beginning of the value that hold its header.
+impl DecodedEntry<'_> {
+    /// Returns the length of the value's prefix that contains the header.
     pub(crate) fn header_bytes(&self) -> usize {
-        (usize::from(self.header.0) * HEADER_GRAIN).min(self.length as usize)
+        (usize::from(self.header.0) * HEADER_STEP).min(self.length as usize)
     }
 
-    /// Its value, if the frame is there with its values.
+    /// Returns the value, if `frame` includes its values.
     pub(crate) fn value<'a>(&self, frame: &'a [u8]) -> Option<&'a [u8]> {
         frame.get(usize::try_from(self.offset).ok()?..)?.get(..self.length as usize)
     }
 }
 
-/// What a record is.
+/// The encoded type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Value = 1,
@@ -336,10 +336,10 @@ pub(crate) fn checksum(value: &[u8]) -> u64 {
     xxh3_64(value)
 }
 
-/// Bytes of the largest frame; places in a file are 32 bits wide.
+/// The maximum length of a frame. File offsets must fit in 32 bits.
 pub(crate) const FRAME_MAX: u64 = 3 << 30;
 
-/// Bytes that a frame of these entries takes at most.
+/// Returns an upper bound for the length of a frame with these entries.
 pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
     let value = |content| if let Content::Value(value) = content { value.len() } else { 0 };
     let bytes: u64 = entries.map(|entry| (ENTRY + entry.key.len() + value(entry.content)) as u64).sum();
@@ -370,7 +370,7 @@ pub(crate) fn frame<'a>(
         frame.extend_from_slice(key);
     }
 
-    let listed = frame.len();
+    let values_at = frame.len();
     for entry in entries {
         if let Content::Value(value) = entry.content {
             frame.extend_from_slice(value);
@@ -379,42 +379,42 @@ pub(crate) fn frame<'a>(
 
     let flags = if trailer.clean { CLEAN } else { 0 } | if trailer.synced { SYNCED } else { 0 };
     let position = trailer.position;
-    frame[12..16].copy_from_slice(&narrow(listed - HEAD).to_le_bytes());
+    frame[12..16].copy_from_slice(&narrow(values_at - HEAD).to_le_bytes());
     for (at, number) in
         [(16, position.commits), (24, previous), (32, durable), (40, position.epoch.0), (48, position.opens)]
     {
         frame[at..at + 8].copy_from_slice(&number.to_le_bytes());
     }
 
-    let values = narrow(frame.len() - listed);
+    let values = narrow(frame.len() - values_at);
     frame[56..60].copy_from_slice(&values.to_le_bytes());
     frame[60..64].copy_from_slice(&flags.to_le_bytes());
     frame.resize(frame.len().next_multiple_of(ALIGNED), 0);
     frame
 }
 
-/// Lengths within a frame, which is no longer than [`FRAME_MAX`].
+/// Converts a length within a frame. [`FRAME_MAX`] ensures that it fits.
 fn narrow(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-/// Goes through the entries of a frame. It can be left and gone on with.
+/// A resumable cursor over the entries of a frame.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entries {
-    /// Where the next entry begins.
+    /// The offset of the next entry.
     at: usize,
-    /// Where its value does.
+    /// The offset of the next entry's value.
     value: u64,
 }
 
 impl Entries {
-    /// Before the first entry of a frame.
+    /// Creates a cursor at the first entry of a frame.
     pub(crate) fn new(head: &FrameHead) -> Self {
         Self { at: HEAD, value: HEAD as u64 + u64::from(head.entries) }
     }
 
-    /// The next entry. `None` at the end, and where the bytes are no entry.
-    pub(crate) fn next<'a>(&mut self, head_and_entries: &'a [u8]) -> Option<Listed<'a>> {
+    /// Returns the next entry, or `None` at the end or if the bytes are malformed.
+    pub(crate) fn next<'a>(&mut self, head_and_entries: &'a [u8]) -> Option<DecodedEntry<'a>> {
         let entry = head_and_entries.get(self.at..)?;
         let length = u32::from_le_bytes(array(entry, 12)?);
         let key = ENTRY..ENTRY + usize::from(u16::from_le_bytes(array(entry, 16)?));
@@ -425,7 +425,7 @@ impl Entries {
             _ => return None,
         };
 
-        let listed = Listed {
+        let decoded = DecodedEntry {
             bucket: Bucket(u32::from_le_bytes(array(entry, 8)?)),
             key: entry.get(key.clone())?,
             kind,
@@ -437,7 +437,7 @@ impl Entries {
 
         self.at += key.end;
         self.value += u64::from(length);
-        Some(listed)
+        Some(decoded)
     }
 }
 
@@ -451,7 +451,7 @@ mod tests {
 
     use super::*;
 
-    const SEAL: BatchTrailer = BatchTrailer {
+    const TRAILER: BatchTrailer = BatchTrailer {
         position: StoragePosition { epoch: Epoch(0x0102), opens: 3, commits: 0x0405 },
         clean: false,
         synced: true,
@@ -488,17 +488,17 @@ mod tests {
             )
         );
         assert_eq!((block.len(), &block[..512]), (8192, &block[4096..4608]));
-        assert_eq!(Beginning::decode(&block), Beginning::Head(head));
+        assert_eq!(FileStart::decode(&block), FileStart::Head(head));
 
         // Only the checksum and the marker differ from format 2.
-        let mut frame = frame(&SEAL, 0x0403, 0x0402, entries().into_iter());
+        let mut frame = frame(&TRAILER, 0x0403, 0x0402, entries().into_iter());
         SALTED.seal(&mut frame, 8192);
         assert_eq!(hex(&frame[..12]), "13dbb027fda92f4e30313233");
     }
 
     #[test]
     fn frame_is_valid_only_in_its_file_and_at_its_offset() {
-        let mut frame = frame(&SEAL, 1, 0, std::iter::empty());
+        let mut frame = frame(&TRAILER, 1, 0, std::iter::empty());
         SALTED.seal(&mut frame, DATA);
         assert!(SALTED.verify(DATA, &frame));
         assert!(!SALTED.verify(DATA + ALIGNMENT, &frame));
@@ -518,8 +518,8 @@ mod tests {
             )
         );
         assert_eq!((block.len(), &block[..512]), (4096, &block[2048..2560]));
-        assert_eq!(Beginning::decode(&block), Beginning::Head(head));
-        let mut frame = frame(&SEAL, 0x0403, 0x0402, entries().into_iter());
+        assert_eq!(FileStart::decode(&block), FileStart::Head(head));
+        let mut frame = frame(&TRAILER, 0x0403, 0x0402, entries().into_iter());
         Framing::Unsalted.seal(&mut frame, 4096);
         assert_eq!(
             hex(&frame),
@@ -532,28 +532,28 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_a_header_is_one_byte_and_never_more_than_the_value() {
+    fn header_length_is_rounded_up_and_capped_by_value() {
         for (header, value, byte, kept) in [(0, 99, 0, 0), (17, 99, 2, 32), (17, 20, 2, 20), (4081, 5000, 0, 0)] {
             let content = Content::Value(&vec![7; value]);
             let entry = Entry { bucket: Bucket(7), key: b"key", content, header: HeaderLength::of(header) };
-            let frame = frame(&SEAL, 1, 0, [entry].into_iter());
-            let listed = Entries::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
-            assert_eq!((frame[HEAD + 19], listed.header_bytes()), (byte, kept));
+            let frame = frame(&TRAILER, 1, 0, [entry].into_iter());
+            let decoded = Entries::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
+            assert_eq!((frame[HEAD + 19], decoded.header_bytes()), (byte, kept));
         }
     }
 
     #[test]
-    fn what_is_written_is_read_and_each_damaged_byte_is_noticed() {
-        let mut whole = frame(&SEAL, 1, 0, entries().into_iter());
-        SALTED.seal(&mut whole, DATA);
-        let head = FrameHead::decode(&whole).unwrap();
-        assert_eq!((head.trailer, head.previous, head.durable, head.length()), (SEAL, 1, 0, whole.len() as u64));
-        let listed = &whole[..HEAD + usize::try_from(head.entries).unwrap()];
-        assert!(SALTED.verify(DATA, listed));
+    fn frame_round_trips_and_detects_any_corrupt_byte() {
+        let mut encoded = frame(&TRAILER, 1, 0, entries().into_iter());
+        SALTED.seal(&mut encoded, DATA);
+        let head = FrameHead::decode(&encoded).unwrap();
+        assert_eq!((head.trailer, head.previous, head.durable, head.length()), (TRAILER, 1, 0, encoded.len() as u64));
+        let metadata = &encoded[..HEAD + usize::try_from(head.entries).unwrap()];
+        assert!(SALTED.verify(DATA, metadata));
         let mut reading = Entries::new(&head);
         let mut found = Vec::new();
-        while let Some(entry) = reading.next(listed) {
-            let value = &whole[usize::try_from(entry.offset).unwrap()..][..entry.length as usize];
+        while let Some(entry) = reading.next(metadata) {
+            let value = &encoded[usize::try_from(entry.offset).unwrap()..][..entry.length as usize];
             found.push((entry.bucket, entry.key, entry.kind, value, entry.checksum));
         }
         let expected = [
@@ -562,32 +562,32 @@ mod tests {
             (Bucket(8), b"l", Kind::Lost, b"", 0),
         ];
         assert_eq!(found, expected);
-        for at in 0..listed.len() {
-            let mut bent = listed.to_vec();
-            bent[at] ^= 1;
-            assert!(!SALTED.verify(DATA, &bent), "byte {at}");
+        for at in 0..metadata.len() {
+            let mut corrupted = metadata.to_vec();
+            corrupted[at] ^= 1;
+            assert!(!SALTED.verify(DATA, &corrupted), "byte {at}");
         }
 
         for framing in [Framing::Unsalted, SALTED] {
             let head = file_head_with(framing);
             let mut block = head.encode();
             block[20] ^= 1;
-            assert_eq!(Beginning::decode(&block), Beginning::Head(head), "the second copy was not used");
+            assert_eq!(FileStart::decode(&block), FileStart::Head(head), "the second copy was not used");
             block[framing.head_offsets()[1] + 20] ^= 1;
-            assert_eq!(Beginning::decode(&block), Beginning::Damaged);
+            assert_eq!(FileStart::decode(&block), FileStart::Corrupt);
         }
     }
 
     proptest! {
         #[test]
-        fn whatever_the_bytes_are_reading_them_ends(bytes in proptest::collection::vec(any::<u8>(), 0..300), good in 0..20usize) {
-            let mut bent = frame(&SEAL, 1, 0, entries().into_iter());
+        fn decoding_arbitrary_bytes_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..300), good in 0..20usize) {
+            let mut corrupted = frame(&TRAILER, 1, 0, entries().into_iter());
             for (at, byte) in bytes.iter().enumerate() {
-                let at = (at * 7 + good) % bent.len();
-                bent[at] = *byte;
+                let at = (at * 7 + good) % corrupted.len();
+                corrupted[at] = *byte;
             }
-            for bytes in [&bytes, &bent] {
-                Beginning::decode(bytes);
+            for bytes in [&bytes, &corrupted] {
+                FileStart::decode(bytes);
                 if let Some(head) = FrameHead::decode(bytes) {
                     let mut entries = Entries::new(&head);
                     let count = std::iter::from_fn(|| entries.next(bytes)).count();

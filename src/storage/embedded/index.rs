@@ -1,8 +1,7 @@
-//! Where each record lies: all keys in memory, in order, with their headers, and of the values those that were used
-//! lately or are not on disk yet.
+//! The in-memory index: the key, location and header of every record, in key order. It also holds the value cache and
+//! the unsynced frames.
 //!
-//! It learns what it knows from frames alone, in the order in which they were written: at the start those that are read
-//! back, later each batch. It reads no file.
+//! The index is built only by applying frames in log order, first during recovery and then for each batch.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,57 +14,57 @@ use crate::model::types::{Bucket, Partitions};
 use crate::storage::cache::Cache;
 use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{ENTRY, Entries, FileHead, FrameHead, Framing, HEAD, Kind, Listed};
-use crate::storage::embedded::table::{Key, Location, Row, Table};
+use crate::storage::embedded::format::{DecodedEntry, ENTRY, Entries, FileHead, FrameHead, Framing, HEAD, Kind};
+use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
 use crate::storage::{Held, ScanRange, StoreSize};
 
-/// Where a record's value is, and what it must be.
+/// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) file: u32,
     pub(crate) offset: u32,
     pub(crate) length: u32,
     pub(super) checksum: u64,
 }
 
-/// What a frame comes with beside its head and entries.
+/// The data that accompanies a frame's head and entries.
 #[derive(Clone, Copy)]
-pub(super) enum Beside<'a> {
-    /// Its values, and as [`Held`] says whether they were checked.
+pub(super) enum Payload<'a> {
+    /// The frame includes its values. See [`Held`] for `is_checked`.
     Values { is_checked: bool },
-    /// The headers of its values, one behind the other; none if they could not be read.
+    /// Only the concatenated headers are available. They are empty if they could not be read.
     Headers(&'a [u8]),
 }
 
-/// The length of a value that could not be read when its file was used again.
+/// The length that marks a value as lost: it was unreadable when the cleaner relocated it.
 const LOST: u32 = u32::MAX;
 
-/// What is known of a record without asking the disk.
-pub(super) enum Found {
-    Nothing,
-    /// With whether it need not be checked, see [`Held`].
-    Value(Bytes, bool),
+/// The result of an index lookup.
+pub(super) enum Lookup {
+    Absent,
+    /// The value, and whether it has been validated. See [`Held`].
+    InMemory(Bytes, bool),
     Lost,
-    /// It has to be read.
-    Stored(Place, Arc<dyn DiskFile>),
+    /// The value must be read from this file.
+    OnDisk(Location, Arc<dyn DiskFile>),
 }
 
-/// A file of the log.
-pub(crate) struct Stored {
+/// A file that is part of the log.
+pub(crate) struct LogFile {
     pub(crate) name: String,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) framing: Framing,
-    /// Where its last frame ends.
+    /// The offset of the end of the last frame.
     pub(super) end: u64,
-    /// Bytes of its records that count.
+    /// The bytes of live records.
     live: u64,
-    /// Number of the last frame before it that counts.
+    /// The number of the last valid frame before this file.
     pub(super) follows: u64,
-    /// Whether its keys are in a file of their own.
-    pub(super) listed: bool,
+    /// Whether the file's key file has been written.
+    pub(super) has_key_file: bool,
 }
 
-/// A frame that a power cut may take.
+/// A frame that has been written but not yet synced.
 #[derive(Clone)]
 pub(super) struct Unsynced {
     pub(super) file: u32,
@@ -77,18 +76,18 @@ pub(crate) struct Index {
     /// One table per bucket, with the system bucket last. The headers in them let a record be overwritten without being
     /// read.
     buckets: Vec<Table>,
-    pub(crate) files: BTreeMap<u32, Stored>,
-    /// All of them are in the newest file, or were to be.
+    pub(crate) files: BTreeMap<u32, LogFile>,
+    /// The unsynced frames, in order. They all belong to the newest file.
     pub(super) unsynced: Vec<Unsynced>,
     cache: Cache,
     keys: u64,
     live: u64,
 }
 
-impl Stored {
+impl LogFile {
     pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
         let FileHead { framing, follows, .. } = *head;
-        Self { name, file, framing, end: framing.first_frame(), live: 0, follows, listed: false }
+        Self { name, file, framing, end: framing.first_frame(), live: 0, follows, has_key_file: false }
     }
 
     pub(super) fn live(&self) -> u64 {
@@ -100,7 +99,7 @@ impl Stored {
         (self.end - self.framing.first_frame()).saturating_sub(self.live)
     }
 
-    /// Whether any record in it counts.
+    /// Returns whether the file contains any live record.
     pub(super) fn is_needed(&self) -> bool {
         self.live > 0
     }
@@ -118,17 +117,17 @@ impl Index {
         }
     }
 
-    /// Learns what a frame says that lies at this place.
-    pub(super) fn learn(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], mut beside: Beside<'_>) {
+    /// Applies the frame at offset `at` of a file.
+    pub(super) fn apply_frame(&mut self, file: u32, at: u64, head: &FrameHead, frame: &[u8], mut payload: Payload<'_>) {
         let Some(listed) = frame.get(..HEAD + head.entries as usize) else { return };
         let mut entries = Entries::new(head);
         while let Some(entry) = entries.next(listed) {
-            let (value, header) = match &mut beside {
-                Beside::Values { is_checked } => {
+            let (value, header) = match &mut payload {
+                Payload::Values { is_checked } => {
                     let value = entry.value(frame).filter(|value| !value.is_empty());
                     (value.zip(Some(*is_checked)), value.map(|value| &value[..entry.header_bytes()]))
                 }
-                Beside::Headers(headers) => (None, headers.split_off(..entry.header_bytes())),
+                Payload::Headers(headers) => (None, headers.split_off(..entry.header_bytes())),
             };
 
             match entry.kind {
@@ -138,128 +137,128 @@ impl Index {
             }
         }
 
-        if let Some(stored) = self.files.get_mut(&file) {
-            stored.end = stored.end.max(at + head.length());
+        if let Some(log_file) = self.files.get_mut(&file) {
+            log_file.end = log_file.end.max(at + head.length());
         }
     }
 
-    fn put(&mut self, (file, at): (u32, u64), entry: &Listed<'_>, value: Option<(&[u8], bool)>, header: &[u8]) {
-        // Frames are no longer than places are wide.
+    fn put(&mut self, (file, at): (u32, u64), entry: &DecodedEntry<'_>, value: Option<(&[u8], bool)>, header: &[u8]) {
+        // `FRAME_MAX` and the maximum file length keep offsets within 32 bits.
         let offset = u32::try_from(at + entry.offset).unwrap_or(u32::MAX);
         let length = if entry.kind == Kind::Lost { LOST } else { entry.length };
-        let place = Place { file, offset, length, checksum: entry.checksum };
-        let Some(bucket) = list_index(&self.buckets, entry.bucket) else { return };
-        let row = Row { key: entry.key, location: &place.encode(), header };
-        let old = self.buckets[bucket].insert(row).map(|old| Place::decode(&old));
-        let same = old.is_some_and(|old| (old.length, old.checksum) == (length, place.checksum));
+        let location = Location { file, offset, length, checksum: entry.checksum };
+        let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
+        let row = Row { key: entry.key, location: &location.encode(), header };
+        let old = self.buckets[bucket].insert(row).map(|old| Location::decode(&old));
+        let same = old.is_some_and(|old| (old.length, old.checksum) == (length, location.checksum));
 
-        // What was only moved, or written again, is not remembered for longer than before.
+        // A relocated or rewritten value is unchanged, so it does not refresh its cache entry.
         if !same {
             match value {
                 Some((value, is_checked)) => self.cache.put(entry.bucket, entry.key, value, is_checked),
-                None if old.is_some() => self.cache.forget(entry.bucket, entry.key),
+                None if old.is_some() => self.cache.invalidate(entry.bucket, entry.key),
                 None => {}
             }
         }
 
-        let size = place.size(entry.key);
+        let size = location.size(entry.key);
         match old {
-            Some(old) => drop_live(&mut self.files, &mut self.live, &old, entry.key),
+            Some(old) => subtract_live(&mut self.files, &mut self.live, &old, entry.key),
             None => self.keys += 1,
         }
 
         self.live += size;
-        if let Some(stored) = self.files.get_mut(&file) {
-            stored.live += size;
+        if let Some(log_file) = self.files.get_mut(&file) {
+            log_file.live += size;
         }
     }
 
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
-        self.cache.forget(bucket, key);
-        let Some(bucket) = list_index(&self.buckets, bucket) else { return };
+        self.cache.invalidate(bucket, key);
+        let Some(bucket) = table_index(&self.buckets, bucket) else { return };
         let Some(old) = self.buckets[bucket].remove(key) else { return };
         self.keys -= 1;
-        drop_live(&mut self.files, &mut self.live, &Place::decode(&old), key);
+        subtract_live(&mut self.files, &mut self.live, &Location::decode(&old), key);
     }
 
-    /// The header of a record in place of its value; of a short one that is all of it.
+    /// Returns a record's header instead of its value. For a short record, the header is the whole value.
     pub(super) fn header(&self, bucket: Bucket, key: &[u8]) -> Option<Held> {
         let Row { location, header, .. } = self.row(bucket, key)?;
         (!header.is_empty()).then(|| Held {
             value: Some(Bytes::copy_from_slice(header)),
             is_checked: true,
-            is_header: header.len() < Place::decode(location).bytes(),
+            is_header: header.len() < Location::decode(location).bytes(),
         })
     }
 
-    /// How long a record's header is; 0 where it has none.
+    /// Returns the length of a record's header, or 0 if it has none.
     pub(super) fn header_bytes(&self, bucket: Bucket, key: &[u8]) -> usize {
         self.row(bucket, key).map_or(0, |row| row.header.len())
     }
 
     fn row(&self, bucket: Bucket, key: &[u8]) -> Option<Row<'_>> {
-        self.buckets[list_index(&self.buckets, bucket)?].get(key)
+        self.buckets[table_index(&self.buckets, bucket)?].get(key)
     }
 
-    /// What is known of a record.
-    pub(super) fn find(&self, bucket: Bucket, key: &[u8]) -> Found {
+    /// Looks up a record, using the cache if possible.
+    pub(super) fn find(&self, bucket: Bucket, key: &[u8]) -> Lookup {
         if let Some(Held { value: Some(value), is_checked, .. }) = self.cache.get(bucket, key) {
-            return Found::Value(value, is_checked);
+            return Lookup::InMemory(value, is_checked);
         }
-        match self.place(bucket, key) {
-            None => Found::Nothing,
-            Some(place) if place.length == 0 => Found::Value(Bytes::new(), false),
-            Some(place) => self.stored(&place),
-        }
-    }
-
-    fn stored(&self, place: &Place) -> Found {
-        if place.length == LOST {
-            return Found::Lost;
-        }
-        if let Some(value) = self.not_on_disk(place) {
-            return Found::Value(value, false);
-        }
-
-        match self.files.get(&place.file) {
-            Some(stored) => Found::Stored(*place, stored.file.clone()),
-            None => Found::Lost,
+        match self.location(bucket, key) {
+            None => Lookup::Absent,
+            Some(location) if location.length == 0 => Lookup::InMemory(Bytes::new(), false),
+            Some(location) => self.lookup_at(&location),
         }
     }
 
-    /// What is known of a record without asking the memory for recent values.
-    pub(super) fn find_stored(&self, bucket: Bucket, key: &[u8]) -> Found {
-        self.place(bucket, key).map_or(Found::Nothing, |place| self.stored(&place))
+    fn lookup_at(&self, location: &Location) -> Lookup {
+        if location.length == LOST {
+            return Lookup::Lost;
+        }
+        if let Some(value) = self.unsynced_value(location) {
+            return Lookup::InMemory(value, false);
+        }
+
+        match self.files.get(&location.file) {
+            Some(log_file) => Lookup::OnDisk(*location, log_file.file.clone()),
+            None => Lookup::Lost,
+        }
     }
 
-    /// The value of a record that may not be on disk yet: of that, memory alone is believed.
-    pub(crate) fn not_on_disk(&self, place: &Place) -> Option<Bytes> {
-        let offset = u64::from(place.offset);
-        let behind = self.unsynced.partition_point(|unsynced| unsynced.at <= offset);
-        let unsynced = &self.unsynced[behind.checked_sub(1)?];
+    /// Looks up a record without using the cache.
+    pub(super) fn find_stored(&self, bucket: Bucket, key: &[u8]) -> Lookup {
+        self.location(bucket, key).map_or(Lookup::Absent, |location| self.lookup_at(&location))
+    }
+
+    /// Returns a value from an unsynced frame. After a failed sync, only the copy in memory can be trusted.
+    pub(crate) fn unsynced_value(&self, location: &Location) -> Option<Bytes> {
+        let offset = u64::from(location.offset);
+        let after = self.unsynced.partition_point(|unsynced| unsynced.at <= offset);
+        let unsynced = &self.unsynced[after.checked_sub(1)?];
         let from = usize::try_from(offset - unsynced.at).ok()?;
-        let value = from..from + place.length as usize;
-        (unsynced.file == place.file && value.end <= unsynced.frame.len()).then(|| unsynced.frame.slice(value))
+        let value = from..from + location.length as usize;
+        (unsynced.file == location.file && value.end <= unsynced.frame.len()).then(|| unsynced.frame.slice(value))
     }
 
-    /// Keeps the value of a record that was read, if the record still has this place.
-    pub(super) fn keep(&mut self, bucket: Bucket, key: &[u8], read: &Place, value: &[u8]) {
-        if self.place(bucket, key) == Some(*read) {
+    /// Caches a value that was read from disk, unless the record has changed since.
+    pub(super) fn cache_value(&mut self, bucket: Bucket, key: &[u8], read: &Location, value: &[u8]) {
+        if self.location(bucket, key) == Some(*read) {
             self.cache.put(bucket, key, value, false);
         }
     }
 
-    /// Forgets what memory knows of a value that the disk has lost, so that whoever writes the record anew repairs it.
-    /// Returns whether the record still has this place.
-    pub(super) fn forget(&mut self, bucket: Bucket, key: &[u8], read: &Place) -> bool {
-        let is_unchanged = self.place(bucket, key) == Some(*read);
-        let Some(table) = list_index(&self.buckets, bucket).filter(|_| is_unchanged) else { return false };
+    /// Drops the cached value and header of a corrupt record, so that the next writer notices the corruption and
+    /// repairs it. Returns false, and does nothing, if the record has moved.
+    pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8], read: &Location) -> bool {
+        let is_unchanged = self.location(bucket, key) == Some(*read);
+        let Some(table) = table_index(&self.buckets, bucket).filter(|_| is_unchanged) else { return false };
         self.buckets[table].insert(Row { key, location: &read.encode(), header: &[] });
-        self.cache.forget(bucket, key);
+        self.cache.invalidate(bucket, key);
         true
     }
 
-    /// Forgets everything, and closes the files.
+    /// Frees the index and closes the files.
     pub(super) fn clear(&mut self) {
         self.buckets.fill(Table::default());
         self.files = BTreeMap::new();
@@ -269,14 +268,13 @@ impl Index {
         self.live = 0;
     }
 
-    /// Where a record lies.
-    pub(super) fn place(&self, bucket: Bucket, key: &[u8]) -> Option<Place> {
-        self.row(bucket, key).map(|row| Place::decode(row.location))
+    pub(super) fn location(&self, bucket: Bucket, key: &[u8]) -> Option<Location> {
+        self.row(bucket, key).map(|row| Location::decode(row.location))
     }
 
-    /// The records of a page, and whether there are more behind it.
-    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Place)>, bool) {
-        let Some(bucket) = list_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
+    /// Returns the keys and locations of one page, and whether more records follow.
+    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Location)>, bool) {
+        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
         let lower = match &range.after {
             Some(after) => Bound::Excluded(&after[..]),
             None => Bound::Included(&range.prefix[..]),
@@ -286,55 +284,55 @@ impl Index {
         let mut bytes = 0;
         let rows = self.buckets[bucket].rows_from(lower).take_while(|row| row.key.starts_with(&range.prefix));
         for Row { key, location, .. } in rows {
-            let place = Place::decode(location);
+            let location = Location::decode(location);
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
-            bytes += key.len() + place.bytes();
-            found.push((Bytes::copy_from_slice(key), place));
+            bytes += key.len() + location.bytes();
+            found.push((Bytes::copy_from_slice(key), location));
         }
         (found, false)
     }
 
-    /// The records that still are in this file.
-    pub(super) fn left_in(&self, file: u32) -> Vec<(Bucket, Key)> {
-        let hints = self.buckets.len() - 1;
+    /// Returns the keys of the live records in a file.
+    pub(super) fn keys_in(&self, file: u32) -> Vec<(Bucket, Key)> {
+        let system = self.buckets.len() - 1;
         let bucket =
-            |at: usize| if at == hints { Bucket::SYSTEM } else { Bucket(u32::try_from(at).unwrap_or(u32::MAX)) };
+            |at: usize| if at == system { Bucket::SYSTEM } else { Bucket(u32::try_from(at).unwrap_or(u32::MAX)) };
         let of = |(at, table): (usize, &Table)| {
-            let here = table.rows_from(Bound::Unbounded).filter(|row| Place::decode(row.location).file == file);
+            let here = table.rows_from(Bound::Unbounded).filter(|row| Location::decode(row.location).file == file);
             here.map(|row| (bucket(at), Key::from_slice(row.key))).collect::<Vec<_>>()
         };
         self.buckets.iter().enumerate().flat_map(of).collect()
     }
 
-    /// How many records there are, and the bytes of the files that hold them.
+    /// Returns the number of records and the used bytes of the log.
     pub(super) fn size(&self) -> StoreSize {
         let system = self.buckets.last().map_or(0, Table::len) as u64;
         StoreSize { keys: self.keys, system, bytes: self.used() }
     }
 
-    /// Bytes of records that count.
+    /// Returns the bytes of live records.
     pub(super) fn live(&self) -> u64 {
         self.live
     }
 
-    /// Bytes of all frames.
+    /// Returns the bytes of all frames.
     pub(super) fn used(&self) -> u64 {
-        self.files.values().map(|stored| stored.end).sum()
+        self.files.values().map(|log_file| log_file.end).sum()
     }
 
-    /// Bytes of frames that are in memory because a power cut may take them.
+    /// Returns the total length of the unsynced frames.
     pub(super) fn unsynced_bytes(&self) -> usize {
-        // They lie one behind the other.
+        // The frames are contiguous.
         let ends = self.unsynced.first().zip(self.unsynced.last());
         ends.map_or(0, |(first, last)| usize::try_from(last.at - first.at).unwrap_or(0) + last.frame.len())
     }
 }
 
-impl Place {
-    fn encode(&self) -> Location {
-        let mut location = Location::default();
+impl Location {
+    fn encode(&self) -> EncodedLocation {
+        let mut location = EncodedLocation::default();
         location[..4].copy_from_slice(&self.file.to_le_bytes());
         location[4..8].copy_from_slice(&self.offset.to_le_bytes());
         location[8..12].copy_from_slice(&self.length.to_le_bytes());
@@ -342,7 +340,7 @@ impl Place {
         location
     }
 
-    fn decode(location: &Location) -> Self {
+    fn decode(location: &EncodedLocation) -> Self {
         let [f0, f1, f2, f3, o0, o1, o2, o3, l0, l1, l2, l3, checksum @ ..] = *location;
         Self {
             file: u32::from_le_bytes([f0, f1, f2, f3]),
@@ -364,13 +362,13 @@ impl Place {
     pub(super) fn read_strictly(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
         let mut value = vec![0; self.bytes()];
         match read_with_retries(file, u64::from(self.offset), &mut value) {
-            // The file is shorter than it was.
+            // The file has been truncated.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(|()| (format::checksum(&value) == self.checksum).then(|| value.into())),
         }
     }
 
-    /// Bytes of the value.
+    /// Returns the length of the value.
     pub(crate) fn bytes(&self) -> usize {
         if self.length == LOST { 0 } else { self.length as usize }
     }
@@ -381,15 +379,15 @@ impl Place {
     }
 }
 
-fn drop_live(files: &mut BTreeMap<u32, Stored>, live: &mut u64, old: &Place, key: &[u8]) {
+fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {
     *live -= old.size(key);
-    if let Some(stored) = files.get_mut(&old.file) {
-        stored.live -= old.size(key);
+    if let Some(log_file) = files.get_mut(&old.file) {
+        log_file.live -= old.size(key);
     }
 }
 
-/// Where a bucket is in the list. No cluster has the others.
-fn list_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
-    let hints = buckets.len() - 1;
-    if bucket == Bucket::SYSTEM { Some(hints) } else { Some(bucket.0 as usize).filter(|at| *at < hints) }
+/// Returns the index of a bucket's table, or `None` if the bucket is out of range.
+fn table_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
+    let system = buckets.len() - 1;
+    if bucket == Bucket::SYSTEM { Some(system) } else { Some(bucket.0 as usize).filter(|at| *at < system) }
 }

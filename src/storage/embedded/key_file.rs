@@ -1,8 +1,8 @@
-//! The keys of a file that is full, in a file beside it. A start reads these instead of the whole log. They are a help,
-//! no more: one that is missing, old or damaged is passed over.
+//! Key files: a copy of the keys and headers of a sealed log file, which recovery reads instead of the whole file. They
+//! are only an optimization. Recovery ignores a key file that is missing, stale or corrupt.
 //!
-//! For each frame there is its place (8 bytes), its head and its entries. If any of its values has a header, there
-//! follow a checksum (8 bytes) and the headers; zeros for both where a value was damaged.
+//! For each frame, a key file holds the frame's offset (8 bytes), head and entries. If any of the frame's values has a
+//! header, a checksum (8 bytes) and the headers follow. Both are zeros if one of those values was corrupt.
 
 use std::io;
 
@@ -11,47 +11,47 @@ use crate::storage::embedded::format;
 use crate::storage::embedded::format::{Entries, FrameHead, Framing, HEAD};
 use crate::storage::embedded::walk::{Chain, Reader, walk};
 
-const PLACE: u64 = 8;
+const OFFSET_BYTES: u64 = 8;
 const CHECKSUM_BYTES: usize = 8;
-/// Written at once.
-const PIECE: usize = 128 * 1024;
+/// The amount of data that is written at a time.
+const BUFFER_BYTES: usize = 128 * 1024;
 
-/// The name of the file with the keys of a log file.
+/// Returns the name of a log file's key file.
 pub(super) fn name(log: &str) -> String {
     format!("{}.keys", log.trim_end_matches(".log"))
 }
 
-/// Writes the keys of a file. Whether they arrive is not waited for.
+/// Writes the key file of a log file, without syncing it.
 pub(super) fn write(disk: &dyn Disk, log: &str, file: &dyn DiskFile, chain: Chain<'_>) -> io::Result<()> {
     let keys = disk.create(&name(log))?;
-    // One that grows step by step takes fresh pages of the system's for each file.
-    let mut piece = Vec::with_capacity(2 * PIECE);
+    // Allocate once. A buffer that grows gradually would fault in new pages for every file.
+    let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);
     let mut written = 0;
 
     walk(&mut Reader::salvaging(file)?, chain, |reader, at, head| {
-        let listed = reader.listed(at, head)?;
-        piece.extend_from_slice(&at.to_le_bytes());
-        piece.extend_from_slice(&listed);
-        match reader.headers(at, head, &listed).filter(|headers| !headers.is_empty()) {
+        let metadata = reader.metadata(at, head)?;
+        buffer.extend_from_slice(&at.to_le_bytes());
+        buffer.extend_from_slice(&metadata);
+        match reader.headers(at, head, &metadata).filter(|headers| !headers.is_empty()) {
             Some(headers) => {
-                piece.extend_from_slice(&format::checksum(&headers).to_le_bytes());
-                piece.extend_from_slice(&headers);
+                buffer.extend_from_slice(&format::checksum(&headers).to_le_bytes());
+                buffer.extend_from_slice(&headers);
             }
-            None => piece.resize(piece.len() + behind(head, &listed), 0),
+            None => buffer.resize(buffer.len() + header_section_bytes(head, &metadata), 0),
         }
 
-        if piece.len() >= PIECE {
-            keys.write(written, &piece)?;
-            written += piece.len() as u64;
-            piece.clear();
+        if buffer.len() >= BUFFER_BYTES {
+            keys.write(written, &buffer)?;
+            written += buffer.len() as u64;
+            buffer.clear();
         }
         Ok(true)
     })?;
-    keys.write(written, &piece)
+    keys.write(written, &buffer)
 }
 
-/// Calls `each` with place, head, head and entries as bytes, and the headers of each frame of a file, if its keys are
-/// all there. Returns whether they are.
+/// Validates a key file, and then calls `each` with the offset, head, metadata and headers of every frame. Returns
+/// false if the key file does not cover the whole log file.
 pub(super) fn read(
     disk: &dyn Disk,
     log: &str,
@@ -64,47 +64,52 @@ pub(super) fn read(
     let mut frames = Vec::new();
     let mut at = 0;
     // The stored offsets are not needed: where no frame is missing, each one starts at the end of the one before.
-    let mut place = chain.framing.first_frame();
+    let mut offset = chain.framing.first_frame();
     let mut last = chain.follows;
     while Some(last) != chain.last {
-        let whole = frame(&mut reader, at, chain.framing, place)?
+        let next = frame(&mut reader, at, chain.framing, offset)?
             .filter(|(head, _)| head.previous == last && head.number() > last);
-        let Some((head, length)) = whole.filter(|(_, length)| at + PLACE + length <= reader.length()) else {
+        let Some((head, length)) = next.filter(|(_, length)| at + OFFSET_BYTES + length <= reader.length()) else {
             return Ok(false);
         };
         last = head.number();
-        frames.push((place, head, length));
-        place += head.length();
-        at += PLACE + length;
+        frames.push((offset, head, length));
+        offset += head.length();
+        at += OFFSET_BYTES + length;
     }
 
     at = 0;
-    for (place, head, length) in frames {
-        let frame = reader.bytes(at + PLACE, length)?.unwrap_or_default();
-        let Some((listed, behind)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
-        let is_whole =
+    for (offset, head, length) in frames {
+        let frame = reader.bytes(at + OFFSET_BYTES, length)?.unwrap_or_default();
+        let Some((metadata, section)) = frame.split_at_checked(HEAD + head.entries as usize) else { return Ok(false) };
+        let is_intact =
             |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
-        each(place, &head, listed, behind.split_first_chunk().filter(is_whole).map_or(&[], |(_, headers)| headers));
-        at += PLACE + length;
+        each(
+            offset,
+            &head,
+            metadata,
+            section.split_first_chunk().filter(is_intact).map_or(&[], |(_, headers)| headers),
+        );
+        at += OFFSET_BYTES + length;
     }
     Ok(true)
 }
 
-/// Verifies the copy, stored at `at`, of the frame that lies at `place` in the log file. Returns the frame's head and
-/// the length of the copy.
-fn frame(reader: &mut Reader<'_>, at: u64, framing: Framing, place: u64) -> io::Result<Option<(FrameHead, u64)>> {
-    let head = reader.bytes(at + PLACE, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
+/// Verifies the copy, stored at `at`, of the frame at `offset` in the log file. Returns the frame's head and the length
+/// of the copy.
+fn frame(reader: &mut Reader<'_>, at: u64, framing: Framing, offset: u64) -> io::Result<Option<(FrameHead, u64)>> {
+    let head = reader.bytes(at + OFFSET_BYTES, HEAD as u64)?.and_then(|bytes| framing.frame_head(bytes));
     let Some(head) = head else { return Ok(None) };
-    let listed = reader.bytes(at + PLACE, HEAD as u64 + u64::from(head.entries))?;
-    Ok(listed
-        .filter(|listed| framing.verify(place, listed))
-        .map(|listed| (head, (listed.len() + behind(&head, listed)) as u64)))
+    let metadata = reader.bytes(at + OFFSET_BYTES, HEAD as u64 + u64::from(head.entries))?;
+    Ok(metadata
+        .filter(|metadata| framing.verify(offset, metadata))
+        .map(|metadata| (head, (metadata.len() + header_section_bytes(&head, metadata)) as u64)))
 }
 
-/// Bytes behind the entries of a frame.
-fn behind(head: &FrameHead, listed: &[u8]) -> usize {
+/// Returns the length of the checksum and headers that follow a frame's entries in a key file.
+fn header_section_bytes(head: &FrameHead, metadata: &[u8]) -> usize {
     let mut entries = Entries::new(head);
-    let headers: usize = std::iter::from_fn(|| entries.next(listed)).map(|entry| entry.header_bytes()).sum();
+    let headers: usize = std::iter::from_fn(|| entries.next(metadata)).map(|entry| entry.header_bytes()).sum();
     if headers == 0 { 0 } else { CHECKSUM_BYTES + headers }
 }
 
@@ -112,15 +117,15 @@ fn behind(head: &FrameHead, listed: &[u8]) -> usize {
 mod tests {
     use super::*;
     use crate::model::types::{Bucket, Epoch};
-    use crate::storage::embedded::disk::Folder;
+    use crate::storage::embedded::disk::Directory;
     use crate::storage::embedded::format::{Content, DATA, Entry, HeaderLength};
     use crate::storage::embedded::walk::Evidence;
     use crate::storage::epoch::{BatchTrailer, StoragePosition};
     use crate::storage::position_file::PositionFile;
 
-    /// Later versions believe the headers that they find in these files.
+    /// Future versions trust the headers in these files, so the format must not change by accident.
     #[test]
-    fn the_bytes_are_these() {
+    fn key_file_bytes_are_stable() {
         let position = StoragePosition { epoch: Epoch(1), opens: 2, commits: 4 };
         let (content, header) = (Content::Value(b"0123456789abcdef and more"), HeaderLength::of(16));
         let entries = [Entry { bucket: Bucket(7), key: b"key", content, header }];
@@ -130,14 +135,14 @@ mod tests {
         framing.seal(&mut frame, DATA);
 
         let dir = tempfile::tempdir().unwrap();
-        let disk = Folder::open(dir.path().join("log"), PositionFile::at(dir.path().join("memo"))).unwrap();
+        let disk = Directory::open(dir.path().join("log"), PositionFile::at(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
         file.write(DATA, &frame).unwrap();
         write(&disk, "1.log", &*file, Chain { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
             .unwrap();
 
-        let (place, listed) = (b"\0\x20\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
-        let expected = [place, listed, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
+        let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..HEAD + format::ENTRY + 3]);
+        let expected = [offset, metadata, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
         assert_eq!(std::fs::read(dir.path().join("log/1.keys")).unwrap(), expected.concat());
     }
 }

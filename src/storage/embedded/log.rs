@@ -1,8 +1,8 @@
-//! The log: frames are appended to one file after another, and files whose records all lie elsewhere are used again.
+//! The log writer. Frames are appended to one file at a time, and cleaned files are reused.
 //!
-//! A file to which a write or a sync failed is never appended to again: the system may hold as clean what the disk
-//! never got. What was in it and not surely on disk is still in memory, and the next file begins with it. That is also
-//! how a storage goes on after a sudden end.
+//! A file is never appended to after a failed write or sync, because the kernel may have marked pages as clean that
+//! never reached the disk. Its unsynced frames are still in memory, and the next file starts with a copy of them. The
+//! store resumes after a crash in the same way.
 
 use std::io;
 use std::io::ErrorKind;
@@ -15,19 +15,19 @@ use rand::rngs::StdRng;
 
 use crate::common::limits;
 use crate::model::types::Bucket;
-use crate::storage::Terms;
+use crate::storage::WriteOptions;
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{DATA, Entries, Entry, FileHead, FrameHead, Framing, Gap, Salt};
-use crate::storage::embedded::index::{Beside, Index, Stored, Unsynced};
+use crate::storage::embedded::index::{Index, LogFile, Payload, Unsynced};
 use crate::storage::embedded::table::Key;
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::epoch::BatchTrailer;
 
-/// The index, which readers share.
-pub(crate) struct Shared(RwLock<Index>);
+/// The index behind a read-write lock.
+pub(crate) struct SharedIndex(RwLock<Index>);
 
-impl Shared {
+impl SharedIndex {
     pub(super) fn new(index: Index) -> Self {
         Self(RwLock::new(index))
     }
@@ -41,34 +41,34 @@ impl Shared {
     }
 }
 
-/// Who wants room in the log.
+/// The purpose of an append, which determines the space that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum Purpose {
     /// New records, which must not use the [reserve](super::space).
     Records,
     /// Cleaning, the engine's own frames, and deletes on a full disk.
-    Upkeep,
+    Maintenance,
 }
 
-/// The one writer's view of the log.
+/// The state of the single log writer.
 pub(crate) struct Log {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) owner: String,
-    /// Smallest length of a file.
+    /// The minimum length of a file.
     pub(super) file_min: u64,
-    /// The file that takes the next frame, if that has room in it.
+    /// The file that frames are appended to. `None` at startup and after a failed write.
     pub(super) current: Option<Current>,
-    /// The highest number that a file has had.
+    /// The highest file number used so far.
     pub(super) number: u32,
-    /// The last frame that counts, and the last that is surely on disk.
+    /// The number of the last frame. `durable` is the last frame that is known to be on disk.
     pub(super) last: u64,
     pub(super) durable: u64,
-    /// Files up to this one hold nothing any more that is not in later ones, too.
+    /// The files up to this number contain no live records.
     pub(super) cleaned: u32,
-    /// Where frames are known to be missing.
+    /// The known ranges of missing frames.
     pub(super) gaps: Vec<Gap>,
     pub(super) spares: Vec<Spare>,
-    /// For the name of the next file that is made.
+    /// The highest number that occurs in a file name.
     pub(super) name: u32,
     pub(super) cleaner: Cleaner,
     pub(super) watermark: Watermark,
@@ -78,18 +78,18 @@ pub(crate) struct Log {
     pub(super) rng: StdRng,
 }
 
-/// How far the oldest file was gone through.
+/// The cleaner's position in the oldest file.
 #[derive(Default)]
 pub(super) struct Cleaner {
     pub(super) file: u32,
-    /// Where the next frame begins.
+    /// The offset of the next frame.
     pub(super) at: u64,
-    /// Head and entries of the one before it, and which of these is next.
+    /// The head and entries of the frame being cleaned. `entries` is the position within it.
     pub(super) frame: Vec<u8>,
     pub(super) entries: Option<Entries>,
-    /// How often the next value could not be read.
+    /// The number of consecutive failed reads.
     pub(super) failures: u32,
-    /// Records that were still in the file when its frames had been gone through, and were not taken since.
+    /// Live records that the pass over the frames missed, and that have yet to be relocated.
     pub(super) left: Vec<(Bucket, Key)>,
 }
 
@@ -103,13 +103,13 @@ pub(super) struct Current {
     pub(super) is_preallocated: bool,
 }
 
-/// A file that holds nothing that counts.
+/// A file without live records that is ready for reuse.
 pub(super) struct Spare {
     pub(super) name: String,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) capacity: u64,
-    /// Whether the disk has given it all of its room already.
-    pub(super) prepared: bool,
+    /// Whether the disk has already allocated the whole capacity.
+    pub(super) is_preallocated: bool,
 }
 
 impl Current {
@@ -123,35 +123,34 @@ impl Current {
 }
 
 impl Log {
-    /// Appends a frame of these entries, all or none, and tells the index. It is on disk when this returns, if it is to
-    /// be synced.
+    /// Appends one frame and applies it to the index. If `options.synced` is set, the frame is durable on return.
     pub(super) fn append<'a>(
         &mut self,
-        shared: &Shared,
+        shared: &SharedIndex,
         trailer: &BatchTrailer,
         entries: impl Iterator<Item = Entry<'a>> + Clone,
-        (terms, need): (Terms, Need),
+        (options, purpose): (WriteOptions, Purpose),
     ) -> io::Result<()> {
-        let room = format::length(entries.clone());
-        if room > format::FRAME_MAX {
-            let reason = format!("a batch of {room} bytes: at most {}", format::FRAME_MAX);
+        let bytes = format::length(entries.clone());
+        if bytes > format::FRAME_MAX {
+            let reason = format!("a batch of {bytes} bytes exceeds the limit of {}", format::FRAME_MAX);
             return Err(io::Error::new(ErrorKind::InvalidInput, reason));
         }
 
-        let synced = terms.synced || shared.read().unsynced_bytes() as u64 + room > limits::STORE_UNSYNCED_BYTES_MAX;
-        if self.current.as_ref().is_none_or(|current| room > current.remaining()) {
-            self.begin(shared, room, need)?;
+        let synced = options.synced || shared.read().unsynced_bytes() as u64 + bytes > limits::STORE_UNSYNCED_BYTES_MAX;
+        if self.current.as_ref().is_none_or(|current| bytes > current.remaining()) {
+            self.start_file(shared, bytes, purpose)?;
         }
 
         let mut frame = format::frame(trailer, self.last, self.durable, entries);
         if let Err(error) = self.write(&mut frame, synced) {
-            tracing::warn!(%error, "a write to the storage failed: it goes on in another file");
+            tracing::warn!(%error, "failed to write to the log; retrying in a new file");
             self.current = None;
-            self.begin(shared, room, need)?;
+            self.start_file(shared, bytes, purpose)?;
             self.write(&mut frame, synced).inspect_err(|_| self.current = None)?;
         }
 
-        self.tell(shared, trailer, frame, Terms { synced, ..terms });
+        self.publish(shared, trailer, frame, WriteOptions { synced, ..options });
         Ok(())
     }
 
@@ -162,20 +161,20 @@ impl Log {
         if synced { current.file.sync() } else { Ok(()) }
     }
 
-    /// The frame is written: now it counts.
-    fn tell(&mut self, shared: &Shared, trailer: &BatchTrailer, frame: Vec<u8>, terms: Terms) {
+    /// Applies a written frame to the index, which makes it visible to readers.
+    fn publish(&mut self, shared: &SharedIndex, trailer: &BatchTrailer, frame: Vec<u8>, options: WriteOptions) {
         let Some((current, head)) = self.current.as_mut().zip(FrameHead::decode(&frame)) else { return };
         let (file, at) = (current.head.number, current.end);
         current.end += frame.len() as u64;
         self.last = trailer.position.commits;
 
-        if terms.synced {
+        if options.synced {
             self.mark_durable();
         }
 
         let index = &mut *shared.write();
-        index.learn(file, at, &head, &frame, Beside::Values { is_checked: terms.is_checked });
-        if terms.synced {
+        index.apply_frame(file, at, &head, &frame, Payload::Values { is_checked: options.is_checked });
+        if options.synced {
             index.unsynced = Vec::new();
         } else {
             index.unsynced.push(Unsynced { file, at, frame: Bytes::from(frame) });
@@ -188,19 +187,19 @@ impl Log {
     }
 
     /// Makes all frames durable.
-    pub(super) fn sync(&mut self, shared: &Shared) -> io::Result<()> {
-        if self.sync_newest(shared) { Ok(()) } else { self.begin(shared, 0, Need::Upkeep) }
+    pub(super) fn sync(&mut self, shared: &SharedIndex) -> io::Result<()> {
+        if self.sync_newest(shared) { Ok(()) } else { self.start_file(shared, 0, Purpose::Maintenance) }
     }
 
-    /// Syncs the newest file, which is done with when that fails. Returns whether all is durable.
-    fn sync_newest(&mut self, shared: &Shared) -> bool {
+    /// Syncs the newest file, and abandons it if the sync fails. Returns whether all frames are durable.
+    fn sync_newest(&mut self, shared: &SharedIndex) -> bool {
         if shared.read().unsynced.is_empty() {
             return true;
         }
 
         let Some(current) = &self.current else { return false };
         if let Err(error) = current.file.sync() {
-            tracing::warn!(%error, "a sync of the storage failed: what it was for is written anew");
+            tracing::warn!(%error, "failed to sync the log; rewriting the unsynced frames in a new file");
             self.current = None;
             return false;
         }
@@ -210,15 +209,15 @@ impl Log {
         true
     }
 
-    /// Begins the next file, with room for this many bytes behind what is not surely on disk yet.
-    pub(super) fn begin(&mut self, shared: &Shared, room: u64, need: Need) -> io::Result<()> {
-        // So that only the newest file can have anything that a power cut takes.
+    /// Starts a new file with a copy of the unsynced frames and space for another `bytes`.
+    pub(super) fn start_file(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<()> {
+        // Only the newest file may contain unsynced frames.
         self.sync_newest(shared);
         let unsynced = shared.read().unsynced.clone();
         let length: u64 = unsynced.iter().map(|unsynced| unsynced.frame.len() as u64).sum();
-        let spare = self.take(shared, DATA + length + room, need)?;
+        let spare = self.take_spare(shared, DATA + length + bytes, purpose)?;
 
-        // A head that may have reached the disk never has the number of another one.
+        // Use up the number even if this attempt fails, because its head may reach the disk.
         self.number += 1;
         let head = FileHead {
             number: self.number,
@@ -229,10 +228,11 @@ impl Log {
             framing: Framing::Salted(self.next_salt),
         };
 
-        if let Err(error) = fill(&spare, &head, &unsynced) {
-            // Its head may be on the disk all the same, and what the file before took from now on would not count.
+        if let Err(error) = initialize_file(&spare, &head, &unsynced) {
+            // The new head may be on disk despite the error. Recovery would then ignore any frame that is appended to
+            // the previous file from now on.
             self.current = None;
-            self.give_back(spare);
+            self.return_spare(spare);
             return Err(error);
         }
 
@@ -240,25 +240,25 @@ impl Log {
         self.watermark.open(&*self.disk);
         self.mark_durable();
 
-        let Spare { name, file, capacity, prepared } = spare;
+        let Spare { name, file, capacity, is_preallocated } = spare;
         let index = &mut *shared.write();
-        index.files.insert(head.number, Stored::new(name, file.clone(), &head));
+        index.files.insert(head.number, LogFile::new(name, file.clone(), &head));
         index.unsynced = Vec::new();
 
         let mut end = DATA;
         for Unsynced { frame, .. } in &unsynced {
             if let Some(frame_head) = FrameHead::decode(frame) {
-                index.learn(head.number, end, &frame_head, frame, Beside::Values { is_checked: false });
+                index.apply_frame(head.number, end, &frame_head, frame, Payload::Values { is_checked: false });
             }
             end += frame.len() as u64;
         }
-        self.current = Some(Current { file, head, end, capacity, is_preallocated: prepared });
+        self.current = Some(Current { file, head, end, capacity, is_preallocated: is_preallocated });
         self.retire_cleaned(index);
         Ok(())
     }
 
-    /// Turns cleaned files into spare files. Unlike [`Self::begin`], this normally needs no free space.
-    pub(super) fn release(&mut self, shared: &Shared) -> io::Result<()> {
+    /// Turns cleaned files into spare files. Unlike [`Self::start_file`], this normally needs no free space.
+    pub(super) fn release(&mut self, shared: &SharedIndex) -> io::Result<()> {
         // The records that replace those in the cleaned files must be durable first.
         let is_durable = self.sync_newest(shared);
         let oldest = self.oldest_needed(shared);
@@ -273,47 +273,49 @@ impl Log {
             }
         }
         self.current = None;
-        self.begin(shared, 0, Need::Upkeep)
+        self.start_file(shared, 0, Purpose::Maintenance)
     }
 
-    fn oldest_needed(&self, shared: &Shared) -> u32 {
+    fn oldest_needed(&self, shared: &SharedIndex) -> u32 {
         shared.read().files.range(self.cleaned + 1..).next().map_or(self.number, |(oldest, _)| *oldest)
     }
 
     /// Moves cleaned files to the spares. The newest head on disk must already exclude them.
     fn retire_cleaned(&mut self, index: &mut Index) {
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned) {
-            let Stored { name, file, .. } = first.remove();
+            let LogFile { name, file, .. } = first.remove();
             let capacity = file.allocated().unwrap_or(0);
-            self.spares.push(Spare { name, file, capacity, prepared: true });
+            self.spares.push(Spare { name, file, capacity, is_preallocated: true });
         }
     }
 
-    /// A file that could not be begun. The room that it has may be needed.
-    fn give_back(&mut self, spare: Spare) {
-        if spare.prepared {
+    /// Returns a file that failed to start to the spares, or removes it if it was not preallocated.
+    fn return_spare(&mut self, spare: Spare) {
+        if spare.is_preallocated {
             self.spares.insert(0, spare);
         } else if let Err(error) = self.disk.remove(&spare.name) {
-            tracing::warn!(%error, name = spare.name, "removing a file of the storage that was not begun");
+            tracing::warn!(%error, name = spare.name, "failed to remove an unused log file");
         }
     }
 
-    /// A file with this much room: one that was prepared, or else a new one.
-    fn take(&mut self, shared: &Shared, room: u64, need: Need) -> io::Result<Spare> {
+    /// Takes a spare file with a capacity of at least `bytes`, or creates a new file.
+    fn take_spare(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<Spare> {
         let index = shared.read();
-        let is_usable =
-            |spare: &Spare| spare.capacity >= room && (need == Need::Upkeep || self.can_spare(&index, spare));
-        // The last, since one that has failed goes to the front.
+        let is_usable = |spare: &Spare| {
+            spare.capacity >= bytes && (purpose == Purpose::Maintenance || self.can_spare(&index, spare))
+        };
+        // Search from the back, because files that failed are put at the front.
         if let Some(at) = self.spares.iter().rposition(is_usable) {
             return Ok(self.spares.remove(at));
         }
 
-        let length = if need == Need::Records { self.covered_file_length(&index) } else { self.file_length(&index) };
+        let length =
+            if purpose == Purpose::Records { self.covered_file_length(&index) } else { self.file_length(&index) };
         drop(index);
-        let capacity = length.max(room.next_multiple_of(DATA));
+        let capacity = length.max(bytes.next_multiple_of(DATA));
         let name = self.next_name();
         let file = self.disk.create(&name)?;
-        Ok(Spare { name, file, capacity, prepared: false })
+        Ok(Spare { name, file, capacity, is_preallocated: false })
     }
 
     pub(super) fn next_name(&mut self) -> String {
@@ -322,8 +324,9 @@ impl Log {
     }
 }
 
-/// Writes the beginning of a file. Its head comes last: with it, files before this one stop counting.
-fn fill(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io::Result<()> {
+/// Writes the unsynced frames and the head to a new file. The head comes last, because it makes recovery ignore the
+/// unsynced frames in the previous file.
+fn initialize_file(spare: &Spare, head: &FileHead, unsynced: &[Unsynced]) -> io::Result<()> {
     let mut at = DATA;
     for Unsynced { frame, .. } in unsynced {
         let mut frame = frame.to_vec();

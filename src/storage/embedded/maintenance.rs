@@ -1,5 +1,5 @@
-//! What is done beside the writes, so that they need not wait for it: the next files are made, the keys of full ones
-//! are written down, and room that is not needed is given back.
+//! Background maintenance that keeps slow work off the write path: preallocating spare files, writing key files and
+//! truncating unused space.
 
 use std::io;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, Spare};
 use crate::storage::embedded::walk::{Chain, Evidence};
 
-/// Zeros that are written at once. Linux caches a file in pieces as large as the writes that made it, and goes through
-/// a whole piece for each batch in it: with 1 MiB, a batch takes a sixth more processor time.
+/// The size of each write when a file is filled with zeros. Linux caches a file in folios as large as the writes that
+/// created it, and processes a whole folio for each batch. With 1 MiB, a batch takes a sixth more CPU time.
 const ZEROS: usize = 128 * 1024;
 
 impl EngineCore {
@@ -51,7 +51,7 @@ impl EngineCore {
                 Ok(()) => {}
                 Err(error) if is_full(&error) && length > file_min => length = (length / 2).max(file_min),
                 Err(error) => {
-                    if is_full(&error) && self.pulse.trouble().is_none() {
+                    if is_full(&error) && self.monitor.fault().is_none() {
                         self.failed(&error);
                     }
                     return Err(error);
@@ -68,20 +68,20 @@ impl EngineCore {
 
     fn add_spare(&self, capacity: u64) -> io::Result<()> {
         let name = self.writer().next_name();
-        match fill(&*self.disk, &name, capacity) {
+        match preallocate(&*self.disk, &name, capacity) {
             Ok(file) => {
-                self.writer().spares.push(Spare { name, file, capacity, prepared: true });
+                self.writer().spares.push(Spare { name, file, capacity, is_preallocated: true });
                 Ok(())
             }
             Err(error) => self.disk.remove(&name).and(Err(error)),
         }
     }
 
-    /// Shortens files that were left less than half full. Each start leaves one, which would keep all of its room until
-    /// it is the oldest and there is something to clean.
+    /// Truncates sealed files that are less than half full. Every restart leaves such a file, which would otherwise
+    /// keep its full size until it is cleaned.
     pub(super) fn trim(&self) -> io::Result<()> {
-        let left: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
-        for number in left {
+        let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
+        for number in sealed {
             let Some((file, end)) = self.file_to_trim(&self.writer(), number) else { continue };
             let mut length = file.length()?;
             if length <= 2 * end {
@@ -89,7 +89,7 @@ impl EngineCore {
             }
 
             while length > end {
-                // It is not used again while the log is locked; and writes wait for no more than a piece.
+                // The lock keeps the file from being reused. Truncating in steps limits how long writes wait.
                 let log = self.writer();
                 if self.file_to_trim(&log, number).is_none() {
                     break;
@@ -101,45 +101,45 @@ impl EngineCore {
         Ok(())
     }
 
-    /// A file that still counts, with the end of its last frame. None while frames are missing: behind damage there may
-    /// be what somebody wants to save.
+    /// Returns a file of the log and the end of its last frame. Returns `None` while the log has gaps, because the
+    /// bytes after the corruption may still be salvaged by hand.
     fn file_to_trim(&self, log: &Log, number: u32) -> Option<(Arc<dyn DiskFile>, u64)> {
         let index = self.shared.read();
-        index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|stored| (stored.file.clone(), stored.end))
+        index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|log_file| (log_file.file.clone(), log_file.end))
     }
 
-    /// Writes down the keys of files that are full.
-    pub(super) fn list_keys(&self) -> io::Result<()> {
+    /// Writes the missing key files of sealed log files.
+    pub(super) fn write_key_files(&self) -> io::Result<()> {
         loop {
-            let Some((number, name, file, chain)) = self.next_unlisted() else { return Ok(()) };
+            let Some((number, name, file, chain)) = self.next_without_key_file() else { return Ok(()) };
             key_file::write(&*self.disk, &name, &*file, chain)?;
-            if let Some(stored) = self.shared.write().files.get_mut(&number) {
-                stored.listed = true;
+            if let Some(log_file) = self.shared.write().files.get_mut(&number) {
+                log_file.has_key_file = true;
             }
         }
     }
 
-    fn next_unlisted(&self) -> Option<(u32, String, Arc<dyn DiskFile>, Chain<'static>)> {
+    fn next_without_key_file(&self) -> Option<(u32, String, Arc<dyn DiskFile>, Chain<'static>)> {
         let index = self.shared.read();
-        let full = index.files.iter().zip(index.files.values().skip(1));
-        let (next, (number, stored)) =
-            full.map(|(stored, next)| (next, stored)).find(|(_, (_, stored))| !stored.listed)?;
+        let pairs = index.files.iter().zip(index.files.values().skip(1));
+        let (next, (number, log_file)) =
+            pairs.map(|(log_file, next)| (next, log_file)).find(|(_, (_, log_file))| !log_file.has_key_file)?;
         let evidence = Evidence::default();
-        let chain = Chain { framing: stored.framing, follows: stored.follows, last: Some(next.follows), evidence };
-        Some((*number, stored.name.clone(), stored.file.clone(), chain))
+        let chain = Chain { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
+        Some((*number, log_file.name.clone(), log_file.file.clone(), chain))
     }
 }
 
-/// Makes a file of this length, in pieces that hold up no other sync for long.
-fn fill(disk: &dyn Disk, name: &str, length: u64) -> io::Result<Arc<dyn DiskFile>> {
+/// Creates a file of zeros. It syncs in small steps, so that it never delays a sync of the log for long.
+fn preallocate(disk: &dyn Disk, name: &str, length: u64) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name)?;
     let zeros = vec![0; ZEROS];
 
     let mut at = 0;
     while at < length {
-        let piece = &zeros[..ZEROS.min(usize::try_from(length - at).unwrap_or(usize::MAX))];
-        file.write(at, piece)?;
-        at += piece.len() as u64;
+        let chunk = &zeros[..ZEROS.min(usize::try_from(length - at).unwrap_or(usize::MAX))];
+        file.write(at, chunk)?;
+        at += chunk.len() as u64;
         if at == length || at.is_multiple_of(limits::STORE_FILL_PIECE) {
             file.sync()?;
         }

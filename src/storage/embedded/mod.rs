@@ -1,18 +1,18 @@
-//! The embedded engine: an append-only log in files that are used again, and an index of all keys in memory.
+//! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
-//! Each batch is one frame: written at the end of the newest file, synced if [`Durability`] says so, and only then told
-//! to the index. What still counts of the oldest file is written again, a little with each batch, until that file can
-//! be the next one. `docs/design/stored-form.md` has the reasons and the bytes.
+//! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
+//! only then applied to the index. A cleaner copies the live records of the oldest file forward, a few with each batch,
+//! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `disk` | what the engine asks of a disk; a simulation has one that fails |
-//! | `format` | the bytes |
-//! | `index`, `table` | where each record lies, what a write needs of it, and values that were used lately |
-//! | `log`, `clean`, `prepare`, `space` | appending, cleaning, spare files, and the disk space policy |
-//! | `walk`, `keys`, `watermark`, `load`, `open` | recovery at startup |
-//! | `takeover` | storages of earlier versions |
-//! | `core` | batches, reads, failures |
+//! | `core` | reads, batches and error handling; start here |
+//! | `disk` | the file system interface, which simulations replace |
+//! | `format` | the encoding of file heads and frames |
+//! | `index`, `table` | the location and header of each record |
+//! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
+//! | `open`, `recovery`, `walk`, `key_file`, `watermark` | recovery at startup |
+//! | `migration` | conversion of fjall stores |
 
 mod clean;
 pub(crate) mod core;
@@ -20,13 +20,13 @@ pub(crate) mod disk;
 pub(crate) mod format;
 pub(crate) mod index;
 mod key_file;
-pub(crate) mod recovery;
 mod log;
-pub(crate) mod open;
 mod maintenance;
+mod migration;
+pub(crate) mod open;
+pub(crate) mod recovery;
 mod space;
 mod table;
-mod migration;
 mod walk;
 pub(crate) mod watermark;
 
@@ -46,34 +46,33 @@ use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore};
-use crate::storage::embedded::disk::Folder;
-use crate::storage::embedded::open::Opening;
+use crate::storage::embedded::disk::Directory;
+use crate::storage::embedded::open::OpenParams;
 use crate::storage::files::create_directory;
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
     Durability, Health, Held, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, Terms, Warning,
+    StoreSize, Warning, WriteOptions,
 };
 
-/// How long closing waits for the keeper to finish what it is doing.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
+/// The time that closing waits for background tasks to finish.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How the embedded engine is to work.
+/// The options of the embedded engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EmbeddedOptions {
-    /// When writes are safe.
+    /// The sync policy.
     pub durability: Durability,
-    /// Memory for values that were used lately, in bytes. The keys and headers of all records are in memory beside it,
-    /// and of values up to [`limits::STORE_UNSYNCED_BYTES_MAX`] that are not synced yet.
+    /// The capacity of the value cache, in bytes. This excludes the index, and up to
+    /// [`limits::STORE_UNSYNCED_BYTES_MAX`] of unsynced frames.
     pub cache_bytes: usize,
 }
 
-/// An open embedded storage. Clones share it; when the last is dropped without [`super::Engine::close`], the storage
-/// counts as crashed.
+/// An open embedded store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
 pub struct Embedded {
     core: Arc<EngineCore>,
-    /// Ends the keeper with the engine.
+    /// Stops the background tasks when the last clone is dropped.
     scope: Arc<StopOnDrop>,
 }
 
@@ -94,24 +93,24 @@ impl Embedded {
         let database = directory.join("db");
         let directory = directory.to_owned();
         let identity = identity.clone();
-        let within = scope.clone();
-        let opened = env.blocking(move || open_folder(&directory, options, identity, within)).await;
+        let engine_env = scope.clone();
+        let opened = env.blocking(move || open_directory(&directory, options, identity, engine_env)).await;
 
         match opened {
             Some(opened) => opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
             None if env.is_stopping() => Err(OpenError::Stopping),
-            // fjall panics over some files that are not as it left them.
-            None => Err(OpenError::Damaged { directory: database, reason: "reading it failed".to_owned() }),
+            // fjall panics on some kinds of corruption.
+            None => Err(OpenError::Damaged { directory: database, reason: "reading it caused a panic".to_owned() }),
         }
     }
 
-    /// Has the storage looked after, in this scope.
+    /// Starts the background tasks in `scope`.
     pub(crate) fn start(core: EngineCore, scope: Env) -> Self {
         let core = Arc::new(core);
-        // The next files.
-        core.begun.notify_one();
+        // Trigger the preallocation of spare files.
+        core.files_changed.notify_one();
         scope.spawn("store.syncer", sync(Arc::downgrade(&core), scope.clone()));
-        scope.spawn("store.keeper", keep(Arc::downgrade(&core), scope.clone()));
+        scope.spawn("store.keeper", maintain(Arc::downgrade(&core), scope.clone()));
         Self { core, scope: Arc::new(StopOnDrop(scope)) }
     }
 
@@ -150,19 +149,20 @@ impl Embedded {
         self.run(move |core| core.get_many(&storage_keys)).await
     }
 
-    /// Reads only the records of which memory has too little.
+    /// Reads from disk only the records for which the cache and the headers in the index are not enough.
     pub(super) async fn get_to_write(
         &self,
         storage_keys: &[StorageKey],
         is_header_enough: impl Fn(&StorageKey) -> bool,
     ) -> Result<Vec<Held>, StoreError> {
-        let known = self.core.recall_each(storage_keys, is_header_enough)?;
-        let unknown = storage_keys.iter().zip(&known).filter(|(_, held)| held.is_none());
-        let unknown: Vec<StorageKey> = unknown.map(|(storage_key, _)| storage_key.clone()).collect();
+        let cached = self.core.recall_each(storage_keys, is_header_enough)?;
+        let uncached = storage_keys.iter().zip(&cached).filter(|(_, held)| held.is_none());
+        let uncached: Vec<StorageKey> = uncached.map(|(storage_key, _)| storage_key.clone()).collect();
 
-        let read = if unknown.is_empty() { Vec::new() } else { self.run(move |core| core.get_many(&unknown)).await? };
+        let read =
+            if uncached.is_empty() { Vec::new() } else { self.run(move |core| core.get_many(&uncached)).await? };
         let mut read = read.into_iter();
-        Ok(known.into_iter().filter_map(|held| held.or_else(|| read.next())).collect())
+        Ok(cached.into_iter().filter_map(|held| held.or_else(|| read.next())).collect())
     }
 
     pub(super) async fn write(
@@ -170,9 +170,9 @@ impl Embedded {
         epoch: Epoch,
         mutations: Vec<Mutation>,
         headers: Vec<usize>,
-        terms: Terms,
+        options: WriteOptions,
     ) -> Result<(), StoreError> {
-        self.run(move |core| core.write(epoch, Batch { mutations: &mutations, headers: &headers }, terms)).await
+        self.run(move |core| core.write(epoch, Batch { mutations: &mutations, headers: &headers }, options)).await
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
@@ -180,13 +180,13 @@ impl Embedded {
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        let mut gone = 0;
+        let mut deleted = 0;
         loop {
-            // One hop per step, so that writes that wait get their turn between them.
+            // Each step is a separate job, so that waiting writes can run in between.
             let step = self.run(move |core| core.delete_some(bucket)).await?;
-            gone += step;
+            deleted += step;
             if step < limits::STORE_DELETE_STEP as u64 {
-                return Ok(gone);
+                return Ok(deleted);
             }
         }
     }
@@ -200,13 +200,13 @@ impl Embedded {
     }
 
     pub(super) fn health(&self) -> Health {
-        self.core.pulse.health()
+        self.core.monitor.health()
     }
 
     pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
-        let left = self.scope.0.shutdown(CLOSE_PATIENCE).await;
-        if left > 0 {
-            tracing::warn!("the storage's keeper did not end in time");
+        let unfinished = self.scope.0.shutdown(CLOSE_TIMEOUT).await;
+        if unfinished > 0 {
+            tracing::warn!("timed out waiting for storage maintenance to stop");
         }
         self.run(move |core| core.close(clean)).await
     }
@@ -217,17 +217,17 @@ impl Embedded {
     ) -> Result<T, StoreError> {
         let core = self.core.clone();
         let delay = self.core.disk.delay();
-        let _slow = (!delay.is_zero()).then(|| self.core.pulse.begin());
+        let _slow = (!delay.is_zero()).then(|| self.core.monitor.begin());
 
         wait(delay / 2).await;
         let result = self.core.env.blocking(move || job(&core)).await;
         wait(delay / 2).await;
-        result.unwrap_or_else(|| Err(StoreError::Damaged("a transaction ended in a panic".to_owned())))
+        result.unwrap_or_else(|| Err(StoreError::Damaged("a storage operation panicked".to_owned())))
     }
 }
 
-/// Opens the storage in a directory of the system's.
-fn open_folder(
+/// Opens the store in a directory of the real file system.
+fn open_directory(
     directory: &Path,
     options: EmbeddedOptions,
     identity: StoreIdentity,
@@ -235,24 +235,25 @@ fn open_folder(
 ) -> Result<(EngineCore, Vec<Warning>), OpenError> {
     let failed = |error| OpenError::File { path: directory.to_owned(), error };
     create_directory(directory).map_err(failed)?;
-    // Locked before anything is looked at, so that two processes share neither the files nor the position file.
+    // Lock first, so that two processes never share the log or the position file.
     let lock = Some(open::lock(directory)?);
-    let taken_over = migration::take_over(directory, &identity, &env)?;
+    let migration_warning = migration::migrate(directory, &identity, &env)?;
 
-    let folder = directory.join("log");
+    let log_dir = directory.join("log");
     let position_file = PositionFile::at(directory.join("store.memo"));
-    let disk = Arc::new(Folder::open(folder.clone(), position_file).map_err(failed)?);
+    let disk = Arc::new(Directory::open(log_dir.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
-    let run = open::machine_run();
+    let run_id = open::boot_id();
     let EmbeddedOptions { durability, cache_bytes } = options;
     let (core, mut warnings) =
-        Opening { disk, folder, lock, durability, cache_bytes, identity, file_min, run, env }.run()?;
-    warnings.extend(taken_over);
+        OpenParams { disk, log_dir, lock, durability, cache_bytes, identity, file_min, run_id, env }.open()?;
+    warnings.extend(migration_warning);
     Ok((core, warnings))
 }
 
-/// Syncs the storage as often as its durability says, whatever else is done for it.
+/// Syncs the log at the interval that the durability requires. This is a separate task so that slow maintenance cannot
+/// delay a sync.
 async fn sync(core: Weak<EngineCore>, env: Env) {
     let Some(durability) = core.upgrade().map(|core| core.durability) else { return };
     let mut tick = timer(
@@ -274,11 +275,11 @@ async fn sync(core: Weak<EngineCore>, env: Env) {
     }
 }
 
-/// Looks after the storage until it is dropped or told to stop.
-async fn keep(core: Weak<EngineCore>, env: Env) {
-    let Some(begun) = core.upgrade().map(|core| core.begun.clone()) else { return };
-    let mut saving = timer(&env, limits::STORE_POSITION_FILE_INTERVAL);
-    let mut looked_at = None;
+/// Runs maintenance jobs until the store is dropped or the scope is stopped.
+async fn maintain(core: Weak<EngineCore>, env: Env) {
+    let Some(files_changed) = core.upgrade().map(|core| core.files_changed.clone()) else { return };
+    let mut position_timer = timer(&env, limits::STORE_POSITION_FILE_INTERVAL);
+    let mut last_commits = None;
 
     loop {
         let job: fn(&EngineCore) = tokio::select! {
@@ -287,15 +288,15 @@ async fn keep(core: Weak<EngineCore>, env: Env) {
             () = env.tick(limits::STORE_MAINTENANCE_INTERVAL) => {
                 let Some(core) = core.upgrade() else { return };
                 let commits = core.commits.load(Ordering::Acquire);
-                // Nothing was written since, and nothing is wrong: a thread would wake up for nothing.
-                let is_idle = looked_at.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
-                if is_idle && core.pulse.trouble().is_none() {
+                // Do not wake a blocking thread if the store is idle and healthy.
+                let is_idle = last_commits.replace(commits) == Some(commits) && !core.is_reclaiming.load(Ordering::Acquire);
+                if is_idle && core.monitor.fault().is_none() {
                     continue;
                 }
-                look_after
+                run_maintenance
             }
-            _ = saving.tick() => remember,
-            () = begun.notified() => prepare,
+            _ = position_timer.tick() => save_position,
+            () = files_changed.notified() => prepare,
         };
 
         let Some(core) = core.upgrade() else { return };
@@ -312,20 +313,20 @@ fn timer(env: &Env, period: Duration) -> Interval {
 async fn run_job(core: Arc<EngineCore>, job: fn(&EngineCore)) {
     let env = core.env.clone();
     if env.blocking(move || job(&core)).await.is_none() && !env.is_stopping() {
-        tracing::error!("the storage's upkeep ended in a panic");
+        tracing::error!("storage maintenance panicked");
     }
 }
 
 fn sync_now(core: &EngineCore) {
-    // A failure is reported to the health by the call itself.
-    if core.pulse.trouble().is_none()
+    // `flush` reports its own failure to the health monitor.
+    if core.monitor.fault().is_none()
         && let Err(error) = core.flush()
     {
-        tracing::warn!(%error, "syncing the storage");
+        tracing::warn!(%error, "failed to sync the log; will retry");
     }
 }
 
-fn look_after(core: &EngineCore) {
+fn run_maintenance(core: &EngineCore) {
     core.is_reclaiming.store(false, Ordering::Release);
     for _ in 0..limits::STORE_CLEAN_PIECES {
         match core.reclaim() {
@@ -341,23 +342,23 @@ fn look_after(core: &EngineCore) {
 }
 
 fn prepare(core: &EngineCore) {
-    // So that it is noticed if the file that has just begun gets lost.
-    remember(core);
+    // Save the position first, so that the loss of the new file would be detected.
+    save_position(core);
     if let Err(error) = core.trim() {
-        tracing::warn!(%error, "shortening a file of the storage");
+        tracing::warn!(%error, "failed to truncate a log file; will retry");
     }
-    if let Err(error) = core.prepare().and_then(|()| core.list_keys()) {
-        tracing::debug!(%error, "preparing the storage's next file");
+    if let Err(error) = core.prepare().and_then(|()| core.write_key_files()) {
+        tracing::debug!(%error, "failed to prepare a spare file or a key file; will retry");
     }
 }
 
-fn remember(core: &EngineCore) {
+fn save_position(core: &EngineCore) {
     if let Err(error) = core.save_position(false) {
-        tracing::warn!(%error, "writing the storage's position file");
+        tracing::warn!(%error, "failed to write the position file; will retry");
     }
 }
 
-/// A timer of no time would still let others run first.
+/// Sleeps for `delay`. A zero delay returns at once, because even a zero-length timer would yield.
 async fn wait(delay: Duration) {
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;

@@ -1,6 +1,6 @@
-//! A real process that is killed while it writes.
+//! Kills a real process while it writes.
 //!
-//! The child is this test program itself, told by an environment variable to run the ignored function here.
+//! The child process is this test binary, running the ignored test below.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -12,31 +12,31 @@ use crate::storage::{Durability, OpenError};
 
 const DIRECTORY: &str = "DYNAMOMINI_TEST_STORE";
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout();
     writeln!(out, "{line}").and_then(|()| out.flush()).unwrap();
 }
 
 #[tokio::test]
-#[ignore = "runs as a child of the test below"]
-async fn child_that_writes_until_it_is_killed() {
+#[ignore = "runs as a child process of the next test"]
+async fn child_writes_until_killed() {
     let directory = PathBuf::from(std::env::var_os(DIRECTORY).expect("run by the test below"));
     let engine = open(&directory, Durability::EveryBatch).await;
-    say(&format!("epoch {}", engine.epoch()));
+    print_line(&format!("epoch {}", engine.epoch()));
     for number in 0u32.. {
-        let batch = vec![put(1, number.to_be_bytes(), vec![7; 9000]), put(2, number.to_be_bytes(), "twin")];
+        let batch = vec![put(1, number.to_be_bytes(), vec![7; 9000]), put(2, number.to_be_bytes(), "second")];
         engine.write(engine.epoch(), batch).await.unwrap();
-        say(&format!("acknowledged {number}"));
+        print_line(&format!("acknowledged {number}"));
     }
 }
 
 #[tokio::test]
-async fn every_acknowledged_write_survives_the_kill_of_the_process() {
+async fn acknowledged_writes_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
     let mut epoch = None;
     for goal in [3, 250, 40] {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "storage::embedded::process_tests::child_that_writes_until_it_is_killed"])
+            .args(["--exact", "storage::embedded::process_tests::child_writes_until_killed"])
             .args(["--ignored", "--nocapture"])
             .env(DIRECTORY, dir.path())
             .stdout(Stdio::piped())
@@ -50,20 +50,20 @@ async fn every_acknowledged_write_survives_the_kill_of_the_process() {
         for number in numbers {
             acknowledged = number;
             if number == goal {
-                // What comes until the pipe ends was acknowledged, too.
+                // The lines that remain in the pipe after the kill were acknowledged too.
                 let error = try_open(dir.path(), Durability::EveryBatch).await.unwrap_err();
                 assert!(matches!(error, OpenError::InUse { .. }), "{error}");
                 child.kill().unwrap();
             }
         }
-        assert!(acknowledged >= goal, "the child ended by itself");
+        assert!(acknowledged >= goal, "the child exited early");
         child.wait().unwrap();
         let (engine, warnings) = try_open(dir.path(), Durability::EveryBatch).await.unwrap();
         assert_eq!((engine.epoch().to_string(), warnings), (opened, vec![]));
         for number in 0..=acknowledged {
             let key = number.to_be_bytes();
             assert_eq!(get(&engine, 1, key).await.as_deref(), Some(&[7; 9000][..]), "{number} of {acknowledged}");
-            assert!(get(&engine, 2, key).await.is_some(), "{number} of {acknowledged} is in part");
+            assert!(get(&engine, 2, key).await.is_some(), "batch {number} of {acknowledged} is incomplete");
         }
         engine.close().await.unwrap();
     }

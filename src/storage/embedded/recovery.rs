@@ -42,23 +42,23 @@ use rand::rngs::StdRng;
 
 use crate::model::types::Partitions;
 use crate::storage::embedded::disk::{Disk, DiskFile, EIO, read_salvaging};
-use crate::storage::embedded::format::{Beginning, DATA, Entries, FileHead, FrameHead, Gap, Kind};
-use crate::storage::embedded::index::{Beside, Index, Stored, Unsynced};
-use crate::storage::embedded::log::{Cleaner, Log, Shared, Spare};
+use crate::storage::embedded::format::{DATA, Entries, FileHead, FileStart, FrameHead, Gap, Kind};
+use crate::storage::embedded::index::{Index, LogFile, Payload, Unsynced};
+use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, Spare};
 use crate::storage::embedded::walk::{Chain, Evidence, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
-use crate::storage::embedded::{format, keys, watermark};
+use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
 
 /// File numbers to skip when a file head cannot be read. That file may be the newest one, and if it becomes readable
 /// again, its number must not have been given to another file.
 const SKIPPED_NUMBERS: u32 = 1024;
 
-/// What the files hold.
-pub(crate) struct Loaded {
+/// The state that recovery has rebuilt from the log.
+pub(crate) struct Recovered {
     pub(crate) log: Log,
-    pub(crate) shared: Shared,
-    /// How far the storage had come; `None` when it is empty.
+    pub(crate) shared: SharedIndex,
+    /// The trailer of the last frame, or `None` if the log is empty.
     pub(crate) trailer: Option<BatchTrailer>,
     /// Whether frames that were once on disk have been lost since the last start.
     pub(crate) has_lost_frames: bool,
@@ -66,20 +66,20 @@ pub(crate) struct Loaded {
     pub(crate) synced: u64,
 }
 
-/// Why files were not read.
-pub(crate) enum Refusal {
-    /// The disk failed.
-    Disk(String, io::Error),
-    /// They are somebody else's.
+/// The reason why recovery failed.
+pub(crate) enum RecoveryError {
+    /// An I/O error on the named file.
+    Io(String, io::Error),
+    /// The files belong to the named owner.
     Foreign(String),
-    /// They were written by a program that knows more.
-    Later(u8),
-    /// None of them is what it was.
-    Damaged(String),
+    /// The files have a newer format version.
+    NewerFormat(u8),
+    /// No file has a valid head.
+    Corrupt(String),
 }
 
-/// Whose files they should be, and how memory is to be used.
-pub(crate) struct Wanted {
+/// The expected owner of the log, and the settings for the recovered store.
+pub(crate) struct RecoveryOptions {
     pub(crate) owner: String,
     pub(crate) buckets: Partitions,
     pub(crate) cache_bytes: usize,
@@ -90,23 +90,23 @@ pub(crate) struct Wanted {
     pub(crate) rng: StdRng,
 }
 
-/// A file of the log, as its beginning tells.
-struct Known {
+/// A log file with a valid head.
+struct OpenedFile {
     name: String,
     file: Arc<dyn DiskFile>,
     head: FileHead,
 }
 
-/// Reads what is on this disk.
-pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusal> {
+/// Rebuilds the index and the writer's state from the files on `disk`.
+pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<Recovered, RecoveryError> {
     let failed = |name: &str| {
         let name = name.to_owned();
-        move |error| Refusal::Disk(name, error)
+        move |error| RecoveryError::Io(name, error)
     };
 
-    let Wanted { owner, buckets, cache_bytes, file_min, saved, mut rng } = wanted;
-    let Files { known, spares, name, gaps, skipped } = look(&*disk, &owner)?;
-    let newest = known.values().next_back().map(|known| known.head.clone());
+    let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng } = options;
+    let Inventory { live, spares, name, gaps, skipped } = read_file_heads(&*disk, &owner)?;
+    let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
         synced: watermark::read(&*disk),
         saved_epoch: saved.as_ref().map(|saved| saved.position.epoch),
@@ -115,15 +115,15 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
     };
 
     let mut index = Index::new(buckets, cache_bytes);
-    let mut loading = Loading { index: &mut index, trailer: None, gaps, has_unverified_tail: false };
-    let mut follows = known.values().map(|known| known.head.follows).skip(1);
-    for (number, Known { name, file, head }) in &known {
+    let mut replay = Replay { index: &mut index, trailer: None, gaps, has_unverified_tail: false };
+    let mut follows = live.values().map(|live| live.head.follows).skip(1);
+    for (number, OpenedFile { name, file, head }) in &live {
         let chain = Chain { framing: head.framing, follows: head.follows, last: follows.next(), evidence };
-        loading.index.files.insert(*number, Stored::new(name.clone(), file.clone(), head));
-        loading.file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
+        replay.index.files.insert(*number, LogFile::new(name.clone(), file.clone(), head));
+        replay.apply_file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
     }
 
-    let Loading { trailer, gaps, has_unverified_tail, .. } = loading;
+    let Replay { trailer, gaps, has_unverified_tail, .. } = replay;
     let last = trailer.map_or(0, |trailer| trailer.position.commits);
     let has_lost_tail = has_unverified_tail || last < evidence.synced;
     if has_lost_tail {
@@ -149,27 +149,27 @@ pub(crate) fn load(disk: Arc<dyn Disk>, wanted: Wanted) -> Result<Loaded, Refusa
         next_salt: rng.random(),
         rng,
     };
-    Ok(Loaded { log, shared: Shared::new(index), trailer, has_lost_frames, synced: evidence.synced })
+    Ok(Recovered { log, shared: SharedIndex::new(index), trailer, has_lost_frames, synced: evidence.synced })
 }
 
-/// What the beginnings of the files tell.
-struct Files {
-    /// Those that count.
-    known: BTreeMap<u32, Known>,
-    /// Those that may be used again.
+/// The log files, classified by their heads.
+struct Inventory {
+    /// The files that are part of the log, by file number.
+    live: BTreeMap<u32, OpenedFile>,
+    /// The files that can be reused.
     spares: Vec<Spare>,
-    /// The highest number in a name.
+    /// The highest number that occurs in a file name.
     name: u32,
-    /// What is missing as a whole.
+    /// The gaps caused by missing or unreadable files.
     gaps: Vec<Gap>,
     /// File numbers after the newest known one that must not be used.
     skipped: u32,
 }
 
-/// Looks at the beginning of each file.
-fn look(disk: &dyn Disk, owner: &str) -> Result<Files, Refusal> {
-    let names = disk.names().map_err(|error| Refusal::Disk(String::new(), error))?;
-    let mut known = BTreeMap::new();
+/// Reads the head of each file and classifies the files.
+fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryError> {
+    let names = disk.names().map_err(|error| RecoveryError::Io(String::new(), error))?;
+    let mut live = BTreeMap::new();
     let mut spares = Vec::new();
     let mut highest = 0;
     let mut gaps = Vec::new();
@@ -179,64 +179,67 @@ fn look(disk: &dyn Disk, owner: &str) -> Result<Files, Refusal> {
         let Some(number) = name.strip_suffix(".log").and_then(|number| number.parse::<u32>().ok()) else { continue };
         highest = highest.max(number);
 
-        let failed = |error| Refusal::Disk(name.clone(), error);
+        let failed = |error| RecoveryError::Io(name.clone(), error);
         let file = disk.open(&name).map_err(failed)?;
         let length = file.length().map_err(failed)?;
         let capacity = file.allocated().map_err(failed)?;
         let mut block = vec![0; usize::try_from(length.min(DATA)).unwrap_or(0)];
         let has_bad_blocks = read_salvaging(&*file, 0, &mut block).map_err(failed)? > 0;
-        let beginning = match Beginning::decode(&block) {
-            Beginning::Unused | Beginning::Damaged if has_bad_blocks => {
+        let start = match FileStart::decode(&block) {
+            FileStart::Unused | FileStart::Corrupt if has_bad_blocks => {
                 unreadable = Some(name.clone());
-                Beginning::Damaged
+                FileStart::Corrupt
             }
-            beginning => beginning,
+            start => start,
         };
 
-        match beginning {
-            Beginning::Head(head) if head.owner != owner => return Err(Refusal::Foreign(head.owner)),
-            Beginning::Head(head) => drop(known.insert(head.number, Known { name, file, head })),
-            Beginning::Later(version) => return Err(Refusal::Later(version)),
-            Beginning::Unused => spares.push(Spare { name, file, capacity, prepared: true }),
-            Beginning::Damaged => {
-                tracing::warn!(name, "the beginning of a file of the storage is damaged: it is left as it is");
-                // Nobody knows whether it counted. By its name it is known at the next start.
+        match start {
+            FileStart::Head(head) if head.owner != owner => return Err(RecoveryError::Foreign(head.owner)),
+            FileStart::Head(head) => drop(live.insert(head.number, OpenedFile { name, file, head })),
+            FileStart::NewerFormat(version) => return Err(RecoveryError::NewerFormat(version)),
+            FileStart::Unused => spares.push(Spare { name, file, capacity, is_preallocated: true }),
+            FileStart::Corrupt => {
+                tracing::warn!(name, "the head of a log file is corrupt; skipping the file");
+                // The file may have been part of the log. Record a gap under its name, so that the next start does not
+                // report the loss again.
                 gaps.push((u64::from(number), u64::MAX));
             }
         }
     }
 
-    if known.is_empty() && !gaps.is_empty() {
+    if live.is_empty() && !gaps.is_empty() {
         // If nothing at all can be read, the device is more likely at fault than the files.
         return Err(match unreadable {
-            Some(name) => Refusal::Disk(name, io::Error::from_raw_os_error(EIO)),
-            None => Refusal::Damaged("the beginnings of its files are damaged".to_owned()),
+            Some(name) => RecoveryError::Io(name, io::Error::from_raw_os_error(EIO)),
+            None => RecoveryError::Corrupt("the heads of all log files are corrupt".to_owned()),
         });
     }
 
-    // The newest file says which others still count.
-    let oldest = known.values().next_back().map_or(0, |newest| newest.head.oldest);
-    let count = known.split_off(&oldest);
-    gaps.extend(count.values().next().filter(|first| first.head.number != oldest).map(|first| (0, first.head.follows)));
+    // The newest head determines which older files are still part of the log.
+    let oldest = live.values().next_back().map_or(0, |newest| newest.head.oldest);
+    let in_log = live.split_off(&oldest);
+    gaps.extend(
+        in_log.values().next().filter(|first| first.head.number != oldest).map(|first| (0, first.head.follows)),
+    );
 
-    for Known { name, file, .. } in known.into_values() {
-        let capacity = file.allocated().map_err(|error| Refusal::Disk(name.clone(), error))?;
-        spares.push(Spare { name, file, capacity, prepared: true });
+    for OpenedFile { name, file, .. } in live.into_values() {
+        let capacity = file.allocated().map_err(|error| RecoveryError::Io(name.clone(), error))?;
+        spares.push(Spare { name, file, capacity, is_preallocated: true });
     }
     let skipped = if unreadable.is_some() { SKIPPED_NUMBERS } else { 0 };
-    Ok(Files { known: count, spares, name: highest, gaps, skipped })
+    Ok(Inventory { live: in_log, spares, name: highest, gaps, skipped })
 }
 
-struct Loading<'a> {
+struct Replay<'a> {
     index: &'a mut Index,
     trailer: Option<BatchTrailer>,
     gaps: Vec<Gap>,
     has_unverified_tail: bool,
 }
 
-impl Loading<'_> {
-    /// Reads one file.
-    fn file(
+impl Replay<'_> {
+    /// Applies the frames of one file to the index, using its key file if that is valid.
+    fn apply_file(
         &mut self,
         disk: &dyn Disk,
         number: u32,
@@ -244,23 +247,23 @@ impl Loading<'_> {
         file: &dyn DiskFile,
         chain: Chain<'_>,
     ) -> io::Result<()> {
-        let listed = chain.last.is_some()
-            && key_file::read(disk, name, chain, |at, head, listed, headers| {
-                self.index.learn(number, at, head, listed, Beside::Headers(headers));
+        let has_key_file = chain.last.is_some()
+            && key_file::read(disk, name, chain, |at, head, metadata, headers| {
+                self.index.apply_frame(number, at, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
             })
             .unwrap_or(false);
 
-        if listed {
-            if let Some(stored) = self.index.files.get_mut(&number) {
-                stored.listed = true;
+        if has_key_file {
+            if let Some(log_file) = self.index.files.get_mut(&number) {
+                log_file.has_key_file = true;
             }
             return Ok(());
         }
 
         let mut reader = Reader::salvaging(file)?;
-        // All frames that a later file follows were synced before that one was begun; in the newest, frames tell it of
-        // those before them.
+        // A sealed file was synced completely before its successor was started. In the newest file, each frame records
+        // how far the log was synced, so a first pass finds the highest such number.
         let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.synced));
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {
@@ -271,16 +274,17 @@ impl Loading<'_> {
 
         let walked = walk(&mut reader, chain, |reader, at, head| {
             if head.number() > durable {
-                let Some(frame) = reader.bytes(at, head.length())?.filter(|frame| has_arrived(head, frame)) else {
+                let Some(frame) = reader.bytes(at, head.length())?.filter(|frame| has_intact_values(head, frame))
+                else {
                     return Ok(false);
                 };
                 let frame = Bytes::copy_from_slice(frame);
-                self.index.learn(number, at, head, &frame, Beside::Values { is_checked: false });
+                self.index.apply_frame(number, at, head, &frame, Payload::Values { is_checked: false });
                 self.index.unsynced.push(Unsynced { file: number, at, frame });
             } else {
-                let listed = reader.listed(at, head)?;
-                let headers = reader.headers(at, head, &listed).unwrap_or_default();
-                self.index.learn(number, at, head, &listed, Beside::Headers(&headers));
+                let metadata = reader.metadata(at, head)?;
+                let headers = reader.headers(at, head, &metadata).unwrap_or_default();
+                self.index.apply_frame(number, at, head, &metadata, Payload::Headers(&headers));
             }
             self.trailer = Some(head.trailer);
             Ok(true)
@@ -292,8 +296,8 @@ impl Loading<'_> {
     }
 }
 
-/// Whether all values of a frame are there: the end of what was written may have arrived in part.
-fn has_arrived(head: &FrameHead, frame: &[u8]) -> bool {
+/// Checks the values of a frame. A torn write may have stored the frame's head and entries but not all values.
+fn has_intact_values(head: &FrameHead, frame: &[u8]) -> bool {
     let mut entries = Entries::new(head);
     while let Some(entry) = entries.next(&frame[..format::HEAD + head.entries as usize]) {
         if entry.kind == Kind::Value && entry.value(frame).map(format::checksum) != Some(entry.checksum) {

@@ -13,7 +13,7 @@
 
 use crate::common::limits;
 use crate::storage::embedded::format::{ALIGNMENT, DATA, HEAD};
-use crate::storage::embedded::index::{Index, Stored};
+use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Current, Log, Spare};
 
@@ -51,7 +51,7 @@ impl Log {
             return Some(ReclaimStep::Release);
         }
 
-        let should_clean = if disk_is_full { self.cleaning_can_help(index) } else { self.is_crowded(index) };
+        let should_clean = if disk_is_full { self.cleaning_can_help(index) } else { self.needs_cleaning(index) };
         if should_clean {
             return Some(if index.files.len() > 1 { ReclaimStep::Clean } else { ReclaimStep::Rotate });
         }
@@ -59,8 +59,8 @@ impl Log {
     }
 
     /// Checks whether the files hold enough garbage to be cleaned.
-    pub(super) fn is_crowded(&self, index: &Index) -> bool {
-        let used: u64 = index.files.range(self.cleaned + 1..).map(|(_, stored)| stored.end).sum();
+    pub(super) fn needs_cleaning(&self, index: &Index) -> bool {
+        let used: u64 = index.files.range(self.cleaned + 1..).map(|(_, log_file)| log_file.end).sum();
         used > index.live() + index.live() / 2 + limits::STORE_FILES_SLACK * self.file_length(index)
     }
 
@@ -111,7 +111,7 @@ impl Log {
     }
 
     /// Returns the bytes of entries and values that one more frame in the current file can hold.
-    pub(super) fn room_in_current(&self) -> u64 {
+    pub(super) fn space_in_current(&self) -> u64 {
         self.current.as_ref().map_or(0, Current::remaining).saturating_sub(FRAME_OVERHEAD)
     }
 
@@ -178,7 +178,7 @@ impl Log {
 
     /// Returns the live bytes of the fullest file, which is the most that the cleaner ever needs.
     fn largest_file(&self, index: &Index) -> u64 {
-        index.files.values().map(Stored::live).fold(self.file_min, u64::max)
+        index.files.values().map(LogFile::live).fold(self.file_min, u64::max)
     }
 
     /// Returns the part of the reserve that is meant for deletes.
@@ -197,8 +197,8 @@ impl Log {
         // Cleaning writes frames of its own. Counting their heads as garbage would make the cleaner run forever.
         let frames = 2 * index.files.len() as u64 + index.live() / limits::STORE_CLEAN_PIECE;
         let threshold = frames * FRAME_OVERHEAD + self.headroom(self.largest_file(index)) / 8;
-        let oldest = index.files.values().next().map_or(0, Stored::live);
-        index.files.values().map(Stored::garbage).sum::<u64>() >= threshold && self.free_bytes() >= oldest
+        let oldest = index.files.values().next().map_or(0, LogFile::live);
+        index.files.values().map(LogFile::garbage).sum::<u64>() >= threshold && self.free_bytes() >= oldest
     }
 
     /// Checks whether the store has shrunk so much that the current file wastes space, and a shorter file is ready.
@@ -211,9 +211,9 @@ impl Log {
 /// Returns the free bytes needed to clean all files in order. The garbage of each file pays for the files after it.
 fn cleaning_demand(index: &Index) -> u64 {
     let (mut demand, mut reclaimed) = (0, 0);
-    for stored in index.files.values() {
-        demand = stored.live().saturating_sub(reclaimed).max(demand);
-        reclaimed += stored.garbage();
+    for log_file in index.files.values() {
+        demand = log_file.live().saturating_sub(reclaimed).max(demand);
+        reclaimed += log_file.garbage();
     }
     demand
 }

@@ -19,12 +19,12 @@ const LENGTHS: usize = 4;
 /// A namespaced key. Short keys are stored inline.
 pub(super) type Key = SmallVec<[u8; 24]>;
 /// The encoded location of a record, which the table does not interpret.
-pub(super) type Location = [u8; 20];
+pub(super) type EncodedLocation = [u8; 20];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Row<'a> {
     pub(super) key: &'a [u8],
-    pub(super) location: &'a Location,
+    pub(super) location: &'a EncodedLocation,
     pub(super) header: &'a [u8],
 }
 
@@ -55,7 +55,7 @@ impl Table {
     }
 
     /// Inserts or replaces a row, and returns the previous location. Key and header must be shorter than 64 KiB.
-    pub(super) fn insert(&mut self, row: Row<'_>) -> Option<Location> {
+    pub(super) fn insert(&mut self, row: Row<'_>) -> Option<EncodedLocation> {
         let Some((_, page)) = self.pages.range_mut::<[u8], _>(up_to(row.key)).next_back() else {
             self.pages.insert(Key::new(), splice(&[], 0..0, row));
             self.len += 1;
@@ -80,7 +80,7 @@ impl Table {
     }
 
     /// Removes a row and returns its location.
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Location> {
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<EncodedLocation> {
         let mut pages = self.pages.range_mut::<[u8], _>(up_to(key));
         let (bound, page) = pages.next_back()?;
         let (span, old) = seek(page, key);
@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn behaves_like_an_ordered_map() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut table, mut model) = (Table::default(), BTreeMap::<Vec<u8>, (Location, Vec<u8>)>::new());
+        let (mut table, mut model) = (Table::default(), BTreeMap::<Vec<u8>, (EncodedLocation, Vec<u8>)>::new());
         for step in 0..20_000 {
             let key: Vec<u8> = (0..rng.random_range(1..7)).map(|_| [0, 7, 255][rng.random_range(0..3)]).collect();
             if rng.random_bool(if step < 10_000 { 0.7 } else { 0.05 }) {
                 let length = if rng.random_bool(0.02) { 4_080 } else { 16 * rng.random_range(0..6) };
-                let (location, header): (Location, _) = (rng.random(), vec![rng.random(); length]);
+                let (location, header): (EncodedLocation, _) = (rng.random(), vec![rng.random(); length]);
                 let old = table.insert(Row { key: &key, location: &location, header: &header });
                 assert_eq!(old, model.insert(key.clone(), (location, header)).map(|old| old.0));
             } else {

@@ -1,4 +1,4 @@
-//! The contract on real files, and what opening finds: owners, locks, copies, sudden ends, damage.
+//! Tests of the embedded engine on real files: the conformance suite, ownership, locking, crashes and corruption.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use crate::common::limits;
 use crate::storage::contract::{copy_all, get, identity, put, storage_key};
 use crate::storage::{Durability, Engine, Held, OpenError, StoreConfig, StoreError, UNREADABLE, Warning, contract};
 
-const OFTEN: Durability = Durability::Interval(Duration::from_millis(20));
+const INTERVAL: Durability = Durability::Interval(Duration::from_millis(20));
 
 pub(super) async fn try_open(path: &Path, durability: Durability) -> Result<(Engine, Vec<Warning>), OpenError> {
     let config = StoreConfig::Embedded { path: path.to_owned(), durability, cache_bytes: 1 << 20 };
@@ -23,7 +23,7 @@ pub(super) async fn open(path: &Path, durability: Durability) -> Engine {
     try_open(path, durability).await.unwrap().0
 }
 
-/// What the directory holds at this moment, as after the sudden end of the process. Nobody may be writing.
+/// Copies the directory as a killed process would leave it. No write may be in flight.
 fn killed(path: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_all(path, copy.path());
@@ -31,8 +31,8 @@ fn killed(path: &Path) -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn files_keep_the_contract_under_every_durability() {
-    for durability in [Durability::Off, OFTEN, Durability::EveryBatch] {
+async fn passes_contract_with_every_durability() {
+    for durability in [Durability::Off, INTERVAL, Durability::EveryBatch] {
         let dir = tempfile::tempdir().unwrap();
         contract::check(&open(dir.path(), durability).await).await;
         let dir = tempfile::tempdir().unwrap();
@@ -41,46 +41,49 @@ async fn files_keep_the_contract_under_every_durability() {
 }
 
 #[tokio::test]
-async fn the_contract_is_kept_where_memory_holds_every_value_and_where_it_holds_none() {
+async fn passes_contract_with_and_without_cache() {
     for cache_bytes in [64 << 20, 0] {
         let dir = tempfile::tempdir().unwrap();
-        let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: OFTEN, cache_bytes };
+        let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: INTERVAL, cache_bytes };
         let engine = Engine::open(&config, &identity("n1"), &Env::real()).await.unwrap().0;
         contract::check(&engine).await;
-        // Scans ask the files alone.
+        // Scans bypass the cache.
         let all = contract::contents(&engine).await;
         let storage_keys: Vec<_> = all.keys().map(|(bucket, key)| contract::storage_key(*bucket, key)).collect();
         let held: Vec<_> = all.into_values().map(Some).collect();
-        for asked in storage_keys.chunks(limits::STORE_CALL_MAX).zip(held.chunks(limits::STORE_CALL_MAX)) {
-            assert_eq!(engine.get_many(asked.0).await.unwrap(), asked.1, "memory and files differ");
+        for keys in storage_keys.chunks(limits::STORE_CALL_MAX).zip(held.chunks(limits::STORE_CALL_MAX)) {
+            assert_eq!(engine.get_many(keys.0).await.unwrap(), keys.1, "the cache and the files differ");
         }
         let clone = engine.clone();
         engine.close().await.unwrap();
-        for asked in [&storage_keys[..1], &[]] {
-            assert!(matches!(clone.get_many(asked).await, Err(StoreError::Unavailable(_))), "answered after closing");
+        for keys in [&storage_keys[..1], &[]] {
+            assert!(
+                matches!(clone.get_many(keys).await, Err(StoreError::Unavailable(_))),
+                "a read succeeded after closing"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_value_counts_as_checked_until_it_comes_from_the_disk() {
+async fn value_read_from_disk_is_unchecked() {
     let dir = tempfile::tempdir().unwrap();
     let held = async |engine: &Engine| engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap().0;
-    let engine = open(dir.path(), OFTEN).await;
+    let engine = open(dir.path(), INTERVAL).await;
     engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false).await.unwrap();
     let mut expected = Held { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
     assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
     engine.close().await.unwrap();
-    let engine = open(dir.path(), OFTEN).await;
+    let engine = open(dir.path(), INTERVAL).await;
     expected.is_checked = false;
     for _ in 0..2 {
         assert_eq!(held(&engine).await, std::slice::from_ref(&expected));
     }
 }
 
-/// Values that are too large for the cache, so many that files fill up and get their keys written down.
+/// The values are too large for the cache, and fill enough files for key files to be written.
 #[tokio::test]
-async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_is_found_damaged() {
+async fn headers_survive_restart_but_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let value = |n: u8| vec![n; limits::STORE_CACHED_VALUE_MAX + 1];
     let held = async |engine: &Engine, n: u8, is_enough: bool| {
@@ -88,7 +91,7 @@ async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_i
     };
     let header = |n: u8| Held { value: Some(vec![n; 48].into()), is_checked: true, is_header: true };
 
-    let engine = open(dir.path(), OFTEN).await;
+    let engine = open(dir.path(), INTERVAL).await;
     for n in 1..=4 {
         engine.write_checked(engine.epoch(), vec![put(1, [n], value(n))], vec![40], true).await.unwrap();
     }
@@ -96,25 +99,29 @@ async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_i
     assert_eq!(held(&engine, 1, true).await, header(1));
     assert_eq!(held(&engine, 1, false).await, Some(value(1).into()).into());
 
-    let files = |ending: &str| {
+    let files = |extension: &str| {
         let paths = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|of| of == ending)).collect::<Vec<_>>()
+        paths.filter(|path| path.extension().is_some_and(|of| of == extension)).collect::<Vec<_>>()
     };
-    contract::eventually("keys are written down", async || files("keys").len() >= 4).await;
+    contract::eventually("the key files are written", async || files("keys").len() >= 4).await;
     engine.close().await.unwrap();
 
     for has_keys in [true, false] {
-        let engine = open(dir.path(), OFTEN).await;
+        let engine = open(dir.path(), INTERVAL).await;
         assert_eq!([held(&engine, 1, true).await, held(&engine, 4, true).await], [header(1), header(4)], "{has_keys}");
-        assert_eq!(held(&engine, 3, true).await, Some(value(5).into()).into(), "it was written without one");
+        assert_eq!(
+            held(&engine, 3, true).await,
+            Some(value(5).into()).into(),
+            "this value was written without a header"
+        );
         engine.close().await.unwrap();
         files("keys").iter().for_each(|path| fs::remove_file(path).unwrap());
     }
 
-    let engine = open(dir.path(), OFTEN).await;
-    contract::eventually("keys are written down again", async || files("keys").len() >= 6).await;
+    let engine = open(dir.path(), INTERVAL).await;
+    contract::eventually("the key files are rewritten", async || files("keys").len() >= 6).await;
     engine.close().await.unwrap();
-    let engine = open(dir.path(), OFTEN).await;
+    let engine = open(dir.path(), INTERVAL).await;
     for path in files("log") {
         let bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(64).position(|window| window == [2; 64]) {
@@ -123,42 +130,42 @@ async fn a_writer_is_given_headers_also_after_a_start_and_not_once_their_value_i
     }
     assert_eq!(held(&engine, 2, true).await, header(2));
     assert_eq!(get(&engine, 1, [2]).await, Some(UNREADABLE));
-    assert_eq!(held(&engine, 2, true).await, Some(UNREADABLE).into(), "whoever writes it is to repair it");
+    assert_eq!(held(&engine, 2, true).await, Some(UNREADABLE).into(), "a writer must see the corruption");
     engine.close().await.unwrap();
-    assert_eq!(held(&open(dir.path(), OFTEN).await, 2, true).await, Some(UNREADABLE).into());
+    assert_eq!(held(&open(dir.path(), INTERVAL).await, 2, true).await, Some(UNREADABLE).into());
 }
 
 #[tokio::test]
-async fn a_start_does_not_cost_the_room_of_a_whole_file() {
+async fn restarts_do_not_waste_whole_files() {
     const STARTS: u8 = 12;
     let dir = tempfile::tempdir().unwrap();
     for start in 0..STARTS {
-        let engine = open(dir.path(), OFTEN).await;
+        let engine = open(dir.path(), INTERVAL).await;
         engine.write(engine.epoch(), vec![put(1, [start], "x")]).await.unwrap();
-        // Without it, the next start makes a file that is only as long as what is in it.
+        // Without a spare file, the next start would create a short file, which needs no truncation.
         contract::eventually("the next file is ready", async || prepared(dir.path()) >= 2).await;
         engine.close().await.unwrap();
     }
 
-    let engine = open(dir.path(), OFTEN).await;
-    contract::eventually("all but the newest and the spare files are short", async || prepared(dir.path()) <= 4).await;
+    let engine = open(dir.path(), INTERVAL).await;
+    contract::eventually("the sealed files are truncated", async || prepared(dir.path()) <= 4).await;
     assert_eq!(contract::contents(&engine).await.len(), usize::from(STARTS));
 }
 
-/// How many files have all the room of a new one.
+/// Counts the files that have the full length of a new file.
 fn prepared(path: &Path) -> usize {
     let lengths = fs::read_dir(path.join("log")).unwrap().filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len()));
     lengths.filter(|length| *length >= limits::STORE_FILE_MIN).count()
 }
 
 #[tokio::test]
-async fn a_second_opener_and_another_owner_are_refused_with_a_remedy() {
+async fn locked_or_foreign_store_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(dir.path(), OFTEN).await;
-    let error = try_open(dir.path(), OFTEN).await.unwrap_err();
+    let engine = open(dir.path(), INTERVAL).await;
+    let error = try_open(dir.path(), INTERVAL).await.unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     engine.close().await.unwrap();
-    let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: OFTEN, cache_bytes: 1 << 20 };
+    let config = StoreConfig::Embedded { path: dir.path().to_owned(), durability: INTERVAL, cache_bytes: 1 << 20 };
     let mut others = [identity("n2"), identity("n1"), identity("n1")];
     others[1].cluster = crate::model::types::ClusterName::new("other").unwrap();
     others[2].buckets = crate::model::types::Partitions::new(128).unwrap();
@@ -167,19 +174,19 @@ async fn a_second_opener_and_another_owner_are_refused_with_a_remedy() {
         assert!(matches!(&error, OpenError::Foreign { .. }), "{error}");
         assert!(error.to_string().contains("belongs to node n1 of cluster contract with 64 partitions"), "{error}");
     }
-    open(dir.path(), OFTEN).await.close().await.unwrap();
+    open(dir.path(), INTERVAL).await.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn an_engine_that_is_dropped_frees_its_files() {
+async fn dropping_engine_releases_lock() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), OFTEN).await);
-    contract::eventually("the lock is free", async || try_open(dir.path(), OFTEN).await.is_ok()).await;
+    drop(open(dir.path(), INTERVAL).await);
+    contract::eventually("the lock is free", async || try_open(dir.path(), INTERVAL).await.is_ok()).await;
 }
 
 #[tokio::test]
-async fn sudden_death_keeps_the_epoch_only_if_every_batch_was_synced() {
-    for (durability, stays) in [(Durability::EveryBatch, true), (OFTEN, false), (Durability::Off, false)] {
+async fn crash_keeps_epoch_only_with_every_batch_durability() {
+    for (durability, stays) in [(Durability::EveryBatch, true), (INTERVAL, false), (Durability::Off, false)] {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), durability).await;
         engine.write(engine.epoch(), vec![put(1, "a", "b")]).await.unwrap();
@@ -193,7 +200,7 @@ async fn sudden_death_keeps_the_epoch_only_if_every_batch_was_synced() {
 }
 
 #[tokio::test]
-async fn wiped_forgotten_and_older_copies_get_a_new_epoch() {
+async fn rollback_or_missing_files_renew_epoch() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path(), Durability::EveryBatch).await;
     let epoch = first.epoch();
@@ -202,8 +209,7 @@ async fn wiped_forgotten_and_older_copies_get_a_new_epoch() {
     let closed = killed(dir.path());
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
 
-    // An older copy of the storage beside today's position file, taken while running or when closed, from another boot
-    // or not.
+    // Combine an older copy of the log, taken while running or after closing, with a newer position file.
     for (older, position_file) in [(&running, dir.path()), (&closed, dir.path()), (&running, closed.path())] {
         let mixed = killed(older.path());
         fs::copy(position_file.join("store.memo"), mixed.path().join("store.memo")).unwrap();
@@ -221,17 +227,17 @@ async fn wiped_forgotten_and_older_copies_get_a_new_epoch() {
         let renewed = engine.epoch();
         engine.close().await.unwrap();
         let (engine, warnings) = try_open(part.path(), Durability::EveryBatch).await.unwrap();
-        assert_eq!((engine.epoch(), warnings), (renewed, vec![]), "the new epoch did not stay");
+        assert_eq!((engine.epoch(), warnings), (renewed, vec![]), "the new epoch was not kept");
     }
 }
 
 #[tokio::test]
-async fn a_copy_from_earlier_in_the_same_run_is_told_by_the_memo() {
+async fn position_file_detects_rollback_within_a_session() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::EveryBatch).await;
     let early = killed(dir.path());
     engine.write(engine.epoch(), vec![put(1, "a", "x")]).await.unwrap();
-    let Engine::Embedded(embedded) = &engine else { panic!("another engine") };
+    let Engine::Embedded(embedded) = &engine else { panic!("expected the embedded engine") };
     embedded.core.save_position(false).unwrap();
     fs::copy(dir.path().join("store.memo"), early.path().join("store.memo")).unwrap();
     assert_ne!(open(early.path(), Durability::EveryBatch).await.epoch(), engine.epoch());
@@ -239,26 +245,26 @@ async fn a_copy_from_earlier_in_the_same_run_is_told_by_the_memo() {
 }
 
 #[tokio::test]
-async fn files_that_are_no_store_are_refused_with_a_remedy() {
+async fn corrupt_or_newer_store_is_rejected_with_remedy() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path(), Durability::EveryBatch).await.close().await.unwrap();
-    for (name, content, said) in
-        [("damaged", "something else", "type mv '"), ("later", "DMSTORE\u{7}", "storage format 7")]
+    for (name, content, expected) in
+        [("damaged", "something else", "run mv '"), ("later", "DMSTORE\u{7}", "storage format 7")]
     {
         let copy = killed(dir.path());
         for file in fs::read_dir(copy.path().join("log")).unwrap() {
             fs::write(file.unwrap().path(), content).unwrap();
         }
         let error = try_open(copy.path(), Durability::EveryBatch).await.unwrap_err().to_string();
-        assert!(error.contains(said), "{name}: {error}");
+        assert!(error.contains(expected), "{name}: {error}");
     }
     let error = try_open(&dir.path().join("store.memo"), Durability::EveryBatch).await.unwrap_err();
     assert!(matches!(error, OpenError::File { .. }), "{error}");
 }
 
-/// Far more is written than is kept, in records of all sizes, one of them longer than a file.
+/// Writes far more than stays live, in records of various sizes. One record is longer than a file.
 #[tokio::test]
-async fn files_are_used_again_and_nothing_is_lost_by_it() {
+async fn reusing_files_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Off).await;
     let value = |n: u32| vec![n.to_le_bytes()[0]; [100, 3_000, 70_000][n as usize % 3] + n as usize % 50];
@@ -278,7 +284,7 @@ async fn files_are_used_again_and_nothing_is_lost_by_it() {
         assert_eq!(get(engine, 3, "long").await.unwrap().len(), 3 << 20);
     };
     check(&engine).await;
-    // Of a copy, since files come and go while the engine runs.
+    // Measure a copy, because the running engine creates and removes files.
     let copy = killed(dir.path());
     let bytes: u64 =
         fs::read_dir(copy.path().join("log")).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();

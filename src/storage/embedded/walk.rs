@@ -1,6 +1,6 @@
 //! Iteration over the frames of a log file, including the search for frames that follow corruption.
 //!
-//! The decision table in [`super::recovery`] lists the cases.
+//! The decision table in [`super::load`] lists the cases.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use crate::storage::embedded::disk::{DiskFile, read_salvaging};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{ALIGNMENT, Entries, FrameHead, Framing, Gap, HEAD};
 
-/// Read at once.
+/// The size of the read buffer.
 const CHUNK: u64 = 256 * 1024;
 
 /// The frames that a file is expected to hold.
@@ -151,13 +151,13 @@ pub(super) struct Reader<'a> {
     salvages: bool,
     /// Offset of the buffered piece.
     from: u64,
-    piece: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader that returns every read error.
     pub(super) fn strict(file: &'a dyn DiskFile) -> io::Result<Self> {
-        Ok(Self { file, length: file.length()?, salvages: false, from: 0, piece: Vec::new() })
+        Ok(Self { file, length: file.length()?, salvages: false, from: 0, buffer: Vec::new() })
     }
 
     /// Creates a reader for which unreadable blocks are corrupt bytes.
@@ -169,28 +169,28 @@ impl<'a> Reader<'a> {
         self.length
     }
 
-    /// These bytes. `None` when the file ends before.
+    /// Returns `length` bytes at offset `at`, or `None` if the file is too short.
     pub(super) fn bytes(&mut self, at: u64, length: u64) -> io::Result<Option<&[u8]>> {
         let Some(end) = at.checked_add(length).filter(|end| *end <= self.length) else { return Ok(None) };
-        if at < self.from || end > self.from + self.piece.len() as u64 {
-            let piece = length.max(CHUNK).min(self.length - at);
-            self.piece.resize(usize::try_from(piece).map_err(io::Error::other)?, 0);
-            // Nothing is believed of a piece that failed.
+        if at < self.from || end > self.from + self.buffer.len() as u64 {
+            let buffer = length.max(CHUNK).min(self.length - at);
+            self.buffer.resize(usize::try_from(buffer).map_err(io::Error::other)?, 0);
+            // Invalidate the buffer first, in case the read fails.
             self.from = u64::MAX;
             if self.salvages {
-                let blocks = read_salvaging(self.file, at, &mut self.piece)?;
+                let blocks = read_salvaging(self.file, at, &mut self.buffer)?;
                 if blocks > 0 {
                     tracing::warn!(offset = at, blocks, "a log file has unreadable blocks; treating them as corrupt");
                 }
             } else {
-                self.file.read(at, &mut self.piece)?;
+                self.file.read(at, &mut self.buffer)?;
             }
             self.from = at;
         }
 
         let begin = usize::try_from(at - self.from).map_err(io::Error::other)?;
         let end = usize::try_from(end - self.from).map_err(io::Error::other)?;
-        Ok(self.piece.get(begin..end))
+        Ok(self.buffer.get(begin..end))
     }
 
     /// Returns the head of the frame at `at`, if the caller wants that frame and its checksum is valid.
@@ -204,25 +204,26 @@ impl<'a> Reader<'a> {
         let Some(head) = head.filter(|head| at + head.length() <= self.length && is_wanted(head)) else {
             return Ok(None);
         };
-        let listed = self.bytes(at, HEAD as u64 + u64::from(head.entries))?;
-        Ok(listed.is_some_and(|listed| framing.verify(at, listed)).then_some(head))
+        let metadata = self.bytes(at, HEAD as u64 + u64::from(head.entries))?;
+        Ok(metadata.is_some_and(|metadata| framing.verify(at, metadata)).then_some(head))
     }
 
-    /// Head and entries of the frame at this place.
-    pub(super) fn listed(&mut self, at: u64, head: &FrameHead) -> io::Result<Vec<u8>> {
+    /// Returns the metadata (head and entries) of the frame at offset `at`.
+    pub(super) fn metadata(&mut self, at: u64, head: &FrameHead) -> io::Result<Vec<u8>> {
         Ok(self.bytes(at, HEAD as u64 + u64::from(head.entries))?.unwrap_or_default().to_vec())
     }
 
-    /// The headers of its values, one behind the other. `None` when one of these values is not what it was: whoever
-    /// reads that record says so.
-    pub(super) fn headers(&mut self, at: u64, head: &FrameHead, listed: &[u8]) -> Option<Vec<u8>> {
+    /// Returns the concatenated headers of a frame's values, or `None` if any of those values is corrupt. The
+    /// corruption is reported when the record is read.
+    pub(super) fn headers(&mut self, at: u64, head: &FrameHead, metadata: &[u8]) -> Option<Vec<u8>> {
         let mut headers = Vec::new();
         let mut entries = Entries::new(head);
-        while let Some(entry) = entries.next(listed) {
+        while let Some(entry) = entries.next(metadata) {
             if entry.header_bytes() > 0 {
                 let value = self.bytes(at + entry.offset, entry.length.into());
-                let value =
-                    value.inspect_err(|error| tracing::warn!(%error, "reading a record of the storage")).ok()??;
+                let value = value
+                    .inspect_err(|error| tracing::warn!(%error, "failed to read a record header from the log"))
+                    .ok()??;
                 (format::checksum(value) == entry.checksum).then_some(())?;
                 headers.extend_from_slice(&value[..entry.header_bytes()]);
             }

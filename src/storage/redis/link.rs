@@ -1,8 +1,12 @@
-//! The connection to the server, and the session on it under which the engine's commands are valid.
+//! Connections to the server, and the sessions in which commands are valid.
 //!
-//! A session begins with a handshake: the server is asked who it is and what the database holds, the epoch is
-//! decided, and the sentinel is rewritten with a higher fence. It ends with the first sign that any of this may not
-//! hold any more; the next command begins another. Which commands are sent is not known here.
+//! A session starts with a handshake:
+//!
+//! 1. Read the server's information and the stored sentinel.
+//! 2. Compare the sentinel and the write count with the expected ones, and renew the epoch if data was lost.
+//! 3. Rewrite the sentinel with a higher fence, which invalidates all commands of earlier sessions.
+//!
+//! A session ends on a disconnect, a timeout or a sentinel mismatch. The next command starts a new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,24 +23,24 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::storage::epoch::{SavedPosition, StoragePosition};
-use crate::storage::health::{Pulse, Trouble};
+use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::position_file::PositionFile;
 use crate::storage::redis::failure::{Failure, is_no_script};
 use crate::storage::redis::scripts;
 use crate::storage::redis::scripts::{Guard, Meta, Reply, Scripts};
-use crate::storage::redis::sentinel::{Finding, Sentinel};
-use crate::storage::redis::server::Facts;
-use crate::storage::redis::write_cache::Written;
+use crate::storage::redis::sentinel::{Comparison, Sentinel};
+use crate::storage::redis::server::ServerInfo;
+use crate::storage::redis::write_cache::WriteCache;
 use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch};
 
-/// How to reach the server.
+/// The address, credentials and timeouts of the server.
 #[derive(Debug)]
 pub(super) struct Address {
     config: RedisConfig,
-    /// As it was last; replaced when its secrets are.
+    /// The most recent client. It is rebuilt whenever the secrets are reloaded.
     client: Mutex<Client>,
     settings: AsyncConnectionConfig,
-    /// For messages; without credentials.
+    /// A description for use in messages, without credentials.
     pub(super) name: String,
 }
 
@@ -57,24 +61,24 @@ impl Address {
         client.get_multiplexed_async_connection_with_config(&self.settings).await
     }
 
-    /// The client with the secrets of now, or with those of before while they cannot be read.
+    /// Returns a client with the current secrets, or with the previous ones if reloading fails.
     fn client(&self) -> Client {
-        let mut kept = self.client.lock();
+        let mut current = self.client.lock();
         if let Some(RedisSecrets(read)) = &self.config.secrets {
             let renewed = read().map_err(|error| error.to_string()).and_then(|(password, tls)| {
                 client(&self.config, password.as_deref(), &tls).map_err(|error| error.to_string())
             });
             match renewed {
-                Ok(renewed) => *kept = renewed,
-                Err(error) => tracing::warn!(error, "the secrets for Redis cannot be read; those of before are used"),
+                Ok(renewed) => *current = renewed,
+                Err(error) => tracing::warn!(error, "failed to reload the Redis credentials; using the previous ones"),
             }
         }
-        kept.clone()
+        current.clone()
     }
 }
 
 fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Result<Client, OpenError> {
-    let invalid = |error: redis::RedisError| OpenError::Config(format!("the address of Redis: {error}"));
+    let invalid = |error: redis::RedisError| OpenError::Config(format!("invalid Redis address: {error}"));
     let info = config.url.as_str().into_connection_info().map_err(invalid)?;
     let mut login = info.redis_settings().clone().set_skip_set_lib_name();
     if let Some(username) = &config.username {
@@ -84,8 +88,8 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     if let Some(password) = password {
         login = login.set_password(password);
     } else if login.username().is_some() && login.password().is_none() {
-        // Without any password the client would not log in, and be the default user; a user without one takes every
-        // one.
+        // Without a password the client would skip AUTH and act as the default user. A `nopass` user accepts any
+        // password.
         login = login.set_password("");
     }
 
@@ -105,7 +109,7 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     };
 
     if !encrypted && (certificates.root_cert.is_some() || certificates.client_tls.is_some()) {
-        let text = "certificates for Redis are given, but its URL does not begin with rediss://";
+        let text = "certificates are configured for Redis, but its URL does not start with rediss://";
         return Err(OpenError::Config(text.to_owned()));
     }
 
@@ -113,30 +117,30 @@ fn client(config: &RedisConfig, password: Option<&str>, tls: &RedisTls) -> Resul
     client.map_err(invalid)
 }
 
-/// Whether the server would notice that somebody else changes the meta hash.
+/// The state of `WATCH` on the meta hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Watch {
-    /// It would not, or that is not known.
+    /// The hash is not watched, or its state is unknown.
     Off,
-    /// The hash was as this session knows it, and what changes it stops the next transaction.
+    /// The hash is watched and matched this session. Any change to it aborts the next transaction.
     On,
-    /// It will not: the node's user may use no transactions, or the server is too old.
-    Refused,
+    /// `WATCH` cannot be used: the node's user may not run transactions, or the server is too old.
+    Unavailable,
 }
 
-/// A connection under a sentinel.
+/// A connection, and the sentinel under which its commands are valid.
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) connection: MultiplexedConnection,
     pub(super) epoch: Epoch,
-    /// Whether the sentinel could be rewritten; if not, only reads are safe.
+    /// Whether the handshake could rewrite the sentinel. If not, only reads are safe.
     pub(super) writable: bool,
     text: Arc<str>,
     fence: u64,
-    /// Highest number of writes that any answer came with.
+    /// The highest write count in any response.
     seen: Arc<AtomicU64>,
-    /// What it has written.
-    pub(super) written: Arc<Mutex<Written>>,
+    /// The values that this session has written.
+    pub(super) cache: Arc<Mutex<WriteCache>>,
     pub(super) watch: Arc<Mutex<Watch>>,
 }
 
@@ -153,12 +157,12 @@ impl Session {
         self.seen.fetch_max(commits, Ordering::AcqRel);
     }
 
-    /// Whether the meta hash is as this session knows it.
-    pub(super) fn fits(&self, meta: &Meta, seen: u64) -> bool {
+    /// Checks that the meta hash has this session's sentinel and at least `seen` writes.
+    pub(super) fn matches(&self, meta: &Meta, seen: u64) -> bool {
         meta.sentinel.as_deref() == Some(self.text.as_bytes()) && meta.commits >= seen
     }
 
-    /// Sends a script's command, and the scripts first if the server does not know them.
+    /// Runs a script, and loads the scripts first if the server does not have them.
     pub(super) async fn run(&mut self, scripts: &Scripts, cmd: &redis::Cmd) -> Result<redis::Value, Failure> {
         run(&mut self.connection, scripts, cmd).await
     }
@@ -175,37 +179,37 @@ async fn run(
             loaded.map_err(|error| Failure::of(&error))?;
             cmd.query_async(connection).await.map_err(|error| Failure::of(&error))
         }
-        answer => answer.map_err(|error| Failure::of(&error)),
+        response => response.map_err(|error| Failure::of(&error)),
     }
 }
 
-/// The engine's side of its sessions.
+/// The state that all calls to the engine share.
 pub(super) struct Link {
     pub(super) address: Address,
     pub(super) scripts: Scripts,
-    pub(super) pulse: Pulse,
+    pub(super) monitor: HealthMonitor,
     pub(super) position_file: PositionFile,
     pub(super) hash: ClusterHash,
     pub(super) env: Env,
     pub(super) epoch: AtomicU64,
     pub(super) closed: AtomicBool,
-    /// Whether the session before this one did not end in order.
+    /// Whether the previous process ended uncleanly.
     pub(super) was_left_open: bool,
     pub(super) session: Mutex<Option<Session>>,
-    /// Held while something is written.
-    pub(super) turn: tokio::sync::Mutex<()>,
-    /// Memory for what a session has written.
-    pub(super) written_bytes: usize,
-    /// Held while connecting, so that one handshake serves all who wait.
+    /// Serializes writes.
+    pub(super) write_lock: tokio::sync::Mutex<()>,
+    /// The capacity of each session's write cache.
+    pub(super) cache_bytes: usize,
+    /// Held during a handshake, so that concurrent callers share one handshake.
     pub(super) connector: tokio::sync::Mutex<Connector>,
 }
 
-/// What outlives a session.
+/// The state that outlives a session.
 pub(super) struct Connector {
-    /// The sentinel that was last written, or tried.
+    /// The sentinel of the last handshake, whether or not it was written successfully.
     pub(super) own: Sentinel,
     pub(super) seen: Arc<AtomicU64>,
-    pub(super) facts: Facts,
+    pub(super) server: ServerInfo,
     pub(super) delay: Duration,
     pub(super) not_before: Option<Instant>,
 }
@@ -215,20 +219,20 @@ impl Link {
         Epoch(self.epoch.load(Ordering::Acquire))
     }
 
-    /// The session, begun if there is none.
+    /// Returns the current session, starting one if necessary.
     pub(super) async fn session(&self) -> Result<Session, StoreError> {
         match self.current() {
             Some(session) => Ok(session),
-            None => self.begin(None).await,
+            None => self.start_session(None).await,
         }
     }
 
-    /// Makes a new epoch in place of this one, and a session under it.
+    /// Replaces the epoch `from` with a new one, and starts a session under it.
     pub(super) async fn renew(&self, from: Epoch) -> Result<Epoch, StoreError> {
-        Ok(self.begin(Some(from)).await?.epoch)
+        Ok(self.start_session(Some(from)).await?.epoch)
     }
 
-    /// Ends this session, unless it was replaced already. Commands on their way fail by the next fence.
+    /// Ends a session unless it has already been replaced. The next fence invalidates its commands in flight.
     pub(super) fn end(&self, session: &Session) {
         let mut current = self.session.lock();
         if current.as_ref().is_some_and(|current| current.fence == session.fence) {
@@ -236,44 +240,44 @@ impl Link {
         }
     }
 
-    /// Digests a failure: ends the session if it has to, reports to the health, and returns the caller's error.
+    /// Handles a failure: ends the session if necessary, updates the health, and returns the error for the caller.
     pub(super) fn failed(&self, session: &Session, failure: Failure) -> StoreError {
         if failure.disconnects {
             self.end(session);
         }
-        if failure.trouble.is_some() {
-            self.pulse.report(failure.trouble);
+        if failure.fault.is_some() {
+            self.monitor.report(failure.fault);
         }
         failure.error
     }
 
-    /// Writes down how far the storage has come.
+    /// Writes the current position to the position file.
     pub(super) async fn save_position(&self, connector: &Connector, clean: bool) -> std::io::Result<()> {
         let own = &connector.own;
         let position =
             StoragePosition { epoch: self.epoch(), opens: own.opens, commits: connector.seen.load(Ordering::Acquire) };
-        let run = connector.facts.run().to_owned();
-        let now = SavedPosition { position, clean, synced: connector.facts.synced(), run };
+        let run_id = connector.server.run_id().to_owned();
+        let now = SavedPosition { position, clean, synced: connector.server.synced(), run_id };
 
         let file = self.position_file.clone();
         let hash = self.hash;
         let saved = self.env.blocking(move || file.save(&now, &hash)).await;
-        saved.unwrap_or_else(|| Err(std::io::Error::other("the process is stopping")))
+        saved.unwrap_or_else(|| Err(std::io::Error::other("the process is shutting down")))
     }
 
     pub(super) fn current(&self) -> Option<Session> {
         self.session.lock().clone()
     }
 
-    /// Boxed, so that it is compiled once, and not with each call that may find no session.
-    fn begin(&self, renew: Option<Epoch>) -> BoxFuture<'_, Result<Session, StoreError>> {
-        Box::pin(self.begin_now(renew))
+    /// The future is boxed so that the handshake is not inlined into the future of every call.
+    fn start_session(&self, renew: Option<Epoch>) -> BoxFuture<'_, Result<Session, StoreError>> {
+        Box::pin(self.start_session_inner(renew))
     }
 
-    async fn begin_now(&self, renew: Option<Epoch>) -> Result<Session, StoreError> {
+    async fn start_session_inner(&self, renew: Option<Epoch>) -> Result<Session, StoreError> {
         let mut connector = self.connector.lock().await;
         if self.closed.load(Ordering::Acquire) {
-            return Err(StoreError::Unavailable("it was closed".to_owned()));
+            return Err(StoreError::Unavailable("the store is closed".to_owned()));
         }
 
         if renew.is_none() {
@@ -288,28 +292,28 @@ impl Link {
             return Err(StoreError::EpochChanged);
         }
 
-        match self.handshake(&mut connector, renew.map(|_| "the node asked for it")).await {
+        match self.handshake(&mut connector, renew.map(|_| "the node requested it")).await {
             Ok((session, lost)) => {
                 connector.not_before = None;
                 connector.delay = limits::REDIS_BACKOFF_MIN;
                 if session.writable {
-                    self.pulse.report(None);
+                    self.monitor.report(None);
                 }
                 *self.session.lock() = Some(session.clone());
-                // Whoever renews must not take a database that was lost meanwhile for the one he knew.
+                // A caller that renews the epoch assumes that the data is unchanged, so it must learn of a loss.
                 if lost && renew.is_some() { Err(StoreError::EpochChanged) } else { Ok(session) }
             }
             Err(failure) => {
                 connector.not_before = Some(Instant::now() + connector.delay);
                 connector.delay = (connector.delay * 2).min(limits::REDIS_BACKOFF_MAX);
-                let down = Trouble::Down(failure.error.to_string());
-                self.pulse.report(Some(failure.trouble.unwrap_or(down)));
+                let down = Fault::Down(failure.error.to_string());
+                self.monitor.report(Some(failure.fault.unwrap_or(down)));
                 Err(failure.error)
             }
         }
     }
 
-    /// A new session, and whether the database has lost something since the last.
+    /// Starts a session. The flag is true if the database has lost data since the previous session.
     async fn handshake(
         &self,
         connector: &mut Connector,
@@ -317,18 +321,18 @@ impl Link {
     ) -> Result<(Session, bool), Failure> {
         let failure = |error: redis::RedisError| Failure::of(&error);
         let mut connection = self.address.connect().await.map_err(failure)?;
-        let facts = Facts::ask(&mut connection).await.map_err(failure)?;
-        let meta = ask_meta(&mut connection, &self.scripts).await?;
+        let server = ServerInfo::query(&mut connection).await.map_err(failure)?;
+        let meta = query_meta(&mut connection, &self.scripts).await?;
         let seen = connector.seen.load(Ordering::Acquire);
 
-        let (lost, went_back) = match connector.own.compare(meta.sentinel.as_deref(), meta.commits, seen) {
-            Finding::Whole => (renew, false),
-            Finding::Lost(reason) => (Some(reason), true),
-            Finding::Foreign(reason) => {
-                let text = format!("{} is not this node's any more: {reason}", self.address.name);
+        let (lost, has_lost_data) = match connector.own.compare(meta.sentinel.as_deref(), meta.commits, seen) {
+            Comparison::Intact => (renew, false),
+            Comparison::Lost(reason) => (Some(reason), true),
+            Comparison::Foreign(reason) => {
+                let text = format!("{} no longer belongs to this node: {reason}", self.address.name);
                 let error = StoreError::Unavailable(text.clone());
-                let trouble = Some(Trouble::Down(text));
-                return Err(Failure { error, trouble, disconnects: true });
+                let fault = Some(Fault::Down(text));
+                return Err(Failure { error, fault, disconnects: true });
             }
         };
 
@@ -336,16 +340,16 @@ impl Link {
         new.fence += 1;
         if lost.is_some() {
             let found = meta.sentinel.as_deref().and_then(Sentinel::parse).map(|found| found.epoch);
-            new.epoch = epoch::fresh(&self.env, &[Some(new.epoch), found]);
+            new.epoch = epoch::generate(&self.env, &[Some(new.epoch), found]);
         }
 
-        // Even if it fails it may arrive later, so its fence is used up.
+        // Use up the fence even if the write fails, because it may still be applied later.
         connector.own.fence = new.fence;
-        let taken = take(&mut connection, &self.scripts, &meta, &new, seen).await;
-        let (text, writable, commits) = match taken {
+        let claimed = claim(&mut connection, &self.scripts, &meta, &new, seen).await;
+        let (text, writable, commits) = match claimed {
             Ok(commits) => (new.to_string(), true, commits),
-            Err(failure) if lost.is_none() && refuses_writes(&failure) => {
-                self.pulse.report(failure.trouble);
+            Err(failure) if lost.is_none() && rejects_writes(&failure) => {
+                self.monitor.report(failure.fault);
                 let text = String::from_utf8_lossy(meta.sentinel.as_deref().unwrap_or_default()).into_owned();
                 (text, false, meta.commits)
             }
@@ -354,59 +358,58 @@ impl Link {
 
         if let Some(reason) = lost {
             connector.own.epoch = new.epoch;
-            // Answers of the old session may still come in with higher numbers, which mean nothing in the new one.
+            // Late responses from the old session may carry higher write counts, which must not affect the new one.
             connector.seen = Arc::default();
             self.epoch.store(new.epoch.0, Ordering::Release);
-            tracing::warn!(epoch = %new.epoch, reason, "storage epoch renewed");
+            tracing::warn!(epoch = %new.epoch, reason, "renewed the storage epoch");
         }
 
         connector.seen.fetch_max(commits, Ordering::AcqRel);
-        connector.facts = facts;
+        connector.server = server;
         if let Err(error) = self.save_position(connector, false).await {
-            // The next open will find that position file and database do not fit, and renew the epoch: safe, if
-            // needless.
-            tracing::warn!(%error, path = %self.position_file.path().display(), "writing the storage's position file");
+            // The next open then finds a mismatch and renews the epoch, which is unnecessary but safe.
+            tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
 
         let epoch = connector.own.epoch;
         let fence = connector.own.fence;
         let seen = connector.seen.clone();
-        let written = Arc::new(Mutex::new(Written::new(self.written_bytes)));
-        let watch = if connector.facts.notices_every_change() { Watch::Off } else { Watch::Refused };
+        let cache = Arc::new(Mutex::new(WriteCache::new(self.cache_bytes)));
+        let watch = if connector.server.has_reliable_watch() { Watch::Off } else { Watch::Unavailable };
         let watch = Arc::new(Mutex::new(watch));
-        Ok((Session { connection, epoch, writable, text: text.into(), fence, seen, written, watch }, went_back))
+        Ok((Session { connection, epoch, writable, text: text.into(), fence, seen, cache, watch }, has_lost_data))
     }
 }
 
-/// Whether the server takes reads but no writes.
-fn refuses_writes(failure: &Failure) -> bool {
-    matches!(failure.trouble, Some(Trouble::Full(_) | Trouble::ReadOnly(_)))
+/// Checks whether the failure means that the server serves reads but rejects writes.
+fn rejects_writes(failure: &Failure) -> bool {
+    matches!(failure.fault, Some(Fault::Full(_) | Fault::ReadOnly(_)))
 }
 
 /// Reads the meta hash.
-pub(super) async fn ask_meta(connection: &mut MultiplexedConnection, scripts: &Scripts) -> Result<Meta, Failure> {
-    let answer = scripts.meta().query_async(connection).await.map_err(|error| Failure::of(&error))?;
-    scripts::read_meta(answer).ok_or_else(Failure::nonsense)
+pub(super) async fn query_meta(connection: &mut MultiplexedConnection, scripts: &Scripts) -> Result<Meta, Failure> {
+    let response = scripts.meta().query_async(connection).await.map_err(|error| Failure::of(&error))?;
+    scripts::read_meta(response).ok_or_else(Failure::malformed)
 }
 
-/// Puts the new sentinel in the place of the one found. Returns the number of writes then.
-pub(super) async fn take(
+/// Replaces the sentinel if it is still `found`, and returns the new write count.
+pub(super) async fn claim(
     connection: &mut MultiplexedConnection,
     scripts: &Scripts,
     found: &Meta,
     new: &Sentinel,
     above: u64,
 ) -> Result<u64, Failure> {
-    let cmd = scripts.take(found.sentinel.as_deref().unwrap_or_default(), &new.to_string(), above);
-    let answer = run(connection, scripts, &cmd).await?;
+    let cmd = scripts.claim(found.sentinel.as_deref().unwrap_or_default(), &new.to_string(), above);
+    let response = run(connection, scripts, &cmd).await?;
 
-    match scripts::read_reply(answer, |_| Some(())) {
+    match scripts::read_reply(response, |_| Some(())) {
         Some(Reply::Done(commits, ())) => Ok(commits),
         Some(Reply::Stale) => {
-            let error = StoreError::Unavailable("the database changed while it was being opened".to_owned());
-            Err(Failure { error, trouble: None, disconnects: true })
+            let error = StoreError::Unavailable("the sentinel changed during the handshake".to_owned());
+            Err(Failure { error, fault: None, disconnects: true })
         }
-        None => Err(Failure::nonsense()),
+        None => Err(Failure::malformed()),
     }
 }
 
@@ -416,7 +419,7 @@ mod tests {
     use crate::storage::redis::test_server::TestServer;
 
     #[tokio::test]
-    async fn a_password_that_was_changed_is_read_again_and_a_user_without_one_is_not_the_default_user() {
+    async fn reloads_password_and_authenticates_user_without_password() {
         let Some(server) = TestServer::start(&["--requirepass", "one"]).await else { return };
         let password = Arc::new(Mutex::new("one"));
         let now = password.clone();
@@ -425,13 +428,13 @@ mod tests {
             Some(RedisSecrets(Arc::new(move || Ok((Some((*now.lock()).to_owned()), RedisTls::default())))));
         let address = Address::new(&config).unwrap();
         let mut connection = address.connect().await.unwrap();
-        let mut say = async |words: &[&str]| {
-            let answer: redis::RedisResult<String> = redis::Cmd::new().arg(words).query_async(&mut connection).await;
-            answer.unwrap()
+        let mut command = async |args: &[&str]| {
+            let response: redis::RedisResult<String> = redis::Cmd::new().arg(args).query_async(&mut connection).await;
+            response.unwrap()
         };
-        say(&["CONFIG", "SET", "requirepass", "two"]).await;
-        say(&["ACL", "SETUSER", "node", "on", "nopass", "~*", "+@all"]).await;
-        assert!(address.connect().await.is_err(), "the old password was taken");
+        command(&["CONFIG", "SET", "requirepass", "two"]).await;
+        command(&["ACL", "SETUSER", "node", "on", "nopass", "~*", "+@all"]).await;
+        assert!(address.connect().await.is_err(), "the old password was accepted");
         *password.lock() = "two";
         address.connect().await.unwrap();
 
@@ -441,7 +444,7 @@ mod tests {
         let user: String = redis::cmd("ACL").arg("WHOAMI").query_async(&mut connection).await.unwrap();
         assert_eq!(user, "node");
 
-        // Sent together, commands fail together, and why is still known.
+        // The error code of a failed command must survive in a pipeline.
         let mut both = redis::pipe();
         both.cmd("SET").arg("text").arg("x").cmd("LPUSH").arg("text").arg("y");
         let error = both.query_async::<()>(&mut connection).await.unwrap_err();

@@ -1,9 +1,18 @@
-//! The Redis engine: a server of the node's own, version 6.0 or later, or Valkey.
+//! The Redis engine, for a dedicated Redis (6.0 or later) or Valkey server.
 //!
-//! Each call is one pipeline or one script, bound to a sentinel in the database, so that a flushed, replaced or
-//! rolled-back database is never taken for an empty one: the engine renews the epoch and the caller decides anew.
-//! A write is as durable as the server's own configuration makes it. The connection's driver runs on tokio's
-//! scheduler, outside the scope, and ends with the connection.
+//! Each call is one pipeline or script that also checks a *sentinel* value in the database. A flushed, replaced or
+//! rolled-back database therefore never looks like missing keys: the engine renews the epoch and the caller retries.
+//! Durability depends on the server's configuration.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `open`, `server` | startup, and validation of the server's configuration |
+//! | `link`, `sentinel` | connections, sessions and fencing |
+//! | `scripts` | the key layout and the Lua scripts |
+//! | `write`, `write_cache` | the write path |
+//! | `failure` | the classification of errors |
+//!
+//! The connection's driver task runs outside the engine's scope, and ends with the connection.
 
 mod failure;
 mod link;
@@ -29,30 +38,29 @@ use tokio::time::MissedTickBehavior;
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
-use crate::storage::health::Trouble;
+use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session};
 use crate::storage::redis::scripts::Reply;
-use crate::storage::redis::server::Facts;
+use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
     Health, Held, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, Terms, Warning,
+    StoreSize, Warning, WriteOptions,
 };
 
-/// How long closing waits for the keeper to finish what it is doing.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long the settings of a server are waited for that is being connected to.
-const RISKS_PATIENCE: Duration = Duration::from_millis(500);
-/// Sessions a call may go through: the one it finds, and one more when that turns out to be over.
+/// The time that closing waits for the monitoring task to finish.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that [`Redis::risks`] waits for a handshake in progress.
+const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of sessions that one call may use: the current one, and a new one if that turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
 
-/// An open Redis storage. Clones share it; when the last is dropped without [`super::Engine::close`], the node counts
-/// as crashed.
+/// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
 pub struct Redis {
     link: Arc<Link>,
     buckets: Partitions,
-    /// Ends the keeper with the engine.
+    /// Stops the monitoring task when the last clone is dropped.
     scope: Arc<StopOnDrop>,
 }
 
@@ -74,14 +82,14 @@ impl Redis {
         let scope = env.child();
         let (link, warnings) = open::open(config, identity, &scope).await?;
         let link = Arc::new(link);
-        scope.spawn("store.keeper", keep(Arc::downgrade(&link), scope.clone()));
+        scope.spawn("store.keeper", monitor(Arc::downgrade(&link), scope.clone()));
         Ok((Self { link, buckets: identity.buckets, scope: Arc::new(StopOnDrop(scope)) }, warnings))
     }
 
-    /// By the facts that were asked for last; none while it is connected to, which may take long.
+    /// Returns the warnings from the last server check, or none if a handshake is taking too long.
     pub(super) async fn risks(&self) -> Vec<Warning> {
-        let connector = tokio::time::timeout(RISKS_PATIENCE, self.link.connector.lock()).await;
-        connector.map(|connector| connector.facts.warnings()).unwrap_or_default()
+        let connector = tokio::time::timeout(RISKS_TIMEOUT, self.link.connector.lock()).await;
+        connector.map(|connector| connector.server.warnings()).unwrap_or_default()
     }
 
     pub(super) fn buckets(&self) -> Partitions {
@@ -105,14 +113,19 @@ impl Redis {
         Ok(values.into_iter().map(|value| Held::from(value).into()).collect())
     }
 
-    /// The records, if this engine knows them without asking the server. It is the next write, or [`Redis::get_many`]
-    /// of nothing, that says whether they are still there.
-    pub(super) fn remember(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
-        self.link.remember(storage_keys)
+    /// Returns the records if all of them are cached. Only the next write, or an empty [`Redis::get_many`], verifies
+    /// that the server still has them.
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+        self.link.get_cached(storage_keys)
     }
 
-    pub(super) async fn write(&self, epoch: Epoch, batch: Vec<Mutation>, terms: Terms) -> Result<(), StoreError> {
-        self.link.write(Some(epoch), &batch, terms.is_checked).await
+    pub(super) async fn write(
+        &self,
+        epoch: Epoch,
+        batch: Vec<Mutation>,
+        options: WriteOptions,
+    ) -> Result<(), StoreError> {
+        self.link.write(Some(epoch), &batch, options.is_checked).await
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
@@ -121,39 +134,39 @@ impl Redis {
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
-        let _turn = self.link.turn.lock().await;
+        let _write_lock = self.link.write_lock.lock().await;
         let command = |session: &Session| {
             session.begin(&[]);
-            session.written().clear();
+            session.cache().clear();
             self.link.scripts.drop_bucket(session.guard(), bucket)
         };
         Ok(self.link.guarded(None, true, command, |parts| scripts::read_number(parts.first()?)).await?.1)
     }
 
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
-        // The server syncs on its own schedule; what can be said is whether it has everything.
+        // The server syncs on its own schedule, so this can only verify that no write has been lost.
         self.link.get_many(&[]).await.map(drop)
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
         let session = self.link.session().await?;
         let mut connection = session.connection.clone();
-        let meta = link::ask_meta(&mut connection, &self.link.scripts).await;
+        let meta = link::query_meta(&mut connection, &self.link.scripts).await;
         let meta = meta.map_err(|failure| self.link.failed(&session, failure))?;
 
         let failed = |error| self.link.failed(&session, Failure::of(&error));
         let system = self.link.scripts.count(Bucket::SYSTEM).query_async(&mut connection).await.map_err(failed)?;
-        let facts = Facts::ask(&mut connection).await.map_err(failed)?;
-        Ok(StoreSize { keys: meta.keys, system, bytes: facts.used_memory() })
+        let server = ServerInfo::query(&mut connection).await.map_err(failed)?;
+        Ok(StoreSize { keys: meta.keys, system, bytes: server.used_memory() })
     }
 
     pub(super) fn health(&self) -> Health {
-        self.link.pulse.health()
+        self.link.monitor.health()
     }
 
     pub(super) async fn close(self, clean: bool) -> Result<(), StoreError> {
-        self.scope.0.shutdown(CLOSE_PATIENCE).await;
-        // The last look: what is not there now is lost, and the position file must say how much there was.
+        self.scope.0.shutdown(CLOSE_TIMEOUT).await;
+        // Check the sentinel one last time, so that the position file records the exact number of writes.
         let checked = self.link.get_many(&[]).await;
 
         let connector = self.link.connector.lock().await;
@@ -168,7 +181,7 @@ impl Redis {
 
 impl Link {
     async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         let before = self.epoch();
         for _ in 0..SESSIONS_PER_CALL {
             let mut session = self.session().await?;
@@ -177,40 +190,39 @@ impl Link {
             }
 
             let seen = session.seen();
-            let known = {
-                let written = session.written();
-                storage_keys.iter().map(|storage_key| written.find(storage_key)?.value).collect::<Vec<_>>()
+            let cached = {
+                let cache = session.cache();
+                storage_keys.iter().map(|storage_key| cache.find(storage_key)?.value).collect::<Vec<_>>()
             };
-            let unknown = storage_keys
+            let uncached = storage_keys
                 .iter()
-                .zip(&known)
-                .filter(|(_, known)| known.is_none())
+                .zip(&cached)
+                .filter(|(_, cached)| cached.is_none())
                 .map(|(storage_key, _)| storage_key);
 
-            let pipeline = self.scripts.get_many(unknown);
-            let answer: Result<Vec<redis::Value>, _> = pipeline.query_async(&mut session.connection).await;
-            let mut values = answer.map_err(|error| self.failed(&session, Failure::of(&error)))?;
+            let pipeline = self.scripts.get_many(uncached);
+            let response: Result<Vec<redis::Value>, _> = pipeline.query_async(&mut session.connection).await;
+            let mut values = response.map_err(|error| self.failed(&session, Failure::of(&error)))?;
             let meta = values.pop().and_then(scripts::read_meta);
-            let meta = meta.ok_or_else(|| self.failed(&session, Failure::nonsense()))?;
+            let meta = meta.ok_or_else(|| self.failed(&session, Failure::malformed()))?;
 
-            if session.fits(&meta, seen) {
+            if session.matches(&meta, seen) {
                 session.saw(meta.commits);
                 let mut values = values.into_iter();
-                let value = |known: Option<Bytes>| match known {
-                    Some(known) => Some(Some(known)),
+                let value = |cached: Option<Bytes>| match cached {
+                    Some(cached) => Some(Some(cached)),
                     None => scripts::read_bytes(values.next()?),
                 };
-                let values: Option<Vec<_>> = known.into_iter().map(value).collect();
-                return values.ok_or_else(|| self.failed(&session, Failure::nonsense()));
+                let values: Option<Vec<_>> = cached.into_iter().map(value).collect();
+                return values.ok_or_else(|| self.failed(&session, Failure::malformed()));
             }
             self.end(&session);
         }
-        Err(StoreError::Unavailable("the database keeps changing hands".to_owned()))
+        Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
     }
 
-    /// Runs a script that checks the sentinel; on a new session if the old one turns out to be over, which the script
-    /// says before it does anything. Without an epoch given, any will do that holds from beginning to end. Returns the
-    /// session in which it was run, too.
+    /// Runs a script that checks the sentinel, and returns its result and the session. If the session is stale, the
+    /// script has no effect and is retried in a new session. Without an `epoch`, the call uses the current one.
     async fn guarded<T>(
         &self,
         epoch: Option<Epoch>,
@@ -218,7 +230,7 @@ impl Link {
         command: impl Fn(&Session) -> redis::Cmd,
         rest: impl Fn(Vec<redis::Value>) -> Option<T>,
     ) -> Result<(Session, T), StoreError> {
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         let epoch = epoch.unwrap_or_else(|| self.epoch());
         for _ in 0..SESSIONS_PER_CALL {
             let mut session = self.session().await?;
@@ -226,41 +238,41 @@ impl Link {
                 return Err(StoreError::EpochChanged);
             }
             if writes && !session.writable {
-                return Err(self.refusal());
+                return Err(self.write_rejection());
             }
 
             let cmd = command(&session);
-            let answer = session.run(&self.scripts, &cmd).await;
-            let answer = answer.map_err(|failure| self.failed(&session, failure))?;
+            let response = session.run(&self.scripts, &cmd).await;
+            let response = response.map_err(|failure| self.failed(&session, failure))?;
 
-            match scripts::read_reply(answer, &rest) {
+            match scripts::read_reply(response, &rest) {
                 Some(Reply::Done(commits, result)) => {
                     session.saw(commits);
                     return Ok((session, result));
                 }
                 Some(Reply::Stale) => self.end(&session),
-                None => return Err(self.failed(&session, Failure::nonsense())),
+                None => return Err(self.failed(&session, Failure::malformed())),
             }
         }
-        Err(StoreError::Unavailable("the database keeps changing hands".to_owned()))
+        Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
     }
 
-    fn refusal(&self) -> StoreError {
-        match self.pulse.trouble() {
-            Some(Trouble::Full(reason)) => StoreError::Full(reason),
-            Some(Trouble::ReadOnly(reason)) => StoreError::ReadOnly(reason),
-            other => StoreError::ReadOnly(format!("Redis refused writes when it was connected: {other:?}")),
+    fn write_rejection(&self) -> StoreError {
+        match self.monitor.fault() {
+            Some(Fault::Full(reason)) => StoreError::Full(reason),
+            Some(Fault::ReadOnly(reason)) => StoreError::ReadOnly(reason),
+            other => StoreError::ReadOnly(format!("Redis rejected writes during the handshake: {other:?}")),
         }
     }
 
-    /// Sees that the database is there and is ours, and that it takes writes again if it did not.
-    async fn look(&self) {
-        let trouble = match self.get_many(&[]).await {
-            Ok(_) => self.pulse.trouble(),
-            // Reported where it was met; a changed epoch is a matter of the next call.
+    /// Checks that the database is reachable and still belongs to this node, and whether it accepts writes again.
+    async fn check_health(&self) {
+        let fault = match self.get_many(&[]).await {
+            Ok(_) => self.monitor.fault(),
+            // The error has already been reported. The next call handles a changed epoch.
             Err(_) => return,
         };
-        if !matches!(trouble, Some(Trouble::Full(_) | Trouble::ReadOnly(_) | Trouble::Down(_))) {
+        if !matches!(fault, Some(Fault::Full(_) | Fault::ReadOnly(_) | Fault::Down(_))) {
             return;
         }
 
@@ -273,60 +285,60 @@ impl Link {
         }
 
         if self.write(None, &[], false).await.is_ok() {
-            self.pulse.report(None);
+            self.monitor.report(None);
         }
     }
 
-    /// Asks the server anew how it is set up, and writes down how far the storage has come.
-    async fn survey(&self, evicted: &mut Option<u64>) {
+    /// Reloads the server's configuration and statistics, and saves the position file.
+    async fn refresh_server_info(&self, evicted: &mut Option<u64>) {
         let Ok(mut session) = self.session().await else { return };
-        let Ok(facts) = Facts::ask(&mut session.connection).await else { return };
+        let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
 
-        let losing = facts.losing_data(evicted.unwrap_or_else(|| facts.evicted()));
-        *evicted = Some(facts.evicted());
-        match (losing, self.pulse.trouble()) {
-            (Some(reason), None | Some(Trouble::LosingData(_))) => self.pulse.report(Some(Trouble::LosingData(reason))),
-            (None, Some(Trouble::LosingData(_))) => self.pulse.report(None),
+        let losing = server.losing_data(evicted.unwrap_or_else(|| server.evicted()));
+        *evicted = Some(server.evicted());
+        match (losing, self.monitor.fault()) {
+            (Some(reason), None | Some(Fault::LosingData(_))) => self.monitor.report(Some(Fault::LosingData(reason))),
+            (None, Some(Fault::LosingData(_))) => self.monitor.report(None),
             _ => {}
         }
 
         let mut connector = self.connector.lock().await;
-        // The facts of another run of the server belong to another session.
-        if facts.run() == connector.facts.run() {
-            connector.facts = facts;
+        // Ignore information from a restarted server. The next handshake handles the restart.
+        if server.run_id() == connector.server.run_id() {
+            connector.server = server;
         }
         if let Err(error) = self.save_position(&connector, false).await {
-            tracing::warn!(%error, path = %self.position_file.path().display(), "writing the storage's position file");
+            tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
     }
 }
 
-/// Looks after the storage until it is dropped or told to stop.
-async fn keep(link: Weak<Link>, env: Env) {
+/// Monitors the server until the store is dropped or the scope is stopped.
+async fn monitor(link: Weak<Link>, env: Env) {
     let timer = |period| {
         let mut timer = tokio::time::interval_at(env.next_tick(period), period);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         timer
     };
 
-    let mut upkeep = timer(limits::STORE_MAINTENANCE_INTERVAL);
-    let mut survey = timer(limits::REDIS_CHECK_INTERVAL);
+    let mut health_timer = timer(limits::STORE_MAINTENANCE_INTERVAL);
+    let mut refresh_timer = timer(limits::REDIS_CHECK_INTERVAL);
     let mut evicted = None;
 
     loop {
-        let surveys = tokio::select! {
+        let should_refresh = tokio::select! {
             biased;
             () = env.stopped() => return,
-            _ = survey.tick() => true,
-            _ = upkeep.tick() => false,
+            _ = refresh_timer.tick() => true,
+            _ = health_timer.tick() => false,
         };
 
         let Some(link) = link.upgrade() else { return };
         let epoch = link.epoch();
-        if surveys {
-            link.survey(&mut evicted).await;
+        if should_refresh {
+            link.refresh_server_info(&mut evicted).await;
         } else {
-            link.look().await;
+            link.check_health().await;
         }
         if link.epoch() != epoch {
             env.record_activity();

@@ -1,4 +1,4 @@
-//! Opening the Redis engine: is the server fit, whose database is it, and may its epoch stay.
+//! Opening the Redis engine: validates the server and the database's owner, and decides on the epoch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -11,20 +11,20 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::storage::epoch::{SavedPosition, StoragePosition};
-use crate::storage::health::Pulse;
-use crate::storage::position_file::{Found, PositionFile};
+use crate::storage::health::HealthMonitor;
+use crate::storage::position_file::{PositionFile, PositionFileState};
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link;
 use crate::storage::redis::link::{Address, Connector, Link};
 use crate::storage::redis::scripts::{Meta, Scripts};
 use crate::storage::redis::sentinel::Sentinel;
-use crate::storage::redis::server::Facts;
+use crate::storage::redis::server::ServerInfo;
 use crate::storage::{OpenError, RedisConfig, StoreIdentity, Warning, epoch};
 
-/// Longest prefix of the node's keys.
+/// The maximum length of the key prefix.
 const PREFIX_MAX: usize = 64;
 
-/// Opens the database of this node. The first session begins with the first call.
+/// Opens the node's database. The first session starts with the first call.
 pub(super) async fn open(
     config: &RedisConfig,
     identity: &StoreIdentity,
@@ -38,52 +38,52 @@ pub(super) async fn open(
     let scripts = Scripts::new(&config.key_prefix);
     let name = address.name.clone();
     let mut connection = address.connect().await.map_err(|error| unreachable(&name, &error))?;
-    let facts = Facts::ask(&mut connection).await.map_err(|error| unreachable(&name, &error))?;
-    facts.check(&name)?;
-    let mut warnings = facts.warnings();
+    let server = ServerInfo::query(&mut connection).await.map_err(|error| unreachable(&name, &error))?;
+    server.check(&name)?;
+    let mut warnings = server.warnings();
 
-    let refused = |failure: Failure| OpenError::Unreachable {
+    let open_error = |failure: Failure| OpenError::Unreachable {
         what: name.clone(),
         reason: failure.error.to_string(),
-        remedy: "see that the server takes writes, and that the node's user may use @read, @write and @scripting \
-                 commands on its keys"
+        remedy: "check that the server accepts writes, and that the node's user may run @read, @write and @scripting \
+             commands on its keys"
             .to_owned(),
     };
 
-    let meta = link::ask_meta(&mut connection, &scripts).await.map_err(refused)?;
-    let found = owned(&meta, identity, &name)?;
-    if found.is_none() && facts.database_keys > 0 {
-        let finding = format!("{name} holds {} keys that are not this node's", facts.database_keys);
-        warnings.push(Warning::new(finding, "give each node a database of its own, better a server of its own"));
+    let meta = link::query_meta(&mut connection, &scripts).await.map_err(open_error)?;
+    let found = own_sentinel(&meta, identity, &name)?;
+    if found.is_none() && server.database_keys > 0 {
+        let finding = format!("{name} contains {} keys that do not belong to this node", server.database_keys);
+        warnings.push(Warning::new(finding, "give each node its own database, or preferably its own server"));
     }
 
     let hash = ClusterHash::new(&identity.cluster);
     let position_file = PositionFile::at(&config.state_file);
     let file = position_file.clone();
-    let remembered = env.blocking(move || file.load(&hash)).await.ok_or(OpenError::Stopping)?;
-    let remembered = remembered.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
+    let state = env.blocking(move || file.load(&hash)).await.ok_or(OpenError::Stopping)?;
+    let state = state.map_err(|error| OpenError::File { path: config.state_file.clone(), error })?;
 
-    let (own, renewed) = succeed(found.as_ref(), &meta, &remembered, &facts, identity, env);
+    let (own, renewed) = next_sentinel(found.as_ref(), &meta, &state, &server, identity, env);
     warnings.extend(renewed);
     let commits =
-        link::take(&mut connection, &scripts, &meta, &own, commits_known(&remembered)).await.map_err(refused)?;
+        link::claim(&mut connection, &scripts, &meta, &own, saved_commits(&state)).await.map_err(open_error)?;
 
     let epoch = AtomicU64::new(own.epoch.0);
     let seen = Arc::new(AtomicU64::new(commits));
-    let connector = Connector { own, seen, facts, delay: limits::REDIS_BACKOFF_MIN, not_before: None };
+    let connector = Connector { own, seen, server, delay: limits::REDIS_BACKOFF_MIN, not_before: None };
     let link = Link {
         address,
         scripts,
-        pulse: Pulse::default(),
+        monitor: HealthMonitor::default(),
         position_file,
         hash,
         env: env.clone(),
         epoch,
         closed: AtomicBool::new(false),
-        was_left_open: matches!(&remembered, Found::SavedPosition(saved) if !saved.clean),
+        was_left_open: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
         session: Mutex::new(None),
-        turn: tokio::sync::Mutex::new(()),
-        written_bytes: config.cache_bytes,
+        write_lock: tokio::sync::Mutex::new(()),
+        cache_bytes: config.cache_bytes,
         connector: tokio::sync::Mutex::new(connector),
     };
 
@@ -92,8 +92,8 @@ pub(super) async fn open(
     Ok((link, warnings))
 }
 
-/// The sentinel found, if it is this node's own.
-fn owned(meta: &Meta, identity: &StoreIdentity, name: &str) -> Result<Option<Sentinel>, OpenError> {
+/// Returns the stored sentinel, if any. Fails if it belongs to another node.
+fn own_sentinel(meta: &Meta, identity: &StoreIdentity, name: &str) -> Result<Option<Sentinel>, OpenError> {
     let Some(text) = &meta.sentinel else { return Ok(None) };
     let found = Sentinel::parse(text);
     if let Some(found) = &found
@@ -109,25 +109,25 @@ fn owned(meta: &Meta, identity: &StoreIdentity, name: &str) -> Result<Option<Sen
     })
 }
 
-/// The sentinel for this session, and a warning if its epoch is new although there was one.
-fn succeed(
+/// Returns the sentinel for the new session, and a warning if an existing epoch was renewed.
+fn next_sentinel(
     found: Option<&Sentinel>,
     meta: &Meta,
-    remembered: &Found,
-    facts: &Facts,
+    state: &PositionFileState,
+    server: &ServerInfo,
     identity: &StoreIdentity,
     env: &Env,
 ) -> (Sentinel, Option<Warning>) {
-    let saved = if let Found::SavedPosition(saved) = remembered { Some(saved) } else { None };
+    let saved = if let PositionFileState::Valid(saved) = state { Some(saved) } else { None };
     let position = found.map(|found| StoragePosition { epoch: found.epoch, opens: found.opens, commits: meta.commits });
 
-    // The same run of the server has lost nothing by itself; a later one has not if it syncs each write. After a
-    // closing in order the position file has the exact number of writes, and comparing that is proof enough.
-    // A run without a name is like no other.
-    let same_run = |saved: &SavedPosition| !saved.run.is_empty() && saved.run == facts.run();
-    let whole = saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && facts.synced()));
-    let (next, verdict) = epoch::succeed(env, position, saved, whole);
-    let warning = verdict.warning().filter(|_| found.is_some() || *remembered != Found::Nothing);
+    // No write can have been lost if the server has not restarted, or if it syncs every write. After a clean close, the
+    // position file has the exact number of writes, so comparing the positions is enough. An unknown run ID does not
+    // rule out a restart.
+    let same_run = |saved: &SavedPosition| !saved.run_id.is_empty() && saved.run_id == server.run_id();
+    let is_complete = saved.is_some_and(|saved| saved.clean || same_run(saved) || (saved.synced && server.synced()));
+    let (next, decision) = epoch::next_position(env, position, saved, is_complete);
+    let warning = decision.warning().filter(|_| found.is_some() || *state != PositionFileState::Missing);
 
     let own = Sentinel {
         identity: Sentinel::identity_of(identity),
@@ -139,24 +139,25 @@ fn succeed(
     (own, warning)
 }
 
-fn commits_known(remembered: &Found) -> u64 {
-    if let Found::SavedPosition(saved) = remembered { saved.position.commits } else { 0 }
+fn saved_commits(state: &PositionFileState) -> u64 {
+    if let PositionFileState::Valid(saved) = state { saved.position.commits } else { 0 }
 }
 
 fn unreachable(name: &str, error: &RedisError) -> OpenError {
-    let refused = error.kind() == ErrorKind::AuthenticationFailed
+    let is_auth_error = error.kind() == ErrorKind::AuthenticationFailed
         || matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | "NOPERM"))
-        // When the first command that is refused is the choice of the database, the code is lost.
+        // If SELECT is the first command to be rejected, the client library drops the error code.
         || ["Authentication required", "has no permissions"].iter().any(|text| error.to_string().contains(text));
 
-    let remedy = if refused {
-        "check the user name and password, and that the user may use INFO, and SELECT where a database is chosen"
+    let remedy = if is_auth_error {
+        "check the user name and password, and that the user may run INFO, and SELECT if a database is \
+             configured"
     } else if error.code() == Some("LOADING") {
-        "the server loads its data, and answers when it has"
+        "the server is loading its data; wait until it has finished"
     } else if error.to_string().contains("PEM from file") {
-        "a file of the authorities that this host trusts is missing or damaged: mend it, or name another with SSL_CERT_FILE"
+        "a file in the system's CA store is missing or corrupt; repair it, or set SSL_CERT_FILE to another file"
     } else {
-        "check that the server runs and that the address is right"
+        "check that the server is running and that the address is correct"
     };
     OpenError::Unreachable { what: name.to_owned(), reason: error.to_string(), remedy: remedy.to_owned() }
 }

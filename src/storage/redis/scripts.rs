@@ -1,8 +1,8 @@
-//! What is said to Redis: the keys, the scripts, and the commands made of them.
+//! The key layout, the Lua scripts, and the encoding of commands and responses. This module does no I/O.
 //!
-//! A bucket is a hash of records and a sorted set of their keys, all scores equal, which orders them by bytes. One
-//! more hash holds the sentinel, the number of writes, and the number of records. Each script checks the sentinel
-//! before it does anything. Commands of Redis 6.0 only. Nothing here talks to a server.
+//! Each bucket is a hash of records plus a sorted set of their keys. All scores are equal, so the set is in byte order.
+//! The *meta hash* holds the sentinel, the write count and the record count. Every script checks the sentinel first.
+//! Only commands of Redis 6.0 are used.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use redis::{Cmd, Pipeline, Script, Value};
 use crate::model::types::Bucket;
 use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey, prefix_end};
 
-/// Returns `{1}` when the sentinel is not ARGV[1], or fewer writes were counted than ARGV[2].
+/// Returns `{1}` if the sentinel is not `ARGV[1]` or the write count is below `ARGV[2]`.
 const GUARD: &str = r"
 local meta = redis.call('HMGET', KEYS[1], 'id', 'seq')
 if meta[1] ~= ARGV[1] or tonumber(meta[2] or '0') < tonumber(ARGV[2]) then return {1} end
 ";
 
-/// ARGV from 3: for a put, the position of the hash in KEYS, field and value; for a deletion, minus the position and
-/// the field. The sorted set follows the hash in KEYS.
+/// Applies mutations, starting at `ARGV[3]`. A put is the index of its hash in `KEYS`, a field and a value. A delete is
+/// the negated index and a field. In `KEYS`, each hash is followed by its sorted set.
 const WRITE: &str = r"
 local count, i = 0, 3
 while i <= #ARGV do
@@ -42,7 +42,8 @@ if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 ";
 
-/// ARGV from 3: lower and upper bound, most records, most bytes. The last element says whether there is more.
+/// Scans a bucket. `ARGV[3]` onwards are the lower bound, the upper bound, the record limit and the byte limit. The
+/// last element of the result is 1 if more records follow.
 const SCAN: &str = r"
 local limit, room = tonumber(ARGV[5]), tonumber(ARGV[6])
 local names = redis.call('ZRANGEBYLEX', KEYS[3], ARGV[3], ARGV[4], 'LIMIT', 0, limit + 1)
@@ -69,19 +70,19 @@ if gone > 0 then redis.call('HINCRBY', KEYS[1], 'keys', -gone) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 ";
 
-/// Puts the sentinel ARGV[2] in the place of ARGV[1], which is empty for none, and raises the number of writes above
-/// ARGV[3] and what it was.
-const TAKE: &str = r"
+/// Replaces the sentinel `ARGV[1]` (empty if there is none) with `ARGV[2]`. Raises the write count above both its old
+/// value and `ARGV[3]`.
+const CLAIM: &str = r"
 if (redis.call('HGET', KEYS[1], 'id') or '') ~= ARGV[1] then return {1} end
 local seq = math.max(tonumber(redis.call('HGET', KEYS[1], 'seq') or '0'), tonumber(ARGV[3])) + 1
 redis.call('HSET', KEYS[1], 'id', ARGV[2], 'seq', string.format('%.0f', seq))
 return {0, seq}
 ";
 
-/// Most bytes that a scan is asked for, so that the number is exact in a script.
+/// The maximum byte limit of a scan. Lua numbers are floating point, so the limit must be exactly representable.
 const SCAN_BYTES_MAX: usize = 1 << 40;
 
-/// The scripts and names of one database.
+/// The scripts and key names of one database.
 #[derive(Debug)]
 pub(super) struct Scripts {
     prefix: String,
@@ -89,22 +90,22 @@ pub(super) struct Scripts {
     pub(super) write: Script,
     pub(super) scan: Script,
     pub(super) drop: Script,
-    pub(super) take: Script,
+    pub(super) claim: Script,
 }
 
-/// What the engine must know of the state of the database for a command to be carried out.
+/// The expected state of the database. A script does nothing if the actual state differs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Guard<'a> {
     pub(super) sentinel: &'a str,
     pub(super) seen: u64,
 }
 
-/// The answer of a guarded script or pipeline.
+/// The response of a guarded script.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply<T> {
-    /// It was done when the database counted so many writes.
+    /// The script ran. The number is the write count afterwards.
     Done(u64, T),
-    /// It was not done: the sentinel was another.
+    /// The guard failed, and the script had no effect.
     Stale,
 }
 
@@ -117,17 +118,17 @@ impl Scripts {
             write: guarded(WRITE),
             scan: guarded(SCAN),
             drop: guarded(DROP),
-            take: Script::new(TAKE),
+            claim: Script::new(CLAIM),
         }
     }
 
     pub(super) fn write(&self, guard: Guard<'_>, batch: &[Mutation]) -> Cmd {
-        // Positions in KEYS begin at 1, which is the meta hash; two for each bucket.
-        let mut places = BTreeMap::new();
+        // `KEYS[1]` is the meta hash, followed by two keys for each bucket.
+        let mut key_indexes = BTreeMap::new();
         let mut buckets = Vec::new();
         for mutation in batch {
             let bucket = mutation.storage_key().bucket;
-            places.entry(bucket).or_insert_with(|| {
+            key_indexes.entry(bucket).or_insert_with(|| {
                 buckets.push(bucket);
                 buckets.len() * 2
             });
@@ -141,7 +142,7 @@ impl Scripts {
         cmd.arg(guard.sentinel).arg(guard.seen);
 
         for mutation in batch {
-            let at = places.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
+            let at = key_indexes.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
             match mutation {
                 Mutation::Put { slot: storage_key, value } => cmd.arg(at).arg(&storage_key.key[..]).arg(&value[..]),
                 Mutation::Delete { slot: storage_key } => cmd.arg(format!("-{at}")).arg(&storage_key.key[..]),
@@ -171,13 +172,13 @@ impl Scripts {
         cmd
     }
 
-    pub(super) fn take(&self, found: &[u8], new: &str, above: u64) -> Cmd {
-        let mut cmd = evalsha(&self.take, 1);
+    pub(super) fn claim(&self, found: &[u8], new: &str, above: u64) -> Cmd {
+        let mut cmd = evalsha(&self.claim, 1);
         cmd.arg(&self.meta).arg(found).arg(new).arg(above);
         cmd
     }
 
-    /// Reads the records, and after them the sentinel: so what was read was there under that sentinel.
+    /// Reads the records and then the sentinel. A matching sentinel proves that it was valid during all the reads.
     pub(super) fn get_many<'a>(&self, storage_keys: impl Iterator<Item = &'a StorageKey>) -> Pipeline {
         let mut pipeline = redis::pipe();
         for storage_key in storage_keys {
@@ -194,15 +195,15 @@ impl Scripts {
         cmd
     }
 
-    /// Puts a record in the place of another.
+    /// Overwrites an existing record.
     pub(super) fn replace(&self, storage_key: &StorageKey, value: &[u8]) -> Cmd {
         let mut cmd = Cmd::with_capacity(4, self.prefix.len() + storage_key.key.len() + value.len() + 16);
         cmd.arg("HSET").arg(self.hash(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
         cmd
     }
 
-    /// Carries out these commands as one write if nobody has changed the meta hash since this connection last watched
-    /// it; then watches it anew and reads it.
+    /// Runs commands atomically if the meta hash is unchanged since this connection last watched it. Then watches the
+    /// hash again and reads it.
     pub(super) fn transaction(&self, commands: Vec<Cmd>) -> Pipeline {
         let mut pipeline = Pipeline::with_capacity(commands.len() + 5);
         pipeline.cmd("MULTI");
@@ -219,7 +220,7 @@ impl Scripts {
         pipeline
     }
 
-    /// The sentinel, the number of writes and the number of records.
+    /// Reads the sentinel, the write count and the record count.
     pub(super) fn meta(&self) -> Cmd {
         let mut cmd = redis::cmd("HMGET");
         cmd.arg(&self.meta).arg("id").arg("seq").arg("keys");
@@ -229,7 +230,7 @@ impl Scripts {
     /// Loads all scripts.
     pub(super) fn load(&self) -> Pipeline {
         let mut pipeline = redis::pipe();
-        let bodies = [(WRITE, true), (SCAN, true), (DROP, true), (TAKE, false)];
+        let bodies = [(WRITE, true), (SCAN, true), (DROP, true), (CLAIM, false)];
         for (body, guarded) in bodies {
             let text = format!("{}{body}", if guarded { GUARD } else { "" });
             pipeline.cmd("SCRIPT").arg("LOAD").arg(text).ignore();
@@ -252,7 +253,7 @@ fn evalsha(script: &Script, keys: usize) -> Cmd {
     cmd
 }
 
-/// The meta hash as it was found.
+/// The content of the meta hash.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) sentinel: Option<Vec<u8>>,
@@ -260,7 +261,7 @@ pub(super) struct Meta {
     pub(super) keys: u64,
 }
 
-/// Reads the answer to [`Scripts::meta`]; `None` when it is no such answer.
+/// Parses the response to [`Scripts::meta`]. Returns `None` if it is malformed.
 pub(super) fn read_meta(value: Value) -> Option<Meta> {
     let Value::Array(fields) = value else { return None };
     let [id, commits, keys] = <[Value; 3]>::try_from(fields).ok()?;
@@ -272,19 +273,19 @@ pub(super) fn read_meta(value: Value) -> Option<Meta> {
     Some(Meta { sentinel, commits: read_number(&commits)?, keys: read_number(&keys)? })
 }
 
-/// Reads the answer to [`Scripts::transaction`]: of each command whether it added something, or `None` when nothing was
-/// carried out; and the meta hash as it is watched.
-pub(super) fn read_transaction(mut answers: Vec<Value>) -> Option<(Option<Vec<bool>>, Meta)> {
-    let meta = read_meta(answers.pop()?)?;
-    let _watched = answers.pop()?;
-    match answers.pop()? {
+/// Parses the response to [`Scripts::transaction`]. Returns for each command whether it added a field (`None` if the
+/// transaction was aborted), and the watched meta hash.
+pub(super) fn read_transaction(mut responses: Vec<Value>) -> Option<(Option<Vec<bool>>, Meta)> {
+    let meta = read_meta(responses.pop()?)?;
+    let _watched = responses.pop()?;
+    match responses.pop()? {
         Value::Array(results) => Some((Some(results.iter().map(|result| *result == Value::Int(1)).collect()), meta)),
         Value::Nil => Some((None, meta)),
         _ => None,
     }
 }
 
-/// Reads the answer of a guarded script whose further elements `rest` understands.
+/// Parses the response of a guarded script. `rest` parses the script-specific elements.
 pub(super) fn read_reply<T>(value: Value, rest: impl FnOnce(Vec<Value>) -> Option<T>) -> Option<Reply<T>> {
     let Value::Array(mut parts) = value else { return None };
     match parts.first()? {
@@ -297,7 +298,7 @@ pub(super) fn read_reply<T>(value: Value, rest: impl FnOnce(Vec<Value>) -> Optio
     }
 }
 
-/// Reads the elements of a scan's answer.
+/// Parses the elements of a scan response.
 pub(super) fn read_page(parts: Vec<Value>) -> Option<ScanPage> {
     let [Value::Array(items), Value::Int(more)] = <[Value; 2]>::try_from(parts).ok()? else { return None };
     let mut items = items.into_iter();
@@ -308,7 +309,7 @@ pub(super) fn read_page(parts: Vec<Value>) -> Option<ScanPage> {
     Some(page)
 }
 
-/// Reads one record; the outer `None` says that it is no record.
+/// Parses an optional value. The outer `None` means that the response is malformed.
 pub(super) fn read_bytes(value: Value) -> Option<Option<Bytes>> {
     match value {
         Value::BulkString(bytes) => Some(Some(Bytes::from(bytes))),
@@ -317,7 +318,7 @@ pub(super) fn read_bytes(value: Value) -> Option<Option<Bytes>> {
     }
 }
 
-/// Reads a number that may be missing, be an integer, or be a text.
+/// Parses an integer or a decimal string. A missing value counts as 0.
 pub(super) fn read_number(value: &Value) -> Option<u64> {
     match value {
         Value::Nil => Some(0),

@@ -1,4 +1,4 @@
-//! A real `redis-server` of a test's own, in a temporary directory, gone with the test.
+//! A private `redis-server` for one test. It runs in a temporary directory and is killed on drop.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use crate::common::env::Env;
 use crate::storage::contract::{eventually, identity};
 use crate::storage::{Engine, OpenError, RedisConfig, StoreConfig, Warning};
 
-/// Where the program is looked for; set to `1`, tests fail instead of being skipped when there is none.
+/// If this environment variable is `1`, a missing `redis-server` fails the tests instead of skipping them.
 const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS";
 
 pub(super) struct TestServer {
@@ -18,8 +18,8 @@ pub(super) struct TestServer {
 }
 
 impl TestServer {
-    /// A server on a unix socket, without persistence, and with these further arguments. `None` when there is no
-    /// `redis-server` on this machine; the test is then to return.
+    /// Starts a server on a Unix socket, without persistence and with the extra `args`. Returns `None` if
+    /// `redis-server` is not installed, in which case the test should return.
     pub(super) async fn start(args: &[&str]) -> Option<Self> {
         if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
             assert!(std::env::var(REQUIRE).as_deref() != Ok("1"), "redis-server is not installed, and {REQUIRE}=1");
@@ -29,28 +29,28 @@ impl TestServer {
         let dir = tempfile::tempdir().unwrap();
         let args: Vec<_> = args.iter().map(|arg| (*arg).to_owned()).collect();
         let mut server = Self { child: launch(&dir, &args), args, dir };
-        server.await_answer().await;
+        server.wait_until_ready().await;
         Some(server)
     }
 
-    /// Ends the process at once, as a crash would.
+    /// Kills the process to simulate a crash.
     pub(super) fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Starts it again in the same directory.
+    /// Restarts the server in the same directory.
     pub(super) async fn restart(&mut self) {
         self.child = launch(&self.dir, &self.args);
-        self.await_answer().await;
+        self.wait_until_ready().await;
     }
 
-    /// Sends a command over a connection of its own.
-    pub(super) async fn say(&self, words: &str) -> redis::RedisResult<redis::Value> {
+    /// Sends a command on a separate connection.
+    pub(super) async fn command(&self, line: &str) -> redis::RedisResult<redis::Value> {
         let client = redis::Client::open(format!("unix://{}", self.socket().display()))?;
         let mut connection = client.get_multiplexed_async_connection().await?;
         let mut cmd = redis::Cmd::new();
-        cmd.arg(words.split(' ').collect::<Vec<_>>());
+        cmd.arg(line.split(' ').collect::<Vec<_>>());
         cmd.query_async(&mut connection).await
     }
 
@@ -66,30 +66,30 @@ impl TestServer {
         self.dir.path().join("socket")
     }
 
-    async fn await_answer(&mut self) {
-        let asks = async || match self.say("PING").await {
+    async fn wait_until_ready(&mut self) {
+        let is_ready = async || match self.command("PING").await {
             Ok(_) => true,
-            // A server that wants a password is up as well.
+            // An authentication error also shows that the server is up.
             Err(error) => error.code() == Some("NOAUTH"),
         };
-        eventually("redis-server answers", asks).await;
+        eventually("redis-server responds", is_ready).await;
     }
 }
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        // It may have been killed by the test already.
+        // The test may already have killed the process.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Opens as node `n1`.
+/// Opens the engine as node `n1`.
 pub(super) async fn open(config: &RedisConfig) -> Result<(Engine, Vec<Warning>), OpenError> {
     Engine::open(&StoreConfig::Redis(config.clone()), &identity("n1"), &Env::real()).await
 }
 
-/// A port that was free a moment ago.
+/// Returns a port that was free a moment ago.
 pub(super) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }

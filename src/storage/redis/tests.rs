@@ -1,4 +1,4 @@
-//! The contract on a real server, and what servers do to those who rely on them: flushes, crashes, rollbacks, limits.
+//! Tests against a real Redis server: the conformance suite, flushes, crashes, rollbacks and limits.
 
 use std::time::Duration;
 
@@ -26,27 +26,27 @@ async fn writes(engine: &Engine, key: &str) -> bool {
     engine.write(engine.epoch(), vec![put(1, key, "x")]).await.is_ok()
 }
 
-/// Whether all is well after what the keeper does each second.
-async fn looks_well(engine: &Engine) -> bool {
-    inner(engine).link.look().await;
+/// Runs the periodic health check, and returns whether the store is healthy.
+async fn is_healthy(engine: &Engine) -> bool {
+    inner(engine).link.check_health().await;
     engine.health() == Health::Ok
 }
 
 #[tokio::test]
-async fn redis_keeps_the_contract() {
+async fn redis_engine_passes_contract() {
     let Some(server) = TestServer::start(&[]).await else { return };
     contract::check_reopening(|| server.open()).await;
     contract::check(&server.open().await).await;
 }
 
 #[tokio::test]
-async fn a_flush_between_read_and_write_lets_nothing_through() {
+async fn write_after_flush_is_rejected() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
     assert!(get(&engine, 1, "a").await.is_some());
-    server.say("FLUSHALL").await.unwrap();
+    server.command("FLUSHALL").await.unwrap();
     assert_eq!(engine.write(epoch, vec![put(1, "a", "y")]).await, Err(StoreError::EpochChanged));
     assert_ne!(engine.epoch(), epoch);
     assert_eq!(get(&engine, 1, "a").await, None);
@@ -54,24 +54,24 @@ async fn a_flush_between_read_and_write_lets_nothing_through() {
 }
 
 #[tokio::test]
-async fn a_flush_is_never_read_as_missing_and_is_noticed_without_traffic() {
+async fn flush_is_detected_by_reads_and_when_idle() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     engine.write(engine.epoch(), vec![put(1, "a", "x")]).await.unwrap();
-    server.say("FLUSHALL").await.unwrap();
+    server.command("FLUSHALL").await.unwrap();
     assert_eq!(engine.get_many(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
-    server.say("FLUSHDB").await.unwrap();
+    server.command("FLUSHDB").await.unwrap();
     let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await;
     assert_eq!(page, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
-    server.say("DEL dm:meta").await.unwrap();
-    eventually("the keeper notices", async || engine.epoch() != epoch).await;
+    server.command("DEL dm:meta").await.unwrap();
+    eventually("the health check detects the flush", async || engine.epoch() != epoch).await;
 }
 
 #[tokio::test]
-async fn an_empty_restart_renews_the_epoch_and_the_engine_reconnects() {
+async fn restart_without_data_renews_epoch() {
     let Some(mut server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     let epoch = engine.epoch();
@@ -79,10 +79,10 @@ async fn an_empty_restart_renews_the_epoch_and_the_engine_reconnects() {
     server.kill();
     assert!(matches!(engine.write(epoch, vec![]).await, Err(StoreError::Unavailable(_) | StoreError::Timeout(_))));
     let fails = async || engine.get_many(&[]).await.is_err() && matches!(engine.health(), Health::Down { .. });
-    eventually("the storage is down", fails).await;
+    eventually("the store is down", fails).await;
     server.restart().await;
     let works = async || engine.get_many(&[]).await.is_ok() && engine.health() == Health::Ok;
-    eventually("the storage is well", works).await;
+    eventually("the store is healthy", works).await;
     assert_ne!(engine.epoch(), epoch);
     assert_eq!(engine.write(epoch, vec![put(1, "b", "x")]).await, Err(StoreError::EpochChanged));
     assert_eq!(get(&engine, 1, "b").await, None);
@@ -90,7 +90,7 @@ async fn an_empty_restart_renews_the_epoch_and_the_engine_reconnects() {
 }
 
 #[tokio::test]
-async fn a_crash_that_lost_nothing_keeps_the_epoch() {
+async fn crash_without_loss_keeps_epoch() {
     for policy in [ALWAYS, EVERY_SECOND] {
         let Some(mut server) = TestServer::start(&policy).await else { return };
         let engine = server.open().await;
@@ -106,23 +106,23 @@ async fn a_crash_that_lost_nothing_keeps_the_epoch() {
 }
 
 #[tokio::test]
-async fn a_rollback_to_a_snapshot_renews_the_epoch() {
+async fn rollback_to_snapshot_renews_epoch() {
     let Some(mut server) = TestServer::start(&["--dbfilename", "dump.rdb"]).await else { return };
     let engine = server.open().await;
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "old")]).await.unwrap();
-    server.say("SAVE").await.unwrap();
+    server.command("SAVE").await.unwrap();
     engine.write(epoch, vec![put(1, "a", "new")]).await.unwrap();
     server.kill();
     server.restart().await;
     let changes = async || engine.get_many(&[]).await.is_err() && engine.epoch() != epoch;
     eventually("the epoch changes", changes).await;
-    assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"old"[..]), "this case rolled nothing back");
+    assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"old"[..]), "the server did not roll back");
     assert_eq!(engine.write(epoch, vec![put(1, "b", "x")]).await, Err(StoreError::EpochChanged));
 }
 
 #[tokio::test]
-async fn a_rollback_under_a_living_connection_is_noticed_by_reads_and_writes() {
+async fn rollback_on_open_connection_is_detected() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     for reads in [true, false] {
@@ -130,8 +130,8 @@ async fn a_rollback_under_a_living_connection_is_noticed_by_reads_and_writes() {
         for key in ["a", "b", "c"] {
             assert!(writes(&engine, key).await);
         }
-        // The sentinel is the same; only the count of writes went back.
-        server.say("HINCRBY dm:meta seq -1").await.unwrap();
+        // The sentinel stays the same, and only the write count decreases.
+        server.command("HINCRBY dm:meta seq -1").await.unwrap();
         if reads {
             assert_eq!(engine.get_many(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
         } else {
@@ -143,14 +143,14 @@ async fn a_rollback_under_a_living_connection_is_noticed_by_reads_and_writes() {
 }
 
 #[tokio::test]
-async fn what_was_only_read_counts_as_seen_when_it_is_rolled_back() {
+async fn rollback_of_unacknowledged_but_read_write_is_detected() {
     let Some(mut server) = TestServer::start(&["--dbfilename", "dump.rdb"]).await else { return };
     let engine = server.open().await;
     let epoch = engine.epoch();
     let link = &inner(&engine).link;
     let mut session = link.session().await.unwrap();
-    server.say("SAVE").await.unwrap();
-    // A write whose acknowledgement the engine never heard of, but whose result it showed to a reader.
+    server.command("SAVE").await.unwrap();
+    // The engine never sees the acknowledgement of this write, but returns its value to a reader.
     let cmd = link.scripts.write(session.guard(), &[put(1, "a", "x")]);
     session.run(&link.scripts, &cmd).await.ok().unwrap();
     assert!(get(&engine, 1, "a").await.is_some());
@@ -161,8 +161,8 @@ async fn what_was_only_read_counts_as_seen_when_it_is_rolled_back() {
 }
 
 #[tokio::test]
-async fn a_node_that_died_keeps_its_epoch_if_the_server_lost_nothing_meanwhile() {
-    // Whether the server restarts too, how it syncs, whether the node closed in order, and whether the epoch stays.
+async fn node_crash_keeps_epoch_if_server_lost_nothing() {
+    // The fields are: server arguments, whether the server restarts, clean close, whether the epoch is kept.
     let cases: [(&[&str], bool, bool, bool); 5] = [
         (&[], false, false, true),
         (&ALWAYS, true, false, true),
@@ -192,19 +192,19 @@ async fn a_node_that_died_keeps_its_epoch_if_the_server_lost_nothing_meanwhile()
 }
 
 #[tokio::test]
-async fn the_next_start_knows_whether_it_counts_as_closed_in_order() {
+async fn clean_close_is_recorded() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let mut engine = server.open().await;
     let epoch = engine.epoch();
-    for in_order in [false, true] {
-        engine.close_as(in_order).await.unwrap();
+    for clean in [false, true] {
+        engine.close_as(clean).await.unwrap();
         engine = server.open().await;
-        assert_eq!((engine.was_left_open(), engine.epoch()), (!in_order, epoch));
+        assert_eq!((engine.was_left_open(), engine.epoch()), (!clean, epoch));
     }
 }
 
 #[tokio::test]
-async fn a_node_that_forgot_its_storage_gets_a_new_epoch() {
+async fn missing_position_file_renews_epoch() {
     let Some(server) = TestServer::start(&ALWAYS).await else { return };
     let engine = server.open().await;
     let epoch = engine.epoch();
@@ -214,7 +214,7 @@ async fn a_node_that_forgot_its_storage_gets_a_new_epoch() {
 }
 
 #[tokio::test]
-async fn the_database_of_another_is_refused_and_databases_are_apart() {
+async fn foreign_database_is_rejected_and_databases_are_isolated() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     assert!(writes(&engine, "a").await);
@@ -235,7 +235,7 @@ async fn the_database_of_another_is_refused_and_databases_are_apart() {
 }
 
 #[tokio::test]
-async fn an_engine_whose_database_was_taken_over_stays_down() {
+async fn engine_stays_down_after_another_process_takes_over() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let first = server.open().await;
     assert!(writes(&first, "a").await);
@@ -250,7 +250,7 @@ async fn an_engine_whose_database_was_taken_over_stays_down() {
 }
 
 #[tokio::test]
-async fn a_write_that_was_given_up_cannot_land_after_its_successors() {
+async fn abandoned_script_is_fenced() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     let link = &inner(&engine).link;
@@ -258,39 +258,39 @@ async fn a_write_that_was_given_up_cannot_land_after_its_successors() {
     let late = link.scripts.write(old.guard(), &[put(1, "a", "late")]);
     link.end(&old);
     engine.write(engine.epoch(), vec![put(1, "a", "newer")]).await.unwrap();
-    let answer = old.run(&link.scripts, &late).await.ok().unwrap();
-    assert_eq!(read_reply(answer, |_| Some(())), Some(Reply::Stale));
+    let response = old.run(&link.scripts, &late).await.ok().unwrap();
+    assert_eq!(read_reply(response, |_| Some(())), Some(Reply::Stale));
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"newer"[..]));
 }
 
-/// An engine that has written a record so often that it does so without a script, and its epoch.
-async fn open_replacing(server: &TestServer) -> (Engine, Epoch) {
+/// Opens an engine and overwrites a record until it uses transactions. Returns the engine and its epoch.
+async fn open_with_transactions(server: &TestServer) -> (Engine, Epoch) {
     let engine = server.open().await;
     for value in ["1", "2", "3"] {
         engine.write(engine.epoch(), vec![put(1, "a", value)]).await.unwrap();
     }
-    assert!(inner(&engine).link.replaces(), "it cannot do without scripts here");
+    assert!(inner(&engine).link.uses_transactions(), "the engine does not use transactions");
     let epoch = engine.epoch();
     (engine, epoch)
 }
 
 #[tokio::test]
-async fn what_is_remembered_is_written_over_only_while_the_database_has_it() {
+async fn cached_overwrite_fails_after_data_loss() {
     let Some(server) = TestServer::start(&[]).await else { return };
-    let (engine, mut epoch) = open_replacing(&server).await;
-    let remembered = || inner(&engine).remember(&[storage_key(1, "a")]);
+    let (engine, mut epoch) = open_with_transactions(&server).await;
+    let cached = || inner(&engine).get_cached(&[storage_key(1, "a")]);
     for loss in ["FLUSHALL", "SWAPDB 0 1", "HINCRBY dm:meta seq -1", "DEL dm:meta"] {
         for confirms in [false, true] {
-            let known = remembered().expect("it was written last");
+            let known = cached().expect("the last write is cached");
             assert_eq!(engine.get_to_write(&[storage_key(1, "a")], |_| true).await.unwrap(), (known, true));
             engine.confirm(epoch).await.unwrap();
-            server.say(loss).await.unwrap();
-            let answer = match confirms {
+            server.command(loss).await.unwrap();
+            let response = match confirms {
                 true => engine.confirm(epoch).await,
                 false => engine.write(epoch, vec![put(1, "a", "late")]).await,
             };
-            assert_eq!(answer, Err(StoreError::EpochChanged), "{loss}");
-            assert_eq!(remembered(), None, "{loss}");
+            assert_eq!(response, Err(StoreError::EpochChanged), "{loss}");
+            assert_eq!(cached(), None, "{loss}");
             assert_ne!(get(&engine, 1, "a").await.as_deref(), Some(&b"late"[..]), "{loss}");
             epoch = engine.epoch();
             for value in ["1", "2", "3"] {
@@ -300,52 +300,52 @@ async fn what_is_remembered_is_written_over_only_while_the_database_has_it() {
     }
     let renewed = engine.renew_epoch(epoch, "between read and write").await.unwrap();
     assert_eq!(engine.write(epoch, vec![put(1, "a", "late")]).await, Err(StoreError::EpochChanged));
-    assert_eq!((remembered(), get(&engine, 1, "a").await.as_deref()), (None, Some(&b"3"[..])));
+    assert_eq!((cached(), get(&engine, 1, "a").await.as_deref()), (None, Some(&b"3"[..])));
     engine.write(renewed, vec![put(1, "a", "4")]).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_another_writer_did_is_not_written_over_by_who_remembers_what_was_before() {
+async fn cached_overwrite_fails_after_takeover() {
     let Some(server) = TestServer::start(&[]).await else { return };
-    let (first, epoch) = open_replacing(&server).await;
+    let (first, epoch) = open_with_transactions(&server).await;
     let second = server.open().await;
     second.write(second.epoch(), vec![put(1, "a", "theirs")]).await.unwrap();
     let late = first.write(epoch, vec![put(1, "a", "late")]).await;
     assert!(matches!(late, Err(StoreError::Unavailable(_))), "{late:?}");
-    assert!(first.get_to_write(&[storage_key(1, "a")], |_| true).await.is_err(), "it went on with what it remembers");
+    assert!(first.get_to_write(&[storage_key(1, "a")], |_| true).await.is_err(), "the engine used its stale cache");
     assert_eq!(get(&second, 1, "a").await.as_deref(), Some(&b"theirs"[..]));
 }
 
 #[tokio::test]
-async fn a_replacement_that_was_given_up_cannot_land_after_its_successors_and_is_not_remembered() {
+async fn abandoned_transaction_is_fenced_and_not_cached() {
     let Some(server) = TestServer::start(&[]).await else { return };
-    let (engine, epoch) = open_replacing(&server).await;
+    let (engine, epoch) = open_with_transactions(&server).await;
     let link = &inner(&engine).link;
     let mut old = link.session().await.unwrap();
     let late = link.scripts.transaction(vec![link.scripts.replace(&storage_key(1, "a"), b"late")]);
     link.end(&old);
     engine.write(epoch, vec![put(1, "a", "newer")]).await.unwrap();
-    let answer = late.query_async(&mut old.connection).await.unwrap();
-    assert_eq!(read_transaction(answer).unwrap().0, None, "it was carried out");
+    let response = late.query_async(&mut old.connection).await.unwrap();
+    assert_eq!(read_transaction(response).unwrap().0, None, "the transaction was applied");
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"newer"[..]));
 
-    // Of a write that nobody waits for, nobody knows whether it was made, or what came after it.
+    // The outcome of a cancelled write is unknown, so its key must leave the cache.
     for _ in 0..3 {
         engine.write(epoch, vec![put(1, "a", "x"), put(1, "b", "x")]).await.unwrap();
     }
-    assert!(link.replaces());
+    assert!(link.uses_transactions());
     assert!(engine.write(epoch, vec![put(1, "a", "dropped")]).now_or_never().is_none());
-    assert!(!link.replaces() && inner(&engine).remember(&[storage_key(1, "a")]).is_none());
-    server.say("FLUSHALL").await.unwrap();
+    assert!(!link.uses_transactions() && inner(&engine).get_cached(&[storage_key(1, "a")]).is_none());
+    server.command("FLUSHALL").await.unwrap();
     assert_eq!(engine.write(epoch, vec![put(1, "b", "late")]).await, Err(StoreError::EpochChanged));
     assert_eq!(get(&engine, 1, "b").await, None);
 }
 
 #[tokio::test]
-async fn a_replaced_record_that_somebody_has_removed_is_found_by_scans_again() {
+async fn overwrite_restores_externally_deleted_record() {
     let Some(server) = TestServer::start(&[]).await else { return };
-    let (engine, epoch) = open_replacing(&server).await;
-    server.say("DEL dm:h:1 dm:z:1").await.unwrap();
+    let (engine, epoch) = open_with_transactions(&server).await;
+    server.command("DEL dm:h:1 dm:z:1").await.unwrap();
     engine.write(epoch, vec![put(1, "a", "again")]).await.unwrap();
     let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await.unwrap();
     assert_eq!(page.items, [("a".into(), "again".into())]);
@@ -353,27 +353,27 @@ async fn a_replaced_record_that_somebody_has_removed_is_found_by_scans_again() {
 }
 
 #[tokio::test]
-async fn scripts_that_the_server_forgot_are_loaded_again() {
+async fn flushed_scripts_are_reloaded() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     assert!(writes(&engine, "a").await);
-    server.say("SCRIPT FLUSH").await.unwrap();
+    server.command("SCRIPT FLUSH").await.unwrap();
     assert!(writes(&engine, "b").await);
     assert!(get(&engine, 1, "b").await.is_some());
 }
 
 #[tokio::test]
-async fn a_full_server_reads_on_and_takes_writes_when_it_has_room() {
+async fn full_server_serves_reads_and_recovers() {
     let Some(server) = TestServer::start(&[]).await else { return };
-    let (engine, epoch) = open_replacing(&server).await;
-    server.say("CONFIG SET maxmemory 1").await.unwrap();
+    let (engine, epoch) = open_with_transactions(&server).await;
+    server.command("CONFIG SET maxmemory 1").await.unwrap();
     let replaced = engine.write(epoch, vec![put(1, "a", "4")]).await;
     assert!(matches!(replaced, Err(StoreError::Full(_))), "{replaced:?}");
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"3"[..]));
     for reconnects in [false, true] {
         if reconnects {
-            // A session that begins on a full server can only read.
-            server.say("CLIENT KILL TYPE normal").await.ok();
+            // A session that starts on a full server is read-only.
+            server.command("CLIENT KILL TYPE normal").await.ok();
             eventually("reads work", async || engine.get_many(&[storage_key(1, "a")]).await.is_ok()).await;
         }
         let result = engine.write(epoch, vec![put(1, "b", "x"), put(2, "b", "x")]).await;
@@ -381,47 +381,47 @@ async fn a_full_server_reads_on_and_takes_writes_when_it_has_room() {
         assert!(get(&engine, 1, "a").await.is_some());
         assert!(matches!(engine.health(), Health::ReadOnly { .. }), "{:?}", engine.health());
     }
-    server.say("CONFIG SET maxmemory 0").await.unwrap();
-    eventually("the storage is well", async || looks_well(&engine).await).await;
+    server.command("CONFIG SET maxmemory 0").await.unwrap();
+    eventually("the store is healthy", async || is_healthy(&engine).await).await;
     assert_eq!(engine.get_many(&[storage_key(1, "b"), storage_key(2, "b")]).await.unwrap(), vec![None, None]);
     assert!(writes(&engine, "b").await);
     assert_eq!(engine.epoch(), epoch);
 }
 
 #[tokio::test]
-async fn a_server_that_became_a_replica_is_read_only() {
+async fn replica_server_is_read_only() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;
     assert!(writes(&engine, "a").await);
-    server.say(&format!("REPLICAOF 127.0.0.1 {}", free_port())).await.unwrap();
+    server.command(&format!("REPLICAOF 127.0.0.1 {}", free_port())).await.unwrap();
     let result = engine.write(engine.epoch(), vec![put(1, "b", "x")]).await;
     assert!(matches!(result, Err(StoreError::ReadOnly(_))), "{result:?}");
     assert!(get(&engine, 1, "a").await.is_some());
     let error = open(&server.config()).await.unwrap_err();
     assert!(matches!(error, OpenError::Unreachable { .. }), "{error}");
-    server.say("REPLICAOF NO ONE").await.unwrap();
-    eventually("the storage is well", async || looks_well(&engine).await).await;
+    server.command("REPLICAOF NO ONE").await.unwrap();
+    eventually("the store is healthy", async || is_healthy(&engine).await).await;
     assert!(writes(&engine, "b").await);
 }
 
 #[tokio::test]
-async fn servers_that_evict_are_refused_and_noticed() {
+async fn eviction_policy_is_rejected_and_monitored() {
     let Some(server) = TestServer::start(&["--maxmemory-policy", "allkeys-lru"]).await else { return };
     let error = open(&server.config()).await.unwrap_err();
     assert!(matches!(error, OpenError::Unreachable { .. }), "{error}");
     assert!(error.to_string().contains("set maxmemory-policy to noeviction"), "{error}");
-    server.say("CONFIG SET maxmemory-policy noeviction").await.unwrap();
+    server.command("CONFIG SET maxmemory-policy noeviction").await.unwrap();
     let engine = server.open().await;
-    server.say("CONFIG SET maxmemory-policy volatile-lru").await.unwrap();
-    inner(&engine).link.survey(&mut None).await;
+    server.command("CONFIG SET maxmemory-policy volatile-lru").await.unwrap();
+    inner(&engine).link.refresh_server_info(&mut None).await;
     assert!(matches!(engine.health(), Health::LosingData { .. }), "{:?}", engine.health());
-    server.say("CONFIG SET maxmemory-policy noeviction").await.unwrap();
-    inner(&engine).link.survey(&mut None).await;
+    server.command("CONFIG SET maxmemory-policy noeviction").await.unwrap();
+    inner(&engine).link.refresh_server_info(&mut None).await;
     assert_eq!(engine.health(), Health::Ok);
 }
 
 #[tokio::test]
-async fn users_with_few_rights_suffice_and_wrong_passwords_get_a_remedy() {
+async fn minimal_acl_works_and_auth_errors_have_remedies() {
     let port = free_port().to_string();
     let user = "--user node on >secret ~dm:* +@read +@write +@scripting +@connection +select +info +dbsize";
     // Before version 7, SELECT is not among the commands of @connection.
@@ -436,11 +436,11 @@ async fn users_with_few_rights_suffice_and_wrong_passwords_get_a_remedy() {
     (config.username, config.password) = (Some("node".into()), Some("wrong".into()));
     let error = open(&config).await.unwrap_err();
     assert!(error.to_string().contains("check the user name and password"), "{error}");
-    assert!(!format!("{config:?}").contains("wrong"), "the password is shown");
+    assert!(!format!("{config:?}").contains("wrong"), "the password appears in the debug output");
     config.password = Some("secret".into());
     config.username = Some("poor".into());
     let error = open(&config).await.unwrap_err();
-    assert!(error.to_string().contains("may use INFO, and SELECT"), "{error}");
+    assert!(error.to_string().contains("may run INFO, and SELECT"), "{error}");
     config.username = Some("node".into());
     let (engine, warnings) = open(&config).await.unwrap();
     assert!(warnings[0].to_string().contains("CONFIG GET"), "{warnings:?}");
@@ -452,14 +452,14 @@ async fn users_with_few_rights_suffice_and_wrong_passwords_get_a_remedy() {
     config.url = format!("redis://127.0.0.1:{}", free_port());
     config.connect_timeout = Duration::from_millis(500);
     let error = open(&config).await.unwrap_err();
-    assert!(error.to_string().contains("check that the server runs"), "{error}");
+    assert!(error.to_string().contains("check that the server is running"), "{error}");
 }
 
 #[tokio::test]
-async fn a_server_behind_mutual_tls_is_reached() {
+async fn connects_with_mutual_tls() {
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
-    // By default authority and server would have one name, and count as one certificate that signed itself.
+    // With the default name, the CA and the server would share a subject, and the certificate would look self-signed.
     params.distinguished_name.push(rcgen::DnType::CommonName, "authority");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca_pem = params.self_signed(&ca_key).unwrap().pem();
@@ -481,7 +481,7 @@ async fn a_server_behind_mutual_tls_is_reached() {
     let mut config = server.config();
     config.url = format!("rediss://localhost:{port}");
     config.tls.ca = Some(ca_pem.into_bytes());
-    assert!(open(&config).await.is_err(), "the server let in a client without a certificate");
+    assert!(open(&config).await.is_err(), "the server accepted a client without a certificate");
     config.tls.identity = Some(RedisTlsIdentity { certificate: certificate.into(), key: key.serialize_pem().into() });
     assert!(writes(&open(&config).await.unwrap().0, "a").await);
     config.url = server.config().url;

@@ -1,8 +1,8 @@
-//! Writing: by a script, or without one where a batch only replaces what this session has written.
+//! The write path. A batch normally runs as a script, but one that only overwrites cached records uses a transaction.
 //!
-//! A script costs the server more than all else, since Lua hashes every byte that it is given. Without one the sentinel
-//! is guarded by `WATCH`: after each such batch the meta hash is watched and read, and the next is carried out only if
-//! nobody has changed the hash since.
+//! Scripts are expensive for the server, because Lua hashes every byte of their arguments. Transactions protect the
+//! sentinel with `WATCH` instead: each transaction is followed by watching and reading the meta hash, and the next one
+//! runs only if the hash has not changed since.
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
@@ -12,25 +12,25 @@ use crate::model::types::Epoch;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session, Watch};
 use crate::storage::redis::scripts;
-use crate::storage::redis::write_cache::Written;
+use crate::storage::redis::write_cache::WriteCache;
 use crate::storage::{Held, Mutation, StorageKey, StoreError};
 
 impl Session {
-    pub(super) fn written(&self) -> MutexGuard<'_, Written> {
-        self.written.lock()
+    pub(super) fn cache(&self) -> MutexGuard<'_, WriteCache> {
+        self.cache.lock()
     }
 
     fn watch(&self) -> MutexGuard<'_, Watch> {
         self.watch.lock()
     }
 
-    /// A batch is about to be sent, and may be written or not.
+    /// Invalidates what a batch is about to change. The outcome is unknown until the response arrives.
     pub(super) fn begin(&self, batch: &[Mutation]) {
-        self.written().forget(batch);
+        self.cache().invalidate(batch);
         self.stop_watching();
     }
 
-    /// Until an answer says otherwise, nothing is known of the meta hash.
+    /// Marks the state of the meta hash as unknown until the next response.
     fn stop_watching(&self) {
         let mut watch = self.watch();
         if *watch == Watch::On {
@@ -40,29 +40,28 @@ impl Session {
 }
 
 impl Link {
-    /// The records, if all of them were written in this session and are known.
-    pub(super) fn remember(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
+    /// Returns the records if all of them are in the session's write cache.
+    pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<Held>> {
         let session = self.current().filter(|session| session.epoch == self.epoch())?;
-        let written = session.written();
-        storage_keys.iter().map(|storage_key| written.find(storage_key)).collect()
+        let cache = session.cache();
+        storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect()
     }
 
-    /// Whether it last wrote without a script.
+    /// Returns whether the last write used a transaction.
     #[cfg(test)]
-    pub(super) fn replaces(&self) -> bool {
+    pub(super) fn uses_transactions(&self) -> bool {
         self.current().is_some_and(|session| *session.watch() == Watch::On)
     }
 
-    /// Writes a batch, which was checked or not, see [`Held`]. Without an epoch given, any will do that holds from
-    /// beginning to end.
+    /// Writes a batch. See [`Held`] for `is_checked`. Without an `epoch`, the call uses the current one.
     pub(super) async fn write(
         &self,
         epoch: Option<Epoch>,
         batch: &[Mutation],
         is_checked: bool,
     ) -> Result<(), StoreError> {
-        // One after the other, so that what is remembered last is what was written last.
-        let _turn = self.turn.lock().await;
+        // Serialize writes, so that the cache sees them in the same order as the server.
+        let _write_lock = self.write_lock.lock().await;
         if self.replace(epoch, batch, is_checked).await? {
             return Ok(());
         }
@@ -72,19 +71,19 @@ impl Link {
             self.scripts.write(session.guard(), batch)
         };
         let (session, ()) = self.guarded(epoch, true, command, |_| Some(())).await?;
-        session.written().keep(batch, is_checked);
+        session.cache().insert(batch, is_checked);
         Ok(())
     }
 
-    /// Writes a batch without a script if that is possible. Returns whether it has.
+    /// Writes a batch as a transaction if possible. Returns false if the caller must use the script.
     async fn replace(&self, epoch: Option<Epoch>, batch: &[Mutation], is_checked: bool) -> Result<bool, StoreError> {
-        let fits = |session: &Session| session.writable && Some(session.epoch) == epoch;
-        let Some(mut session) = self.current().filter(fits) else { return Ok(false) };
-        if !session.written().is_replaced_by(batch) || !self.watches(&mut session).await {
+        let is_usable = |session: &Session| session.writable && Some(session.epoch) == epoch;
+        let Some(mut session) = self.current().filter(is_usable) else { return Ok(false) };
+        if !session.cache().is_overwritten_by(batch) || !self.watches(&mut session).await {
             return Ok(false);
         }
 
-        let _beat = self.pulse.begin();
+        let _call = self.monitor.begin();
         let puts = batch.iter().filter_map(|mutation| match mutation {
             Mutation::Put { slot: storage_key, value } => Some((storage_key, value)),
             Mutation::Delete { .. } => None,
@@ -95,54 +94,54 @@ impl Link {
         let added = self.transact(&mut session, replacing).await.map_err(|failure| self.failed(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
-        // Somebody has removed these, perhaps from the order of keys, too.
+        // Another client has removed these records, and possibly their entries in the sorted set.
         let missed: Vec<(&StorageKey, &Bytes)> =
             puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
         if !missed.is_empty() {
-            self.put_anew(epoch, &missed).await?;
+            self.reinsert(epoch, &missed).await?;
         }
-        session.written().keep(batch, is_checked);
+        session.cache().insert(batch, is_checked);
         Ok(true)
     }
 
-    /// Puts records that are in no order of keys by a script, which brings there what is new to it.
-    async fn put_anew(&self, epoch: Option<Epoch>, records: &[(&StorageKey, &Bytes)]) -> Result<(), StoreError> {
-        let anew = records.iter().flat_map(|(storage_key, value)| {
+    /// Deletes and reinserts records with the script, which restores their entries in the sorted set.
+    async fn reinsert(&self, epoch: Option<Epoch>, records: &[(&StorageKey, &Bytes)]) -> Result<(), StoreError> {
+        let mutations = records.iter().flat_map(|(storage_key, value)| {
             let storage_key = (*storage_key).clone();
             [
                 Mutation::Delete { slot: storage_key.clone() },
                 Mutation::Put { slot: storage_key, value: (*value).clone() },
             ]
         });
-        let anew: Vec<Mutation> = anew.collect();
+        let mutations: Vec<Mutation> = mutations.collect();
         let command = |session: &Session| {
-            session.begin(&anew);
-            self.scripts.write(session.guard(), &anew)
+            session.begin(&mutations);
+            self.scripts.write(session.guard(), &mutations)
         };
         self.guarded(epoch, true, command, |_| Some(())).await.map(drop)
     }
 
-    /// Whether a transaction may rely on the meta hash, which is watched if it was not.
+    /// Starts watching the meta hash if necessary, and returns whether a transaction can rely on it.
     async fn watches(&self, session: &mut Session) -> bool {
         let watch = *session.watch();
         if watch == Watch::Off && self.transact(session, Vec::new()).await.is_err() {
-            // Whatever is wrong, the script that follows meets it, too.
-            *session.watch() = Watch::Refused;
+            // The error is not lost: if it persists, the script that runs instead reports it.
+            *session.watch() = Watch::Unavailable;
         }
         *session.watch() == Watch::On
     }
 
-    /// Carries out commands if the meta hash is still as it was when it was last watched, and watches it anew. Returns
-    /// which of them added something; `None` when nothing was carried out.
+    /// Runs commands if the watched meta hash is unchanged, and watches it again. Returns for each command whether it
+    /// added a new field, or `None` if the transaction was aborted.
     async fn transact(&self, session: &mut Session, commands: Vec<Cmd>) -> Result<Option<Vec<bool>>, Failure> {
         session.stop_watching();
         let seen = session.seen();
         let pipeline = self.scripts.transaction(commands);
-        let answer: Result<Vec<Value>, _> = pipeline.query_async(&mut session.connection).await;
-        let answer = answer.map_err(|error| Failure::of(&error))?;
-        let (added, meta) = scripts::read_transaction(answer).ok_or_else(Failure::nonsense)?;
+        let response: Result<Vec<Value>, _> = pipeline.query_async(&mut session.connection).await;
+        let response = response.map_err(|error| Failure::of(&error))?;
+        let (added, meta) = scripts::read_transaction(response).ok_or_else(Failure::malformed)?;
 
-        if session.fits(&meta, seen) {
+        if session.matches(&meta, seen) {
             *session.watch() = Watch::On;
             session.saw(meta.commits);
         }

@@ -1,4 +1,4 @@
-//! The files of a simulated disk, sector by sector, and the ways in which reading and writing them fails.
+//! The files of a simulated disk, modelled sector by sector, with injected read, write and sync failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 
 use crate::storage::embedded::disk::DiskFile;
 use crate::storage::embedded::{disk, watermark};
-use crate::storage::simulated::{Disk, Platter};
+use crate::storage::simulated::{Disk, DiskState};
 
-/// What a disk writes whole or not at all.
+/// The unit that the disk writes atomically.
 const SECTOR: usize = 512;
 
 /// All files, by name.
@@ -22,22 +22,23 @@ pub(super) struct Files(BTreeMap<String, Content>);
 
 #[derive(Debug, Clone, Default)]
 struct Content {
-    /// What processes see.
-    seen: Vec<u8>,
-    /// What is surely there after a power cut.
+    /// The bytes that reads return, as if from the page cache.
+    cached: Vec<u8>,
+    /// The bytes that survive a power cut.
     durable: Vec<u8>,
-    /// Sectors that are on their way from the one to the other.
+    /// The sectors that have been written but not synced.
     dirty: BTreeSet<usize>,
     /// Sectors that fail to read with EIO until they are overwritten.
     bad: BTreeSet<usize>,
 }
 
 impl Files {
-    /// A power cut: of what is on its way a beginning arrives, or some of it. Returns how many sectors are gone.
-    pub(super) fn cut(&mut self, rng: &mut StdRng) -> usize {
+    /// Simulates a power cut. Either a prefix or a random subset of the dirty sectors survives. Returns the number of
+    /// lost sectors.
+    pub(super) fn power_cut(&mut self, rng: &mut StdRng) -> usize {
         let share = rng.random_range(0.0..=1.0);
         let in_order = rng.random_bool(0.5);
-        let mut gone = 0;
+        let mut lost = 0;
 
         for (name, content) in &mut self.0 {
             let dirty: Vec<_> = std::mem::take(&mut content.dirty).into_iter().collect();
@@ -45,13 +46,13 @@ impl Files {
             for (at, sector) in dirty.into_iter().enumerate() {
                 let arrives = if in_order { at < first } else { rng.random_bool(share) };
                 if arrives {
-                    content.harden(sector);
+                    content.persist(sector);
                 }
-                gone += usize::from(!arrives && name != watermark::FILE_NAME);
+                lost += usize::from(!arrives && name != watermark::FILE_NAME);
             }
-            content.seen = content.durable.clone();
+            content.cached = content.durable.clone();
         }
-        gone
+        lost
     }
 
     pub(super) fn sync_all(&mut self) {
@@ -59,7 +60,7 @@ impl Files {
     }
 
     pub(super) fn total_bytes(&self) -> usize {
-        self.0.values().map(|content| content.seen.len()).sum()
+        self.0.values().map(|content| content.cached.len()).sum()
     }
 
     pub(super) fn sync(&mut self, name: &str) {
@@ -71,139 +72,139 @@ impl Files {
         self.0.iter().filter(|(name, _)| *name != watermark::FILE_NAME).map(|(_, content)| content.dirty.len()).sum()
     }
 
-    /// Changes bytes where they lie.
+    /// Modifies bytes in place, durably.
     pub(super) fn change(&mut self, name: &str, at: u64, length: usize, change: impl FnOnce(&mut [u8])) {
         let Some((content, at)) = self.0.get_mut(name).zip(usize::try_from(at).ok()) else { return };
         content.sync();
-        change(&mut content.seen[at..at + length]);
-        content.durable = content.seen.clone();
+        change(&mut content.cached[at..at + length]);
+        content.durable = content.cached.clone();
     }
 }
 
 impl Content {
     fn sync(&mut self) {
         for sector in std::mem::take(&mut self.dirty) {
-            self.harden(sector);
+            self.persist(sector);
         }
     }
 
-    fn harden(&mut self, sector: usize) {
-        let sector = sector * SECTOR..((sector + 1) * SECTOR).min(self.seen.len());
+    fn persist(&mut self, sector: usize) {
+        let sector = sector * SECTOR..((sector + 1) * SECTOR).min(self.cached.len());
         if self.durable.len() < sector.end {
             self.durable.resize(sector.end, 0);
         }
-        self.durable[sector.clone()].copy_from_slice(&self.seen[sector]);
+        self.durable[sector.clone()].copy_from_slice(&self.cached[sector]);
     }
 
     fn write(&mut self, at: usize, bytes: &[u8]) {
         let end = at + bytes.len();
-        if self.seen.len() < end {
-            self.seen.resize(end, 0);
+        if self.cached.len() < end {
+            self.cached.resize(end, 0);
         }
-        self.seen[at..end].copy_from_slice(bytes);
+        self.cached[at..end].copy_from_slice(bytes);
         self.dirty.extend(at / SECTOR..end.div_ceil(SECTOR));
         self.bad.retain(|sector| !(at.div_ceil(SECTOR)..end / SECTOR).contains(sector));
     }
 }
 
-/// The disk as one process has it.
+/// One process's handle to the disk.
 #[derive(Clone)]
-pub(super) struct Mounted {
+pub(super) struct DiskHandle {
     disk: Disk,
-    /// Which process; `None` for an observer from outside, to whom nothing fails.
-    life: Option<u64>,
+    /// The process's ID. `None` for an external observer, whose reads never fail at random.
+    process: Option<u64>,
 }
 
-struct Open {
-    mounted: Mounted,
+struct FileHandle {
+    handle: DiskHandle,
     name: String,
 }
 
-impl Mounted {
-    pub(super) fn new(disk: &Disk, life: u64) -> Self {
-        Self { disk: disk.clone(), life: Some(life) }
+impl DiskHandle {
+    pub(super) fn new(disk: &Disk, process: u64) -> Self {
+        Self { disk: disk.clone(), process: Some(process) }
     }
 
     pub(super) fn unfailing(disk: &Disk) -> Self {
-        Self { disk: disk.clone(), life: None }
+        Self { disk: disk.clone(), process: None }
     }
 
-    /// Does something with the disk, if the process lives.
-    fn with<T>(&self, act: impl FnOnce(&mut Platter) -> io::Result<T>) -> io::Result<T> {
-        let platter = &mut *self.disk.lock();
-        if self.life.is_some_and(|life| life != platter.life) {
-            return Err(io::Error::other("its process is dead"));
+    /// Runs an operation on the disk, unless the process has been killed.
+    fn with<T>(&self, operation: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        let state = &mut *self.disk.lock();
+        if self.process.is_some_and(|process| process != state.process) {
+            return Err(io::Error::other("the simulated process has been killed"));
         }
-        act(platter)
+        operation(state)
     }
 
     fn open_file(&self, name: &str) -> Arc<dyn DiskFile> {
-        Arc::new(Open { mounted: self.clone(), name: name.to_owned() })
+        Arc::new(FileHandle { handle: self.clone(), name: name.to_owned() })
     }
 }
 
-impl disk::Disk for Mounted {
+impl disk::Disk for DiskHandle {
     fn names(&self) -> io::Result<Vec<String>> {
-        self.with(|platter| Ok(platter.files.0.keys().cloned().collect()))
+        self.with(|state| Ok(state.files.0.keys().cloned().collect()))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.with(|platter| platter.files.0.get(name).map(drop).ok_or_else(|| ErrorKind::NotFound.into()))?;
+        self.with(|state| state.files.0.get(name).map(drop).ok_or_else(|| ErrorKind::NotFound.into()))?;
         Ok(self.open_file(name))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.with(|platter| {
-            platter.room()?;
-            platter.files.0.insert(name.to_owned(), Content::default());
+        self.with(|state| {
+            state.check_space()?;
+            state.files.0.insert(name.to_owned(), Content::default());
             Ok(())
         })?;
         Ok(self.open_file(name))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.with(|platter| {
-            platter.files.0.remove(name);
+        self.with(|state| {
+            state.files.0.remove(name);
             Ok(())
         })
     }
 
-    fn read_note(&self) -> io::Result<Vec<u8>> {
-        self.with(|platter| Ok(platter.note.clone()))
+    fn read_position_file(&self) -> io::Result<Vec<u8>> {
+        self.with(|state| Ok(state.position_file.clone()))
     }
 
-    fn write_note(&self, note: &[u8]) -> io::Result<()> {
-        self.with(|platter| {
-            platter.room()?;
-            platter.note = note.to_vec();
-            if !platter.faults.lying_syncs {
-                platter.durable_note = note.to_vec();
+    fn write_position_file(&self, bytes: &[u8]) -> io::Result<()> {
+        self.with(|state| {
+            state.check_space()?;
+            state.position_file = bytes.to_vec();
+            if !state.faults.lying_syncs {
+                state.durable_position_file = bytes.to_vec();
             }
             Ok(())
         })
     }
 
     fn delay(&self) -> Duration {
-        let platter = &mut *self.disk.lock();
-        let Some((least, most)) = platter.faults.slow else { return Duration::ZERO };
-        platter.rng.random_range(least..=most)
+        let state = &mut *self.disk.lock();
+        let Some((min, max)) = state.faults.slow else { return Duration::ZERO };
+        state.rng.random_range(min..=max)
     }
 }
 
-impl DiskFile for Open {
+impl DiskFile for FileHandle {
     fn length(&self) -> io::Result<u64> {
-        self.with(|_, content| Ok(content.seen.len() as u64))
+        self.with(|_, content| Ok(content.cached.len() as u64))
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        let fails = self.mounted.life.is_some();
-        self.with(|platter, content| {
-            if fails && platter.rng.random_bool(platter.faults.failing_reads) {
+        let fails = self.handle.process.is_some();
+        self.with(|state, content| {
+            if fails && state.rng.random_bool(state.faults.failing_reads) {
                 return Err(io::Error::other("the simulated disk failed to read"));
             }
 
             let at = usize::try_from(at).map_err(io::Error::other)?;
-            let bytes = content.seen.get(at..at + into.len()).ok_or(ErrorKind::UnexpectedEof)?;
+            let bytes = content.cached.get(at..at + into.len()).ok_or(ErrorKind::UnexpectedEof)?;
             if content.bad.range(at / SECTOR..(at + into.len()).div_ceil(SECTOR)).next().is_some() {
                 return Err(io::Error::from_raw_os_error(disk::EIO));
             }
@@ -213,19 +214,19 @@ impl DiskFile for Open {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.with(|platter, content| {
+        self.with(|state, content| {
             let at = usize::try_from(at).map_err(io::Error::other)?;
-            if at + bytes.len() > content.seen.len() || platter.thin {
-                platter.room()?;
+            if at + bytes.len() > content.cached.len() || state.thin {
+                state.check_space()?;
             }
             // The file being written is not among `platter.files` during this call.
             let end = at + bytes.len();
-            if end > content.seen.len() && platter.files.total_bytes() + end > platter.capacity {
+            if end > content.cached.len() && state.files.total_bytes() + end > state.capacity {
                 return Err(ErrorKind::StorageFull.into());
             }
 
-            if platter.rng.random_bool(platter.faults.failing_writes) {
-                content.write(at, &bytes[..platter.rng.random_range(0..=bytes.len())]);
+            if state.rng.random_bool(state.faults.failing_writes) {
+                content.write(at, &bytes[..state.rng.random_range(0..=bytes.len())]);
                 return Err(io::Error::other("the simulated disk failed to write"));
             }
             content.write(at, bytes);
@@ -234,18 +235,18 @@ impl DiskFile for Open {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(|platter, content| {
-            if platter.rng.random_bool(platter.faults.failing_writes) {
-                // The system takes all of it for written from now on.
+        self.with(|state, content| {
+            if state.rng.random_bool(state.faults.failing_writes) {
+                // Like Linux, mark the pages as clean even though the sync failed.
                 for sector in std::mem::take(&mut content.dirty) {
-                    if platter.rng.random_bool(0.5) {
-                        content.harden(sector);
+                    if state.rng.random_bool(0.5) {
+                        content.persist(sector);
                     }
                 }
                 return Err(io::Error::other("the simulated disk failed to sync"));
             }
 
-            if !platter.faults.lying_syncs {
+            if !state.faults.lying_syncs {
                 content.sync();
             }
             Ok(())
@@ -255,7 +256,7 @@ impl DiskFile for Open {
     fn truncate(&self, length: u64) -> io::Result<()> {
         self.with(|_, content| {
             let length = usize::try_from(length).map_err(io::Error::other)?;
-            content.seen.truncate(length);
+            content.cached.truncate(length);
             content.durable.truncate(length);
             content.dirty.retain(|sector| sector * SECTOR < length);
             Ok(())
@@ -263,20 +264,20 @@ impl DiskFile for Open {
     }
 }
 
-impl Open {
-    fn with<T>(&self, act: impl FnOnce(&mut Platter, &mut Content) -> io::Result<T>) -> io::Result<T> {
-        self.mounted.with(|platter| {
-            // Taken out, so that chance and faults can be asked beside it.
-            let mut content = platter.files.0.remove(&self.name).ok_or(ErrorKind::NotFound)?;
-            let done = act(platter, &mut content);
-            platter.files.0.insert(self.name.clone(), content);
+impl FileHandle {
+    fn with<T>(&self, operation: impl FnOnce(&mut DiskState, &mut Content) -> io::Result<T>) -> io::Result<T> {
+        self.handle.with(|state| {
+            // Take the file out of the map, so that the file and the rest of the disk can be borrowed together.
+            let mut content = state.files.0.remove(&self.name).ok_or(ErrorKind::NotFound)?;
+            let done = operation(state, &mut content);
+            state.files.0.insert(self.name.clone(), content);
             done
         })
     }
 }
 
-impl Platter {
-    fn room(&self) -> io::Result<()> {
+impl DiskState {
+    fn check_space(&self) -> io::Result<()> {
         if self.faults.full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }
@@ -292,11 +293,11 @@ impl Files {
     }
 
     pub(super) fn bytes(&self, name: &str) -> &[u8] {
-        &self.0[name].seen
+        &self.0[name].cached
     }
 
     pub(super) fn insert(&mut self, name: &str, bytes: Vec<u8>) {
-        self.0.insert(name.to_owned(), Content { seen: bytes.clone(), durable: bytes, ..Content::default() });
+        self.0.insert(name.to_owned(), Content { cached: bytes.clone(), durable: bytes, ..Content::default() });
     }
 
     /// Makes the sector that contains `at` unreadable.
@@ -308,22 +309,22 @@ impl Files {
         self.0.values_mut().for_each(|content| content.bad.clear());
     }
 
-    /// Damages a file in some way.
-    pub(super) fn harm(&mut self, rng: &mut StdRng) {
+    /// Applies one random kind of corruption to a random file.
+    pub(super) fn corrupt_randomly(&mut self, rng: &mut StdRng) {
         let names: Vec<_> = self.0.keys().cloned().collect();
         let name = &names[rng.random_range(0..names.len())];
-        let Some(content) = self.0.get_mut(name).filter(|content| !content.seen.is_empty()) else { return };
-        let length = content.seen.len();
+        let Some(content) = self.0.get_mut(name).filter(|content| !content.cached.is_empty()) else { return };
+        let length = content.cached.len();
         let (at, size) = (rng.random_range(0..length), rng.random_range(1..3_000));
         let range = at..(at + size).min(length);
         match rng.random_range(0..8) {
-            0..2 => content.seen[at] ^= 1 << rng.random_range(0..8),
-            2 => content.seen[range].fill(0),
-            3 => rng.fill(&mut content.seen[range]),
-            4 => content.seen.truncate(at),
+            0..2 => content.cached[at] ^= 1 << rng.random_range(0..8),
+            2 => content.cached[range].fill(0),
+            3 => rng.fill(&mut content.cached[range]),
+            4 => content.cached.truncate(at),
             5..7 => drop(content.bad.insert(at / SECTOR)),
             _ => drop(self.0.remove(name)),
         }
-        self.0.values_mut().for_each(|content| content.durable = content.seen.clone());
+        self.0.values_mut().for_each(|content| content.durable = content.cached.clone());
     }
 }

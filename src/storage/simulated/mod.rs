@@ -1,9 +1,8 @@
-//! A disk for simulations and tests: the embedded engine runs on it as on a real one, and it fails as its seed and the
-//! test want. Only tests have it (feature `simulation`).
+//! A simulated disk with seeded fault injection, on which the real embedded engine runs. It exists only in tests and
+//! with the `simulation` feature.
 //!
-//! It outlives the engines that are opened on it, as a disk outlives the processes of its host. What a process reads is
-//! what the system remembers; what a power cut leaves is what was synced, and of the rest any sectors, whole or not at
-//! all.
+//! A disk outlives the engines that are opened on it. Reads see all earlier writes, as with a page cache. A power cut
+//! keeps what was synced, plus an arbitrary subset of the unsynced sectors.
 
 mod files;
 #[cfg(test)]
@@ -23,142 +22,141 @@ use rand::{RngExt, SeedableRng};
 
 use crate::common::env::Env;
 use crate::model::types::Bucket;
-use crate::storage::embedded::index::Place;
-use crate::storage::embedded::recovery::{Wanted, load};
-use crate::storage::embedded::open::Opening;
+use crate::storage::embedded::index::Location;
+use crate::storage::embedded::open::OpenParams;
+use crate::storage::embedded::recovery::{RecoveryOptions, recover};
 use crate::storage::embedded::watermark;
-use crate::storage::simulated::files::{Files, Mounted};
+use crate::storage::simulated::files::{DiskHandle, Files};
 use crate::storage::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
 
-/// Shortest file of an engine's log here: so short that tests fill many.
+/// The minimum length of a log file. It is small so that tests fill many files.
 const FILE_MIN: u64 = 36 * 1024;
 
-/// The faults that a disk has now.
+/// The faults that a disk currently injects.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DiskFaults {
-    /// Least and most time that a call takes; none by default.
+    /// The minimum and maximum latency of a call. There is none by default.
     pub slow: Option<(Duration, Duration)>,
-    /// Probability that a write or a sync fails. Of what it was for any part may be on the disk, and none is tried
-    /// again.
+    /// The probability that a write or sync fails. Any part of the affected data may have reached the disk, and the
+    /// rest is never retried.
     pub failing_writes: f64,
-    /// Probability that a read fails.
+    /// The probability that a read fails.
     pub failing_reads: f64,
-    /// Syncs say that they are done and do nothing: a power cut may take what was "synced".
+    /// Syncs report success but do nothing, so a power cut can lose synced data.
     pub lying_syncs: bool,
-    /// There is no room: no file can grow, and on some disks, which promise more than they have, nothing can be
-    /// written.
+    /// The disk is full, so no file can grow. On a thinly provisioned disk, all writes fail.
     pub full: bool,
 }
 
-/// How a record is damaged.
+/// A way to corrupt a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Damage {
-    /// One of its bits is another.
+    /// One bit is flipped.
     Flipped,
-    /// Nothing is left of it.
+    /// Every byte is changed.
     Unreadable,
 }
 
-/// What a disk held once. It holds the storage only: what the node notes beside it is not put back with it.
+/// A snapshot of a disk's log files. It excludes the position file.
 #[derive(Debug, Clone)]
 pub struct DiskCopy {
     files: Files,
 }
 
-/// A disk of one simulated host. Clones share it.
+/// The disk of one simulated host. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Disk(Arc<Mutex<Platter>>);
+pub struct Disk(Arc<Mutex<DiskState>>);
 
-/// Where a record lies.
-struct Placed {
+/// The location of a record's value.
+struct RecordLocation {
     storage_key: StorageKey,
     file: String,
     offset: u64,
     length: usize,
 }
 
-/// What is on the disk and on its way there.
+/// The state of a simulated disk.
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     files: Files,
-    /// The note that processes see, and the one that a power cut leaves.
-    note: Vec<u8>,
-    durable_note: Vec<u8>,
+    /// The position file as processes see it, and the version that survives a power cut.
+    position_file: Vec<u8>,
+    durable_position_file: Vec<u8>,
     owner: Option<StoreIdentity>,
-    /// The process that has it open: earlier ones are dead.
-    life: u64,
-    /// Power cuts so far.
-    runs: u64,
-    /// Whether it promised more room than it has.
+    /// The ID of the running process. Operations of earlier processes fail.
+    process: u64,
+    /// The number of power cuts, which serves as the boot ID.
+    boots: u64,
+    /// Whether the disk is thinly provisioned, so that even overwrites fail when it is full.
     thin: bool,
     /// The most bytes that all files together can hold.
     capacity: usize,
-    /// Memory that its engines have for values.
+    /// The cache capacity of engines that are opened on this disk.
     cache_bytes: usize,
     faults: DiskFaults,
     rng: StdRng,
 }
 
 impl Disk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(seed: [u8; 32]) -> Self {
         let mut rng = StdRng::from_seed(seed);
-        let platter = Platter {
+        let state = DiskState {
             files: Files::default(),
-            note: Vec::new(),
-            durable_note: Vec::new(),
+            position_file: Vec::new(),
+            durable_position_file: Vec::new(),
             owner: None,
-            life: 0,
-            runs: 0,
+            process: 0,
+            boots: 0,
             thin: rng.random_bool(0.5),
             capacity: usize::MAX,
             cache_bytes: 0,
             faults: DiskFaults::default(),
             rng,
         };
-        Self(Arc::new(Mutex::new(platter)))
+        Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Opens the embedded engine on this disk. Whatever had the disk open before is a dead process from now on.
+    /// Opens the embedded engine on this disk, and kills any process that had it open.
     ///
     /// # Errors
-    /// As [`crate::storage::Engine::open`].
+    /// See [`crate::storage::Engine::open`].
     pub fn open(
         &self,
         durability: Durability,
         identity: &StoreIdentity,
         env: &Env,
     ) -> Result<(Embedded, Vec<Warning>), OpenError> {
-        let (run, disk) = {
-            let platter = &mut *self.lock();
-            platter.life += 1;
-            platter.owner = Some(identity.clone());
-            (format!("run {}", platter.runs), Mounted::new(self, platter.life))
+        let (run_id, disk) = {
+            let state = &mut *self.lock();
+            state.process += 1;
+            state.owner = Some(identity.clone());
+            (format!("run {}", state.boots), DiskHandle::new(self, state.process))
         };
 
-        let opening = Opening {
+        let params = OpenParams {
             disk: Arc::new(disk),
-            folder: "simulated".into(),
+            log_dir: "simulated".into(),
             lock: None,
             durability,
             cache_bytes: self.lock().cache_bytes,
             identity: identity.clone(),
             file_min: FILE_MIN,
-            run,
+            run_id,
             env: env.child(),
         };
 
-        let scope = opening.env.clone();
-        let (core, warnings) = opening.run()?;
+        let scope = params.env.clone();
+        let (core, warnings) = params.open()?;
         Ok((Embedded::start(core, scope), warnings))
     }
 
-    /// Gives the engines that are opened from now on memory for values. Without, all that is read is read here.
+    /// Sets the cache capacity for engines that are opened later. By default there is no cache.
     pub fn set_cache(&self, bytes: usize) {
         self.lock().cache_bytes = bytes;
     }
 
-    /// Lets it have these faults from now on, and no others.
+    /// Replaces the injected faults.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.lock().faults = faults;
     }
@@ -166,68 +164,68 @@ impl Disk {
     /// Limits the disk to the bytes that its files hold now, plus `free`. Unlike with [`DiskFaults::full`], removing a
     /// file makes room.
     pub fn limit_capacity(&self, free: usize) {
-        let platter = &mut *self.lock();
-        platter.capacity = platter.files.total_bytes() + free;
+        let state = &mut *self.lock();
+        state.capacity = state.files.total_bytes() + free;
     }
 
-    /// Ends the process that has it open, as SIGKILL does: the system keeps what it was given.
+    /// Kills the process that has the disk open. As with SIGKILL, its unsynced writes survive.
     pub fn kill(&self) {
-        self.lock().life += 1;
+        self.lock().process += 1;
     }
 
-    /// Ends the machine: of what was not synced any part is left. Returns how many sectors are gone.
+    /// Simulates a power cut, which loses any part of the unsynced data. Returns the number of lost sectors.
     pub fn power_cut(&self) -> usize {
-        let platter = &mut *self.lock();
-        platter.life += 1;
-        platter.runs += 1;
-        if platter.rng.random_bool(0.5) {
-            platter.durable_note = platter.note.clone();
+        let state = &mut *self.lock();
+        state.process += 1;
+        state.boots += 1;
+        if state.rng.random_bool(0.5) {
+            state.durable_position_file = state.position_file.clone();
         }
-        platter.note = platter.durable_note.clone();
-        platter.files.cut(&mut platter.rng)
+        state.position_file = state.durable_position_file.clone();
+        state.files.power_cut(&mut state.rng)
     }
 
-    /// Puts an empty disk in its place. The process that had it open is ended.
+    /// Erases the disk and kills the process that has it open.
     pub fn lose(&self) {
-        let platter = &mut *self.lock();
-        platter.life += 1;
-        platter.files = Files::default();
-        platter.note = Vec::new();
-        platter.durable_note = Vec::new();
+        let state = &mut *self.lock();
+        state.process += 1;
+        state.files = Files::default();
+        state.position_file = Vec::new();
+        state.durable_position_file = Vec::new();
     }
 
-    /// A copy of the storage as processes see it.
+    /// Takes a snapshot of the log files, including unsynced writes.
     pub fn copy(&self) -> DiskCopy {
         DiskCopy { files: self.lock().files.clone() }
     }
 
-    /// Puts an older copy of the storage in its place; what the node notes beside it stays. The process that had it
-    /// open is ended.
+    /// Restores the log files from a snapshot and kills the process that has the disk open. The position file is
+    /// unchanged.
     pub fn put_back(&self, copy: DiskCopy) {
-        let platter = &mut *self.lock();
-        platter.life += 1;
-        platter.files = copy.files;
-        platter.files.sync_all();
+        let state = &mut *self.lock();
+        state.process += 1;
+        state.files = copy.files;
+        state.files.sync_all();
     }
 
-    /// All places that hold something, in order.
+    /// Returns the keys of all records, in order.
     pub fn storage_keys(&self) -> Vec<StorageKey> {
-        self.placed().into_iter().map(|placed| placed.storage_key).collect()
+        self.located().into_iter().map(|located| located.storage_key).collect()
     }
 
-    /// Damages a record where it lies, unless its batch is not known to be synced. Returns whether there was one.
+    /// Corrupts a record's value in place, unless its batch is unsynced. Returns whether the record exists.
     pub fn damage(&self, storage_key: &StorageKey, damage: Damage) -> bool {
-        let Some(placed) = self.placed().into_iter().find(|placed| placed.storage_key == *storage_key) else {
+        let Some(located) = self.located().into_iter().find(|located| located.storage_key == *storage_key) else {
             return false;
         };
-        let platter = &mut *self.lock();
+        let state = &mut *self.lock();
 
-        if placed.length > 0 {
+        if located.length > 0 {
             // Otherwise a power cut could revert the watermark, and the batch would pass as a torn write.
-            platter.files.sync(watermark::FILE_NAME);
-            let at = platter.rng.random_range(0..placed.length);
-            let bit = 1 << platter.rng.random_range(0..8);
-            platter.files.change(&placed.file, placed.offset, placed.length, |value| match damage {
+            state.files.sync(watermark::FILE_NAME);
+            let at = state.rng.random_range(0..located.length);
+            let bit = 1 << state.rng.random_range(0..8);
+            state.files.change(&located.file, located.offset, located.length, |value| match damage {
                 Damage::Flipped => value[at] ^= bit,
                 Damage::Unreadable => value.iter_mut().for_each(|byte| *byte = !*byte),
             });
@@ -235,50 +233,50 @@ impl Disk {
         true
     }
 
-    /// Damages the list of keys in the batch that holds this record alone, so that no trace of it is left.
+    /// Corrupts the entries of the frame that holds a record, so that recovery loses the whole frame.
     #[cfg(test)]
     pub(crate) fn damage_key(&self, storage_key: &StorageKey) {
-        for placed in self.placed().into_iter().filter(|placed| placed.storage_key == *storage_key) {
-            // The keys of a frame end where its first value begins.
-            self.lock().files.change(&placed.file, placed.offset - 1, 1, |last| last[0] ^= 1);
+        for located in self.located().into_iter().filter(|located| located.storage_key == *storage_key) {
+            // A frame's entries end where its first value starts, so this works for the first record of a frame.
+            self.lock().files.change(&located.file, located.offset - 1, 1, |last| last[0] ^= 1);
         }
     }
 
-    /// Sectors that a power cut may take.
+    /// Returns the number of unsynced sectors.
     pub fn unsynced(&self) -> usize {
         self.lock().files.unsynced()
     }
 
-    /// Where all records lie, as an engine would find them.
-    fn placed(&self) -> Vec<Placed> {
+    /// Runs recovery without side effects, and returns the location of every record.
+    fn located(&self) -> Vec<RecordLocation> {
         let Some(identity) = self.lock().owner.clone() else { return Vec::new() };
         let owner = identity.to_string();
         let buckets = identity.buckets;
         // Nothing is written, so no salt is used.
         let rng = StdRng::from_seed([0; 32]);
-        let wanted = Wanted { owner, buckets, cache_bytes: 0, file_min: FILE_MIN, saved: None, rng };
-        let Ok(loaded) = load(Arc::new(Mounted::unfailing(self)), wanted) else { return Vec::new() };
+        let options = RecoveryOptions { owner, buckets, cache_bytes: 0, file_min: FILE_MIN, saved: None, rng };
+        let Ok(recovered) = recover(Arc::new(DiskHandle::unfailing(self)), options) else { return Vec::new() };
 
-        let index = loaded.shared.read();
+        let index = recovered.shared.read();
         let prefix = Bytes::new();
         let limit = usize::MAX;
-        let whole = |bucket| ScanRange { bucket, prefix: prefix.clone(), after: None, limit, bytes: usize::MAX };
+        let full_range = |bucket| ScanRange { bucket, prefix: prefix.clone(), after: None, limit, bytes: usize::MAX };
 
-        let place = |bucket, (key, place): (Bytes, Place)| Placed {
+        let locate = |bucket, (key, location): (Bytes, Location)| RecordLocation {
             storage_key: StorageKey { bucket, key },
-            file: index.files.get(&place.file).map(|stored| stored.name.clone()).unwrap_or_default(),
-            offset: u64::from(place.offset),
+            file: index.files.get(&location.file).map(|log_file| log_file.name.clone()).unwrap_or_default(),
+            offset: u64::from(location.offset),
             // A corrupt value in an unsynced frame would pass as a torn write.
-            length: if index.not_on_disk(&place).is_some() { 0 } else { place.bytes() },
+            length: if index.unsynced_value(&location).is_some() { 0 } else { location.bytes() },
         };
 
         let all = buckets.buckets().chain([Bucket::SYSTEM]);
-        all.flat_map(|bucket| index.page(&whole(bucket)).0.into_iter().map(move |found| (bucket, found)))
-            .map(|(bucket, found)| place(bucket, found))
+        all.flat_map(|bucket| index.page(&full_range(bucket)).0.into_iter().map(move |found| (bucket, found)))
+            .map(|(bucket, found)| locate(bucket, found))
             .collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Platter> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock()
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::storage::contract::{contents, delete, eventually, get, identity, put, storage_key};
-use crate::storage::embedded::format::{self, Beginning, Content, Entry, FileHead, Framing, Gap, HeaderLength};
+use crate::storage::embedded::format::{self, Content, Entry, FileHead, FileStart, Framing, Gap, HeaderLength};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::{Engine, UNREADABLE, position_file};
 
@@ -34,8 +34,8 @@ fn unsalted_frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
 /// Returns the name and head of each log file that has a head, oldest first.
 fn log_files(disk: &Disk) -> Vec<(String, FileHead)> {
     let files = &disk.lock().files;
-    let with_head = |name: String| match Beginning::decode(files.bytes(&name)) {
-        Beginning::Head(head) => Some((name, head)),
+    let with_head = |name: String| match FileStart::decode(files.bytes(&name)) {
+        FileStart::Head(head) => Some((name, head)),
         _ => None,
     };
     let mut found: Vec<_> = files.names().into_iter().filter_map(with_head).collect();
@@ -70,10 +70,10 @@ fn format_2_store(clean: bool, saved: u64, gaps: Vec<Gap>, stale: &[u8]) -> Disk
     file.extend(stale);
 
     let position = trailer(EPOCH, saved, clean).position;
-    let saved = SavedPosition { position, clean, synced: true, run: "run 0".to_owned() };
+    let saved = SavedPosition { position, clean, synced: true, run_id: "run 0".to_owned() };
     let disk = Disk::new([1; 32]);
     disk.lock().files.insert("000001.log", file);
-    disk.lock().note = position_file::encode(&saved, &ClusterHash::new(&owner.cluster)).unwrap();
+    disk.lock().position_file = position_file::encode(&saved, &ClusterHash::new(&owner.cluster)).unwrap();
     disk
 }
 

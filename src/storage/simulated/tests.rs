@@ -1,5 +1,5 @@
-//! The embedded engine on a disk that fails: whatever happens, it holds what it acknowledged, or says by its epoch that
-//! it may not.
+//! Tests of the embedded engine on a failing disk. The engine must either keep everything that it acknowledged, or
+//! renew its epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::storage::{Engine, Health, Mutation, StoreError, UNREADABLE};
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(100));
 const DURABILITIES: [Durability; 3] = [Durability::Off, INTERVAL, Durability::EveryBatch];
 
-/// Blocking work is done on the spot, so that a seed decides everything.
+/// Runs blocking jobs inline, which makes the tests deterministic.
 struct OneThread;
 
 impl World for OneThread {
@@ -33,7 +33,7 @@ pub(super) fn open(disk: &Disk, durability: Durability) -> Engine {
     Engine::Embedded(disk.open(durability, &identity("n1"), &Env::new(Arc::new(OneThread))).unwrap().0)
 }
 
-/// Writes batches of two records each, numbered; returns how many were acknowledged.
+/// Writes numbered batches of two records each, and returns how many were acknowledged.
 async fn batches(engine: &Engine, count: u32) -> u32 {
     let mut acknowledged = 0;
     for number in 0..count {
@@ -43,7 +43,7 @@ async fn batches(engine: &Engine, count: u32) -> u32 {
     acknowledged
 }
 
-/// How many batches are there; they must be whole, and the first ones.
+/// Returns the number of surviving batches, and checks that they are complete and form a prefix.
 async fn prefix(engine: &Engine) -> u32 {
     let all = contents(engine).await;
     let count = u32::try_from(all.len() / 2).unwrap();
@@ -52,12 +52,12 @@ async fn prefix(engine: &Engine) -> u32 {
             assert!(all.contains_key(&(bucket, format!("{number:03}").into())), "batch {number} of {count}");
         }
     }
-    assert_eq!(all.len() % 2, 0, "half a batch is there");
+    assert_eq!(all.len() % 2, 0, "a batch was applied partially");
     count
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_keeps_the_contract_at_every_durability_slow_or_not() {
+async fn passes_contract_with_every_durability() {
     for durability in DURABILITIES {
         let disk = Disk::new([1; 32]);
         check(&open(&disk, durability)).await;
@@ -71,7 +71,7 @@ async fn it_keeps_the_contract_at_every_durability_slow_or_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_power_cut_leaves_each_beginning_of_what_was_not_synced_and_all_of_what_was() {
+async fn power_cut_keeps_synced_batches_and_a_prefix_of_the_rest() {
     let mut left = BTreeSet::new();
     for seed in 0..100 {
         let disk = Disk::new([seed; 32]);
@@ -81,7 +81,10 @@ async fn a_power_cut_leaves_each_beginning_of_what_was_not_synced_and_all_of_wha
         engine.flush().await.unwrap();
         batches(&engine, 30).await;
         disk.power_cut();
-        assert!(matches!(engine.write(before, vec![]).await, Err(StoreError::Unavailable(_))), "a dead process writes");
+        assert!(
+            matches!(engine.write(before, vec![]).await, Err(StoreError::Unavailable(_))),
+            "a killed process can write"
+        );
         let again = open(&disk, Durability::Off);
         left.insert(prefix(&again).await);
         assert_ne!(again.epoch(), before);
@@ -90,20 +93,20 @@ async fn a_power_cut_leaves_each_beginning_of_what_was_not_synced_and_all_of_wha
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_killed_process_loses_nothing_and_keeps_its_epoch_if_it_synced() {
-    for (durability, stays) in [(Durability::Off, false), (INTERVAL, false), (Durability::EveryBatch, true)] {
+async fn kill_loses_nothing_and_keeps_epoch_if_synced() {
+    for (durability, keeps_epoch) in [(Durability::Off, false), (INTERVAL, false), (Durability::EveryBatch, true)] {
         let disk = Disk::new([4; 32]);
         let engine = open(&disk, durability);
         let before = engine.epoch();
         batches(&engine, 4).await;
         disk.kill();
         let again = open(&disk, durability);
-        assert_eq!((prefix(&again).await, again.epoch() == before), (4, stays), "{durability:?}");
+        assert_eq!((prefix(&again).await, again.epoch() == before), (4, keeps_epoch), "{durability:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn syncs_that_lie_cost_writes_and_the_epoch() {
+async fn power_cut_after_lying_syncs_renews_epoch() {
     let mut lost = 0;
     for seed in 0..20 {
         let disk = Disk::new([seed; 32]);
@@ -111,17 +114,17 @@ async fn syncs_that_lie_cost_writes_and_the_epoch() {
         batches(&engine, 2).await;
         let before = engine.epoch();
         disk.set_faults(DiskFaults { lying_syncs: true, ..DiskFaults::default() });
-        assert_eq!(batches(&engine, 8).await, 8, "a lie is believed");
+        assert_eq!(batches(&engine, 8).await, 8, "the engine cannot detect lying syncs");
         lost += disk.power_cut();
         let again = open(&disk, Durability::EveryBatch);
-        assert!(get(&again, 2, "001").await.is_some(), "what was synced before is gone");
-        assert_ne!(again.epoch(), before, "dots would be given out twice");
+        assert!(get(&again, 2, "001").await.is_some(), "a batch that was really synced is missing");
+        assert_ne!(again.epoch(), before, "dots could be reused");
     }
     assert!(lost > 0, "nothing was lost");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_copy_and_an_empty_disk_get_a_new_epoch() {
+async fn restored_or_erased_disk_renews_epoch() {
     let disk = Disk::new([5; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     batches(&engine, 3).await;
@@ -142,9 +145,9 @@ async fn an_older_copy_and_an_empty_disk_get_a_new_epoch() {
     assert_ne!(engine.epoch(), before);
 }
 
-/// What was acknowledged while syncs fail, and after that, is there after a power cut, once a sync has passed.
+/// Writes that were acknowledged during and after sync failures survive a power cut once a later sync has succeeded.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_written_behind_the_hole_that_a_failed_sync_leaves() {
+async fn writes_survive_failed_syncs() {
     for durability in DURABILITIES {
         for seed in 0..40 {
             let disk = Disk::new([seed; 32]);
@@ -159,7 +162,7 @@ async fn nothing_is_written_behind_the_hole_that_a_failed_sync_leaves() {
                 let _ = engine.flush().await;
             }
             disk.set_faults(DiskFaults::default());
-            eventually("it is well again", async || engine.health() == Health::Ok).await;
+            eventually("the store is healthy", async || engine.health() == Health::Ok).await;
             engine.write(engine.epoch(), vec![put(4, "after", "x")]).await.unwrap();
             engine.flush().await.unwrap();
             disk.power_cut();
@@ -173,7 +176,7 @@ async fn nothing_is_written_behind_the_hole_that_a_failed_sync_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_refuses_records_answers_reads_takes_deletions_and_comes_back_by_itself() {
+async fn full_disk_serves_reads_and_deletes_and_recovers() {
     for seed in 0..10 {
         let disk = Disk::new([seed; 32]);
         let engine = open(&disk, Durability::EveryBatch);
@@ -181,30 +184,30 @@ async fn a_full_disk_refuses_records_answers_reads_takes_deletions_and_comes_bac
         tokio::time::sleep(Duration::from_secs(1)).await;
         disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
         let mut count = 0;
-        let refused = loop {
+        let rejected = loop {
             match engine.write(engine.epoch(), vec![record(count)]).await {
                 Ok(()) => count += 1,
                 Err(error) => break error,
             }
             assert!(count < 100, "the disk never filled up");
         };
-        assert!(matches!(refused, StoreError::Full(_)), "{refused}");
+        assert!(matches!(rejected, StoreError::Full(_)), "{rejected}");
         assert!(matches!(engine.health(), Health::ReadOnly { .. }));
         for n in 0..count {
             assert!(get(&engine, 1, n.to_be_bytes()).await.is_some(), "{n} of {count}");
         }
-        assert_eq!(get(&engine, 1, count.to_be_bytes()).await, None, "a refused batch was written");
+        assert_eq!(get(&engine, 1, count.to_be_bytes()).await, None, "a rejected batch was written");
         let thin = disk.lock().thin;
         let deleted = engine.write(engine.epoch(), vec![delete(1, 0u32.to_be_bytes())]).await;
         assert_eq!(deleted.is_ok(), !thin, "{deleted:?}");
         disk.set_faults(DiskFaults::default());
-        eventually("it is well again", async || engine.health() == Health::Ok).await;
+        eventually("the store is healthy", async || engine.health() == Health::Ok).await;
         engine.write(engine.epoch(), vec![record(count)]).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_can_be_opened_and_read() {
+async fn full_disk_can_be_opened_and_read() {
     let disk = Disk::new([7; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     batches(&engine, 3).await;
@@ -213,12 +216,12 @@ async fn a_full_disk_can_be_opened_and_read() {
     let engine = open(&disk, Durability::EveryBatch);
     assert_eq!(prefix(&engine).await, 3);
     disk.set_faults(DiskFaults::default());
-    eventually("it is well again", async || engine.health() == Health::Ok).await;
+    eventually("the store is healthy", async || engine.health() == Health::Ok).await;
     assert_eq!(batches(&engine, 5).await, 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_calls_are_seen_as_such() {
+async fn slow_disk_is_reported() {
     let disk = Disk::new([8; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     let slow = Some((Duration::from_millis(400), Duration::from_secs(3)));
@@ -228,7 +231,7 @@ async fn slow_calls_are_seen_as_such() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_is_told_until_it_is_overwritten_also_when_its_file_is_used_again() {
+async fn corrupt_record_stays_unreadable_until_overwritten() {
     let disk = Disk::new([9; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     let keys = ["a", "b"];
@@ -255,7 +258,7 @@ async fn damage_is_told_until_it_is_overwritten_also_when_its_file_is_used_again
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_records_of_a_damaged_frame_move_a_few_with_each_batch_and_keep_their_headers() {
+async fn records_of_corrupt_frame_are_relocated_gradually() {
     let disk = Disk::new([12; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     let keys: Vec<StorageKey> = (0..100u8).map(|n| storage_key(1, [n])).collect();
@@ -268,25 +271,25 @@ async fn the_records_of_a_damaged_frame_move_a_few_with_each_batch_and_keep_thei
         let before = engine.size().await.unwrap().bytes;
         engine.write(engine.epoch(), vec![put(2, "other", vec![1; 2_000])]).await.unwrap();
         let grown = engine.size().await.unwrap().bytes.saturating_sub(before);
-        assert!(grown < 100_000, "one batch took {grown} bytes along");
+        assert!(grown < 100_000, "one batch grew the log by {grown} bytes");
         moved += u64::from(grown > 10_000);
     }
-    assert!(moved >= 10, "{moved} batches took records along");
+    assert!(moved >= 10, "only {moved} batches relocated records");
     let (held, _) = engine.get_to_write(&keys, |_| true).await.unwrap();
     assert!((0..).zip(held).all(|(n, held)| held.is_header && held.value.unwrap() == vec![n; HEADER]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn somebody_elses_disk_is_not_opened() {
+async fn foreign_disk_is_rejected() {
     let disk = Disk::new([10; 32]);
     open(&disk, Durability::EveryBatch);
     let other = disk.open(Durability::EveryBatch, &identity("n2"), &Env::real());
     assert!(matches!(other, Err(OpenError::Foreign { .. })));
 }
 
-/// After a sudden end, when nothing but the files and the position file of some time before can tell.
+/// The process is killed, so the only evidence is the log itself and a slightly outdated position file.
 #[tokio::test(start_paused = true)]
-async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
+async fn missing_file_or_head_is_detected() {
     let disk = Disk::new([11; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     for n in 0..300u32 {
@@ -296,12 +299,12 @@ async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
     let whole = contents(&engine).await;
     let epoch = engine.epoch();
     let copy = disk.copy();
-    let note = disk.lock().note.clone();
-    let mut noticed = 0;
+    let note = disk.lock().position_file.clone();
+    let mut detected = 0;
     for name in copy.files.names() {
         for gone in [true, false] {
             disk.put_back(copy.clone());
-            disk.lock().note = note.clone();
+            disk.lock().position_file = note.clone();
             if gone {
                 disk.lock().files.remove(&name);
             } else if name.ends_with(".log") {
@@ -309,33 +312,33 @@ async fn a_file_that_is_gone_or_has_lost_its_head_is_noticed_whichever_it_is() {
             }
             let engine = open(&disk, Durability::EveryBatch);
             let renewed = engine.epoch();
-            assert!(renewed != epoch || contents(&engine).await == whole, "{name} is gone, and nobody is told");
-            noticed += u32::from(renewed != epoch);
+            assert!(renewed != epoch || contents(&engine).await == whole, "the loss of {name} was not detected");
+            detected += u32::from(renewed != epoch);
             engine.close().await.unwrap();
-            assert_eq!(open(&disk, Durability::EveryBatch).epoch(), renewed, "{name}: told more than once");
+            assert_eq!(open(&disk, Durability::EveryBatch).epoch(), renewed, "{name}: the loss was reported twice");
         }
     }
-    assert!(noticed > 10, "{noticed}");
+    assert!(detected > 10, "{detected}");
 }
 
-/// Bytes at the beginning of each value that count as its header.
+/// The length of each value's header.
 const HEADER: usize = 48;
 
 type Contents = BTreeMap<(u32, Bytes), Bytes>;
 
-/// A storage, and what it may hold.
+/// An engine and a model of the states that it may legally be in.
 struct Model {
     rng: StdRng,
     disk: Disk,
     durability: Durability,
     engine: Engine,
-    /// What it holds.
-    now: Contents,
-    /// What it may hold after a power cut: the state of the last sync, those after it, and the one that a batch would
-    /// have made that failed.
-    later: Vec<Contents>,
-    /// All values that each record ever had, and epochs that there were.
-    ever: BTreeMap<(u32, Bytes), BTreeSet<Bytes>>,
+    /// The expected contents.
+    current: Contents,
+    /// The states that a power cut may leave: the last synced state and all later ones, including those that failed
+    /// batches would have produced.
+    possible_states: Vec<Contents>,
+    /// Every value that each key has ever had, and every epoch so far.
+    history: BTreeMap<(u32, Bytes), BTreeSet<Bytes>>,
     epochs: BTreeSet<Epoch>,
 }
 
@@ -346,17 +349,17 @@ impl Model {
         let durability = DURABILITIES[rng.random_range(0..3)];
         disk.set_cache([0, 20_000, 1 << 20][rng.random_range(0..3)]);
         let engine = open(&disk, durability);
-        let now = Contents::new();
-        let later = vec![Contents::new()];
-        let ever = BTreeMap::new();
+        let current = Contents::new();
+        let possible_states = vec![Contents::new()];
+        let history = BTreeMap::new();
         let epochs = BTreeSet::from([engine.epoch()]);
-        Self { rng, disk, durability, engine, now, later, ever, epochs }
+        Self { rng, disk, durability, engine, current, possible_states, history, epochs }
     }
 
     fn batch(&mut self) -> Vec<Mutation> {
         let rng = &mut self.rng;
-        let ever = &mut self.ever;
-        // Some delete only, which is taken while the disk is full.
+        let history = &mut self.history;
+        // Some batches only delete, so that a full disk accepts them.
         let deleting = if rng.random_bool(0.2) { 1.0 } else { 0.2 };
         let mut change = || {
             let bucket = rng.random_range(0..4u32);
@@ -366,7 +369,7 @@ impl Model {
             }
             let longest = if rng.random_bool(0.02) { 60_000 } else { 5_000 };
             let value = vec![rng.random::<u8>(); rng.random_range(1..longest)];
-            ever.entry((bucket, key.clone().into())).or_default().insert(value.clone().into());
+            history.entry((bucket, key.clone().into())).or_default().insert(value.clone().into());
             put(bucket, key, value)
         };
         (0..5).map(|_| change()).collect()
@@ -378,7 +381,7 @@ impl Model {
     }
 
     async fn apply(&mut self, batch: Vec<Mutation>) {
-        let mut next = self.now.clone();
+        let mut next = self.current.clone();
         for mutation in &batch {
             let storage_key = (mutation.storage_key().bucket.0, mutation.storage_key().key.clone());
             match mutation {
@@ -386,30 +389,30 @@ impl Model {
                 Mutation::Delete { .. } => drop(next.remove(&storage_key)),
             }
         }
-        // Nobody may see a refused batch now, but it may turn up after a sudden end.
+        // A rejected batch must not be visible now, but it may appear after a crash.
         let headers = vec![HEADER; batch.len()];
         if self.engine.write_checked(self.engine.epoch(), batch, headers, true).await.is_ok() {
-            self.now = next.clone();
+            self.current = next.clone();
             if self.durability == Durability::EveryBatch {
-                self.later.clear();
+                self.possible_states.clear();
             }
         }
-        self.later.push(next);
+        self.possible_states.push(next);
     }
 
-    /// Readers and writers are told what it holds, whether from memory or from the disk.
-    async fn check_reads(&self, here: &str) {
+    /// Checks that both read paths return the expected contents.
+    async fn check_reads(&self, case: &str) {
         for (bucket, number) in (0..4).flat_map(|bucket| (0..24).map(move |number| (bucket, number))) {
             let key = format!("k{number}");
-            let value = self.now.get(&(bucket, key.clone().into()));
+            let value = self.current.get(&(bucket, key.clone().into()));
             let held = self.engine.get_to_write(&[storage_key(bucket, &key)], |_| true).await.unwrap().0.remove(0);
-            let told = value.map(|value| if held.is_header { value.slice(..HEADER) } else { value.clone() });
-            assert!(held.value == told, "{here}: a writer is told something else of {bucket} {key}");
-            assert!(get(&self.engine, bucket, &key).await.as_ref() == value, "{here}: a reader is, of {bucket} {key}");
+            let expected = value.map(|value| if held.is_header { value.slice(..HEADER) } else { value.clone() });
+            assert!(held.value == expected, "{case}: wrong value for an update of {bucket} {key}");
+            assert!(get(&self.engine, bucket, &key).await.as_ref() == value, "{case}: wrong value for {bucket} {key}");
         }
     }
 
-    /// Does something, with faults or without.
+    /// Takes one random step: a write, a flush, a pause or a change of faults.
     async fn step(&mut self) {
         match self.rng.random_range(0..100) {
             0..3 => {
@@ -419,29 +422,28 @@ impl Model {
             }
             3..7 => self.disk.set_faults(DiskFaults::default()),
             7 => {
-                let platter = &mut *self.disk.lock();
-                platter.capacity =
-                    if platter.capacity == usize::MAX { platter.files.total_bytes() } else { usize::MAX };
+                let state = &mut *self.disk.lock();
+                state.capacity = if state.capacity == usize::MAX { state.files.total_bytes() } else { usize::MAX };
             }
             8..12 => tokio::time::sleep(Duration::from_millis(self.rng.random_range(1..3_000))).await,
             12..16 => {
                 if self.engine.flush().await.is_ok() {
-                    // What was refused since may still turn up: a flush with nothing to do writes nothing over it.
-                    let now = self.later.iter().position(|state| *state == self.now).unwrap();
-                    self.later.drain(..now);
+                    // A batch that was rejected later may still appear, because a flush does not overwrite it.
+                    let now = self.possible_states.iter().position(|state| *state == self.current).unwrap();
+                    self.possible_states.drain(..now);
                 }
             }
             // Everything is deleted, so that files are released and removed.
             16 => {
-                let deletes = self.now.keys().map(|(bucket, key)| delete(*bucket, key.clone())).collect();
+                let deletes = self.current.keys().map(|(bucket, key)| delete(*bucket, key.clone())).collect();
                 self.apply(deletes).await;
             }
             _ => self.write().await,
         }
     }
 
-    /// Ends the process, or the machine, and opens the storage again.
-    async fn crash(&mut self, here: &str) {
+    /// Kills the process or cuts the power, and reopens the store.
+    async fn crash(&mut self, case: &str) {
         self.disk.set_faults(DiskFaults::default());
         self.disk.lock().capacity = usize::MAX;
         let cut = self.rng.random_bool(0.7);
@@ -452,37 +454,40 @@ impl Model {
         }
         self.engine = open(&self.disk, self.durability);
         let found = contents(&self.engine).await;
-        let possible = found == self.now || self.later.contains(&found);
-        assert!(possible, "{here}: it holds what it never held, or less than was synced (power cut: {cut})");
-        let stays = !cut && self.durability == Durability::EveryBatch;
-        assert_eq!(self.epochs.insert(self.engine.epoch()), !stays, "{here}: the epoch");
-        (self.now, self.later) = (found.clone(), vec![found]);
+        let possible = found == self.current || self.possible_states.contains(&found);
+        assert!(possible, "{case}: recovered an impossible state or lost synced data (power cut: {cut})");
+        let keeps_epoch = !cut && self.durability == Durability::EveryBatch;
+        assert_eq!(self.epochs.insert(self.engine.epoch()), !keeps_epoch, "{case}: unexpected epoch");
+        (self.current, self.possible_states) = (found.clone(), vec![found]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn whatever_fails_what_was_acknowledged_is_there_and_batches_are_whole() {
+async fn random_faults_preserve_acknowledged_batches() {
     let seeds = std::env::var("STORE_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let mut model = Model::new(seed);
         for round in 0..4 {
-            let here = format!("seed {seed}, round {round}, {:?}", model.durability);
+            let case = format!("seed {seed}, round {round}, {:?}", model.durability);
             for _ in 0..model.rng.random_range(1..150) {
                 model.step().await;
             }
-            assert!(contents(&model.engine).await == model.now, "{here}: it does not hold what it acknowledged");
-            model.check_reads(&here).await;
-            model.crash(&here).await;
-            model.check_reads(&here).await;
+            assert!(
+                contents(&model.engine).await == model.current,
+                "{case}: the contents differ from the acknowledged writes"
+            );
+            model.check_reads(&case).await;
+            model.crash(&case).await;
+            model.check_reads(&case).await;
         }
     }
 }
 
-/// Flips, cuts, swaps and removes parts of files that were closed in order. Under the epoch that there was, each record
-/// is what it was, or is told to be lost.
+/// Corrupts, truncates and removes the files of a cleanly closed store. If the epoch is kept, every record must be
+/// either correct or reported as unreadable.
 #[tokio::test(start_paused = true)]
-async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
-    let (mut kept, mut renewed, mut refused) = (0, 0, 0);
+async fn corrupt_files_never_yield_wrong_values() {
+    let (mut kept, mut renewed, mut rejected) = (0, 0, 0);
     for seed in 0..200 {
         let mut model = Model::new(seed);
         for _ in 0..60 {
@@ -495,13 +500,13 @@ async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
         );
         engine.close().await.unwrap();
         for _ in 0..model.rng.random_range(1..4) {
-            model.disk.lock().files.harm(&mut model.rng);
+            model.disk.lock().files.corrupt_randomly(&mut model.rng);
         }
         let (engine, _) = match model.disk.open(model.durability, &identity("n1"), &Env::new(Arc::new(OneThread))) {
             Ok(opened) => opened,
             Err(error) => {
                 assert!(matches!(error, OpenError::Damaged { .. }), "seed {seed}: {error}");
-                refused += 1;
+                rejected += 1;
                 continue;
             }
         };
@@ -509,10 +514,10 @@ async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
         let found = contents(&engine).await;
         if engine.epoch() == epoch {
             kept += 1;
-            assert!(found.keys().eq(model.now.keys()), "seed {seed}: a record is missing, or back, and nobody is told");
+            assert!(found.keys().eq(model.current.keys()), "seed {seed}: a record silently vanished or reappeared");
             for (storage_key, value) in &found {
                 assert!(
-                    *value == UNREADABLE || *value == model.now[storage_key],
+                    *value == UNREADABLE || *value == model.current[storage_key],
                     "seed {seed}: {storage_key:?} is wrong"
                 );
             }
@@ -520,12 +525,15 @@ async fn damaged_files_are_read_as_far_as_they_can_be_and_never_wrong() {
             renewed += 1;
             for (storage_key, value) in &found {
                 assert!(
-                    *value == UNREADABLE || model.ever[storage_key].contains(value),
-                    "seed {seed}: {storage_key:?} never was that"
+                    *value == UNREADABLE || model.history[storage_key].contains(value),
+                    "seed {seed}: {storage_key:?} has a value that was never written"
                 );
             }
         }
         batches(&engine, 5).await;
     }
-    assert!(kept > 20 && renewed > 20, "{kept} kept their epoch, {renewed} did not, {refused} were refused");
+    assert!(
+        kept > 20 && renewed > 20,
+        "{kept} stores kept their epoch, {renewed} renewed it, and {rejected} failed to open"
+    );
 }

@@ -1,5 +1,4 @@
-//! The database in which earlier versions kept a storage: read as they left it, and made in one case only, as a sign
-//! for them.
+//! Access to the fjall database that release d87af99 used as its store.
 
 use std::io;
 use std::io::ErrorKind;
@@ -14,58 +13,58 @@ use crate::storage::embedded::migration::journal;
 use crate::storage::embedded::migration::journal::Tail;
 use crate::storage::epoch::BatchTrailer;
 
-/// A bucket that no cluster has, where facts about the storage stand.
-const FACTS: Bucket = Bucket(0x6661_6374);
+/// The reserved bucket that holds the store's metadata.
+const METADATA: Bucket = Bucket(0x6661_6374);
 const IDENTITY: &[u8] = b"identity";
-const SEAL: &[u8] = b"seal";
-/// From this length on, values were kept apart from their keys.
-const VALUE_APART: u32 = 4 * 1024;
+const TRAILER: &[u8] = b"seal";
+/// The value length from which the old store separated values from keys.
+const SEPARATION_THRESHOLD: u32 = 4 * 1024;
 const BUCKET_BYTES: usize = size_of::<u32>();
 
-/// An open database.
-pub(super) struct Old {
+/// An open fjall store.
+pub(super) struct FjallStore {
     database: Database,
     records: Keyspace,
-    /// Whether its newest journal ended where an interrupted batch would end it.
+    /// Whether the newest journal had at most one torn batch at its end.
     pub(super) intact: bool,
 }
 
-/// Why it cannot be read.
+/// An error from reading a fjall store.
 #[derive(Debug)]
-pub(super) enum Fault {
-    Disk(io::Error),
-    Damaged(String),
+pub(super) enum ReadError {
+    Io(io::Error),
+    Corrupt(String),
 }
 
 /// A record: its bucket, key and value.
 pub(super) type Record = (Bucket, Vec<u8>, fjall::UserValue);
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
-        // Of a place before the beginning: the file is shorter than what it ends with.
+        // A seek before the start of a file causes this error, which means that the file is truncated.
         use ErrorKind::{AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof};
 
         match error.kind() {
-            AlreadyExists | InvalidData | InvalidInput | NotFound | UnexpectedEof => Self::Damaged(error.to_string()),
-            _ => Self::Disk(error),
+            AlreadyExists | InvalidData | InvalidInput | NotFound | UnexpectedEof => Self::Corrupt(error.to_string()),
+            _ => Self::Io(error),
         }
     }
 }
 
-impl From<fjall::Error> for Fault {
+impl From<fjall::Error> for ReadError {
     fn from(error: fjall::Error) -> Self {
         match error {
             fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => error.into(),
-            fjall::Error::Locked => Self::Disk(ErrorKind::WouldBlock.into()),
-            error => Self::Damaged(format!("{error:?}")),
+            fjall::Error::Locked => Self::Io(ErrorKind::WouldBlock.into()),
+            error => Self::Corrupt(format!("{error:?}")),
         }
     }
 }
 
-impl Old {
-    /// Opens the database in this directory. `None` when there is none: a creation that did not get far leaves files in
-    /// which nothing was ever written.
-    pub(super) fn open(directory: &Path) -> Result<Option<Self>, Fault> {
+impl FjallStore {
+    /// Opens the database in `directory`. Returns `None` if there is none, or if its creation was interrupted before
+    /// anything was written.
+    pub(super) fn open(directory: &Path) -> Result<Option<Self>, ReadError> {
         let intact = journal::trim(directory)? != Tail::Several;
         let version = directory.join("version").try_exists()?;
         let journals = journal::count(directory, !version)?;
@@ -74,33 +73,34 @@ impl Old {
             return Ok(None);
         }
         if !version || journals == 0 {
-            // fjall would begin anew.
-            return Err(Fault::Damaged("some of its files are missing".to_owned()));
+            // fjall would silently create an empty database.
+            return Err(ReadError::Corrupt("some of its files are missing".to_owned()));
         }
         Self::open_or_create(directory, intact).map(Some)
     }
 
-    /// Makes a database in which nothing but this stands as its owner: earlier versions refuse it by that.
-    pub(super) fn create(directory: &Path, owner: &str) -> Result<(), Fault> {
+    /// Creates a database that contains only an owner. Old releases refuse to open it if the owner is not theirs.
+    pub(super) fn create(directory: &Path, owner: &str) -> Result<(), ReadError> {
         let new = Self::open_or_create(directory, true)?;
-        new.records.insert(fact(IDENTITY), owner)?;
+        new.records.insert(metadata_key(IDENTITY), owner)?;
         new.database.persist(PersistMode::SyncAll)?;
         Ok(())
     }
 
-    fn open_or_create(directory: &Path, intact: bool) -> Result<Self, Fault> {
+    fn open_or_create(directory: &Path, intact: bool) -> Result<Self, ReadError> {
         let database = Database::builder(directory)
             .worker_threads(1)
             .journal_compression(CompressionType::None)
             .manual_journal_persist(true)
             .open()?;
 
-        let apart =
-            || KvSeparationOptions::default().separation_threshold(VALUE_APART).compression(CompressionType::None);
+        let separation = || {
+            KvSeparationOptions::default().separation_threshold(SEPARATION_THRESHOLD).compression(CompressionType::None)
+        };
         let options = || {
             KeyspaceCreateOptions::default()
                 .data_block_compression_policy(fjall::config::CompressionPolicy::disabled())
-                .with_kv_separation(Some(apart()))
+                .with_kv_separation(Some(separation()))
                 .manual_journal_persist(true)
         };
 
@@ -108,44 +108,44 @@ impl Old {
         Ok(Self { database, records, intact })
     }
 
-    /// Whose storage it is.
-    pub(super) fn identity(&self) -> Result<Option<String>, Fault> {
-        let text = self.records.get(fact(IDENTITY))?;
+    /// Returns the recorded owner.
+    pub(super) fn identity(&self) -> Result<Option<String>, ReadError> {
+        let text = self.records.get(metadata_key(IDENTITY))?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
-    /// The seal of the last batch.
-    pub(super) fn trailer(&self) -> Result<Option<BatchTrailer>, Fault> {
-        let Some(bytes) = self.records.get(fact(SEAL))? else { return Ok(None) };
+    /// Returns the trailer of the last batch.
+    pub(super) fn trailer(&self) -> Result<Option<BatchTrailer>, ReadError> {
+        let Some(bytes) = self.records.get(metadata_key(TRAILER))? else { return Ok(None) };
         let trailer = postcard::from_bytes(&bytes);
-        trailer.map(Some).map_err(|error| Fault::Damaged(format!("the seal of the storage: {error}")))
+        trailer.map(Some).map_err(|error| ReadError::Corrupt(format!("invalid batch trailer: {error}")))
     }
 
-    /// All records, in order. A damaged place is given as such, and what lies behind it in its file is left out.
-    pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, Fault>> {
+    /// Iterates over all records in key order. A corrupt block yields an error, and the rest of its file is skipped.
+    pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, ReadError>> {
         let all = self.database.snapshot().iter(&self.records).map(|item| {
             let (key, value) = item.into_inner()?;
-            let bucket = key.first_chunk().map_or(FACTS, |bucket| Bucket(u32::from_be_bytes(*bucket)));
+            let bucket = key.first_chunk().map_or(METADATA, |bucket| Bucket(u32::from_be_bytes(*bucket)));
             Ok((bucket, key.get(BUCKET_BYTES..).unwrap_or_default().to_vec(), value))
         });
-        all.filter(|record| !matches!(record, Ok((FACTS, ..))))
+        all.filter(|record| !matches!(record, Ok((METADATA, ..))))
     }
 }
 
-fn fact(name: &[u8]) -> Vec<u8> {
-    [&FACTS.0.to_be_bytes(), name].concat()
+fn metadata_key(name: &[u8]) -> Vec<u8> {
+    [&METADATA.0.to_be_bytes(), name].concat()
 }
 
 #[cfg(test)]
-impl Old {
-    /// Stores a record as earlier versions did.
+impl FjallStore {
+    /// Stores a record in the old format.
     pub(super) fn put(&self, bucket: u32, key: &[u8], value: &[u8]) {
         self.records.insert([&bucket.to_be_bytes(), key].concat(), value).unwrap();
     }
 
-    /// Ends as earlier versions did.
-    pub(super) fn put_seal(&self, trailer: &BatchTrailer) {
-        self.records.insert(fact(SEAL), postcard::to_stdvec(trailer).unwrap()).unwrap();
+    /// Writes the batch trailer in the old format, and syncs.
+    pub(super) fn put_trailer(&self, trailer: &BatchTrailer) {
+        self.records.insert(metadata_key(TRAILER), postcard::to_stdvec(trailer).unwrap()).unwrap();
         self.database.persist(PersistMode::SyncAll).unwrap();
     }
 }

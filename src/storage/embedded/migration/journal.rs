@@ -1,11 +1,11 @@
-//! The journals of an old database, looked through before it is opened.
+//! Validation of fjall's journals before the database is opened.
 //!
-//! fjall calls itself broken when a power cut left holes in the batch that was being written, and forgets without a
-//! word what lies behind a damaged place. So the newest journal is cut here behind its last whole batch, and the caller
-//! is told when that lost more than one.
+//! fjall refuses to open if a power cut left holes in the last batch, and silently discards everything after a corrupt
+//! region. This module therefore truncates the newest journal after its last complete batch, and reports whether that
+//! removed more than one batch.
 //!
-//! The format is that of fjall's third version: a batch is a start position with a count and a sequence number, that
-//! many items, and an end position with a checksum over the items; numbers are little-endian.
+//! In the format of fjall 3, a batch is a start tag with an item count and a sequence number, the items, and an end tag
+//! with a checksum of the items. Numbers are little-endian.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, ErrorKind, Read, Seek, SeekFrom};
@@ -19,25 +19,26 @@ const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 const MAGIC: &[u8; 4] = b"FJL\x03";
-/// Between an item's position and its key: type, compression, keyspace, and the lengths of key, value and stored value.
+/// The bytes between an item's tag and its key: type, compression, keyspace, and the lengths of the key, the value and
+/// the stored value.
 const ITEM_HEADER: usize = 1 + 1 + 8 + 2 + 4 + 4;
 const ZEROS: [u8; 8 * 1024] = [0; 8 * 1024];
 
-/// What lay behind the last whole batch of the newest journal.
+/// The data after the last complete batch of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tail {
     /// Nothing.
     Clean,
-    /// What may be one batch that was being written.
+    /// At most one batch, which may be a torn write.
     OneBatch,
-    /// More than that: something that had been written whole is gone.
+    /// More than one batch, so a complete batch has been lost.
     Several,
 }
 
-/// Cuts the newest journal behind its last whole batch.
+/// Truncates the newest journal after its last complete batch.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidData`] when an older journal, which was complete once, is not whole.
+/// [`ErrorKind::InvalidData`] if an older journal is corrupt.
 pub(super) fn trim(directory: &Path) -> io::Result<Tail> {
     let journals = journals(directory)?;
     let Some((newest, older)) = journals.split_last() else {
@@ -46,7 +47,7 @@ pub(super) fn trim(directory: &Path) -> io::Result<Tail> {
 
     for path in older {
         if tail(path, walk(path)?)? != Tail::Clean {
-            let reason = format!("{} has a damaged place", path.display());
+            let reason = format!("{} is corrupt", path.display());
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
     }
@@ -61,8 +62,7 @@ pub(super) fn trim(directory: &Path) -> io::Result<Tail> {
     Ok(tail)
 }
 
-/// Number of journals. Those that nothing was ever written to may be removed first: a creation that did not get far
-/// leaves one.
+/// Counts the journals. With `remove_unused`, first removes the empty ones that an interrupted creation leaves.
 pub(super) fn count(directory: &Path, remove_unused: bool) -> io::Result<usize> {
     let mut count = 0;
     for path in journals(directory)? {
@@ -90,10 +90,11 @@ fn journals(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Where the last whole batch ends.
+/// Returns the offset of the end of the last complete batch.
 fn walk(path: &Path) -> io::Result<u64> {
     let file = File::open(path)?;
-    let mut walker = Walker { left: file.metadata()?.len(), reader: BufReader::with_capacity(1 << 18, file), at: 0 };
+    let mut walker =
+        Walker { remaining: file.metadata()?.len(), reader: BufReader::with_capacity(1 << 18, file), at: 0 };
     let mut end = 0;
 
     loop {
@@ -109,38 +110,38 @@ fn walk(path: &Path) -> io::Result<u64> {
 struct Walker {
     reader: BufReader<File>,
     at: u64,
-    left: u64,
+    remaining: u64,
 }
 
 impl Walker {
-    /// Reads one batch. Returns whether there is a whole one.
+    /// Reads one batch, and returns whether it is complete.
     fn batch(&mut self) -> io::Result<bool> {
-        let [position] = self.take()?;
+        let [tag] = self.take()?;
         let count = u32::from_le_bytes(self.take()?);
         // The sequence number.
         self.take::<8>()?;
-        if position != START {
+        if tag != START {
             return Ok(false);
         }
 
         let mut checksum = Xxh3::new();
         for _ in 0..count {
-            let [position] = self.take()?;
-            checksum.update(&[position]);
-            match position {
+            let [tag] = self.take()?;
+            checksum.update(&[tag]);
+            match tag {
                 ITEM => self.item(&mut checksum)?,
                 CLEAR => checksum.update(&self.take::<8>()?),
                 _ => return Ok(false),
             }
         }
 
-        let [position] = self.take()?;
+        let [tag] = self.take()?;
         let sum = u64::from_le_bytes(self.take()?);
         let magic = self.take::<4>()?;
-        Ok(position == END && sum == checksum.digest() && magic == *MAGIC)
+        Ok(tag == END && sum == checksum.digest() && magic == *MAGIC)
     }
 
-    /// Reads an item behind its position.
+    /// Reads the part of an item that follows its tag.
     fn item(&mut self, checksum: &mut Xxh3) -> io::Result<()> {
         let header: [u8; ITEM_HEADER] = self.take()?;
         checksum.update(&header);
@@ -165,14 +166,14 @@ impl Walker {
 
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
         let size = bytes.len() as u64;
-        self.left = self.left.checked_sub(size).ok_or(ErrorKind::UnexpectedEof)?;
+        self.remaining = self.remaining.checked_sub(size).ok_or(ErrorKind::UnexpectedEof)?;
         self.reader.read_exact(bytes)?;
         self.at += size;
         Ok(())
     }
 }
 
-/// What lies behind `end`; zeros are the room that the database keeps ready.
+/// Classifies the bytes after `end`. Zeros are preallocated space.
 fn tail(path: &Path, end: u64) -> io::Result<Tail> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(end))?;

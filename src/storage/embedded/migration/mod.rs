@@ -1,15 +1,15 @@
-//! Storages of earlier versions, which kept them in a database of fjall's: taken over at the first start.
+//! Migration of the fjall store of release d87af99 to the log, at the first start.
 //!
-//! The records are copied into a log of their own, read back and compared; only then is the log put in its place and
-//! the database removed. Whatever interrupts this, the next start begins it again or ends it. Where the database was, a
-//! small one stays, by whose owner an earlier version sees that the storage is not for it any more.
+//! The records are copied to `log.new`, read back and compared. Only then is that directory renamed to `log` and the
+//! database removed. A small *guard* database takes its place in `db`. Its owner text makes the old release refuse to
+//! start, instead of creating an empty store. An interrupted migration resumes at the next start:
 //!
-//! | there is | what happened | what is done |
+//! | first match | state | action |
 //! |---|---|---|
-//! | `log` | all | what is left of the rest is removed |
-//! | `db.taken` | the copy is whole | it gets its place |
-//! | `db` | nothing yet | the records are copied |
-//! | nothing | the storage is new | |
+//! | `log` | migrated | remove leftovers |
+//! | `db.taken` | the copy is complete | rename `log.new` to `log` |
+//! | `db` | not migrated | copy the records |
+//! | nothing | new store | create the guard |
 
 mod database;
 mod journal;
@@ -30,34 +30,34 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, Epoch};
-use crate::storage::embedded::disk::Folder;
+use crate::storage::embedded::disk::Directory;
 use crate::storage::embedded::format::{Content, Entry, HeaderLength, UNSALTED_OWNER_SUFFIX};
-use crate::storage::embedded::index::Found;
-use crate::storage::embedded::recovery::{Loaded, Refusal, Wanted, load};
-use crate::storage::embedded::log::Need;
+use crate::storage::embedded::index::Lookup;
+use crate::storage::embedded::log::Purpose;
+use crate::storage::embedded::migration::database::{FjallStore, ReadError, Record};
 use crate::storage::embedded::open::{SALT_STREAM, name};
-use crate::storage::embedded::migration::database::{Fault, Old, Record};
+use crate::storage::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
 use crate::storage::epoch::{BatchTrailer, StoragePosition};
 use crate::storage::position_file::PositionFile;
-use crate::storage::{OpenError, StoreIdentity, Terms, Warning};
+use crate::storage::{OpenError, StoreIdentity, Warning, WriteOptions};
 
-/// A file in the old database that says that some of it could not be read.
-const DAMAGED: &str = "damaged";
+/// The name of a marker file in the old database. It records that some data was unreadable.
+const CORRUPT_MARKER: &str = "damaged";
 
-/// Sees to it that the storage in this directory, if there is one, is a log. Nobody else has it open.
-pub(super) fn take_over(directory: &Path, identity: &StoreIdentity, env: &Env) -> Result<Option<Warning>, OpenError> {
-    Takeover { directory, identity, env }.run()
+/// Migrates the store in `directory` if necessary. The caller must hold the directory's lock.
+pub(super) fn migrate(directory: &Path, identity: &StoreIdentity, env: &Env) -> Result<Option<Warning>, OpenError> {
+    Migration { directory, identity, env }.run()
 }
 
-struct Takeover<'a> {
+struct Migration<'a> {
     directory: &'a Path,
     identity: &'a StoreIdentity,
     env: &'a Env,
 }
 
-impl Takeover<'_> {
+impl Migration<'_> {
     fn run(&self) -> Result<Option<Warning>, OpenError> {
-        let exists = |name: &str| self.at(name).try_exists().map_err(|error| self.failed(name, error));
+        let exists = |name: &str| self.path(name).try_exists().map_err(|error| self.failed(name, error));
         let done = exists("log")?;
         let copied = exists("db.taken")?;
 
@@ -70,30 +70,30 @@ impl Takeover<'_> {
         }
 
         if !done && exists("log.new")? {
-            self.leave_sign()?;
+            self.install_guard()?;
             self.rename("log.new", "log")?;
         }
         if !exists("db")? {
-            self.leave_sign()?;
+            self.install_guard()?;
         }
 
-        // Damaged as it is, it may be all that there is of something.
-        if !self.at("db.taken").join(DAMAGED).exists() {
+        // Keep a corrupt database, because it may hold the only copy of some data.
+        if !self.path("db.taken").join(CORRUPT_MARKER).exists() {
             self.discard("db.taken")?;
         }
         Ok(warning)
     }
 
-    /// Copies the records of the old database, and compares them.
+    /// Copies the records of the old database and verifies the copy.
     fn copy_all(&self) -> Result<Option<Warning>, OpenError> {
-        let old = Old::open(&self.at("db")).map_err(|fault| self.unreadable(fault))?;
+        let old = FjallStore::open(&self.path("db")).map_err(|error| self.read_error(error))?;
         let Some(old) = old else {
             self.discard("db")?;
             return Ok(None);
         };
 
-        let found = old.identity().map_err(|fault| self.unreadable(fault))?;
-        if found.as_deref() == Some(&self.sign()) {
+        let found = old.identity().map_err(|error| self.read_error(error))?;
+        if found.as_deref() == Some(&self.guard_owner()) {
             return Ok(None);
         }
         let expected = format!("{}, storage format 1", self.identity);
@@ -101,36 +101,35 @@ impl Takeover<'_> {
             return Err(OpenError::Foreign { what: name(self.directory), found, expected });
         }
 
-        let trailer = old.trailer().map_err(|fault| self.unreadable(fault))?;
-        tracing::info!(directory = %self.directory.display(), "taking over the storage of an earlier version");
-        let copied = self.copy(&old, trailer).and_then(|copied| self.compare(&old).map(|()| copied));
+        let trailer = old.trailer().map_err(|error| self.read_error(error))?;
+        tracing::info!(directory = %self.directory.display(), "migrating a fjall store to the log format");
+        let copied = self.copy(&old, trailer).and_then(|copied| self.verify(&old).map(|()| copied));
 
         let (copied, lost) = match copied {
             Ok(copied) => copied,
             Err(error) => {
-                // The earlier version may need that room.
+                // Free the space, which the old release may need.
                 self.discard("log.new")?;
-                return Err(self.not_copied(&error));
+                return Err(self.copy_error(&error));
             }
         };
 
-        tracing::info!(records = copied, "the storage of an earlier version was copied");
+        tracing::info!(records = copied, "copied the fjall store");
         if lost == 0 && old.intact {
             return Ok(None);
         }
 
-        fs::write(self.at("db").join(DAMAGED), "").map_err(|error| self.failed("db", error))?;
-        let finding =
-            "the storage of an earlier version had damaged places, and what could be read of it was taken over";
-        let remedy = "what is missing comes back from the other replicas; the old files are kept in db.taken: remove \
-                      them when nobody needs them";
+        fs::write(self.path("db").join(CORRUPT_MARKER), "").map_err(|error| self.failed("db", error))?;
+        let finding = "the fjall store was partly corrupt, and only its readable records were migrated";
+        let remedy = "the node recovers the missing records from the other replicas; remove the old files in db.taken when \
+             they are no longer needed";
         Ok(Some(Warning::new(finding, remedy)))
     }
 
-    /// Writes all records into a new log, and at last the old seal. Returns how many there are, and how many places
-    /// could not be read.
-    fn copy(&self, old: &Old, trailer: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
-        let Loaded { mut log, shared, .. } = self.load_copy()?;
+    /// Writes all records to a new log, followed by the old trailer. Returns the numbers of copied records and of
+    /// corrupt regions.
+    fn copy(&self, old: &FjallStore, trailer: Option<BatchTrailer>) -> io::Result<(u64, u64)> {
+        let Recovered { mut log, shared, .. } = self.load_copy()?;
         let none = StoragePosition { epoch: Epoch(0), opens: 0, commits: 0 };
         let mut last = trailer.unwrap_or(BatchTrailer { position: none, clean: false, synced: false });
 
@@ -149,8 +148,8 @@ impl Takeover<'_> {
                         bytes += record.2.len();
                         batch.push(record);
                     }
-                    Some(Err(Fault::Damaged(_))) => lost += 1,
-                    Some(Err(Fault::Disk(error))) => return Err(error),
+                    Some(Err(ReadError::Corrupt(_))) => lost += 1,
+                    Some(Err(ReadError::Io(error))) => return Err(error),
                     None => break,
                 }
             }
@@ -167,48 +166,48 @@ impl Takeover<'_> {
                 clean: false,
                 synced: false,
             };
-            let terms = Terms { synced: false, is_checked: false };
-            log.append(&shared, &trailer, entries.into_iter(), (terms, Need::Upkeep))?;
+            let options = WriteOptions { synced: false, is_checked: false };
+            log.append(&shared, &trailer, entries.into_iter(), (options, Purpose::Maintenance))?;
         }
 
         if lost > 0 || !old.intact {
-            // No position file is of this start, so the epoch is renewed.
+            // This no longer matches the position file, which forces a new epoch.
             last.position.opens += 1;
         }
         last.position.commits = last.position.commits.max(number + 1);
-        log.append(&shared, &last, std::iter::empty(), (Terms::SYNCED, Need::Upkeep))?;
+        log.append(&shared, &last, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))?;
         Ok((copied, lost))
     }
 
-    /// Reads the copy back and compares what can be read of the old database.
-    fn compare(&self, old: &Old) -> io::Result<()> {
-        let Loaded { shared, .. } = self.load_copy()?;
+    /// Reads the copy back and compares it with the readable records of the old database.
+    fn verify(&self, old: &FjallStore) -> io::Result<()> {
+        let Recovered { shared, .. } = self.load_copy()?;
         let index = shared.read();
         let mut count = 0;
 
         for record in old.records() {
             let (bucket, key, value) = match record {
                 Ok(record) => record,
-                Err(Fault::Damaged(_)) => continue,
-                Err(Fault::Disk(error)) => return Err(error),
+                Err(ReadError::Corrupt(_)) => continue,
+                Err(ReadError::Io(error)) => return Err(error),
             };
             count += 1;
 
             let copy = match index.find(bucket, &key) {
-                Found::Value(copy, _) => Some(copy),
-                Found::Stored(place, file) => place.read(&*file)?,
-                Found::Nothing | Found::Lost => None,
+                Lookup::InMemory(copy, _) => Some(copy),
+                Lookup::OnDisk(location, file) => location.read(&*file)?,
+                Lookup::Absent | Lookup::Lost => None,
             };
             if copy.as_deref() != Some(&value[..]) {
-                return Err(io::Error::other("a record is not what it was copied from"));
+                return Err(io::Error::other("a copied record differs from the original"));
             }
         }
         if count == index.size().keys { Ok(()) } else { Err(io::Error::other("not all records were copied")) }
     }
 
-    fn load_copy(&self) -> io::Result<Loaded> {
-        let folder = Folder::open(self.at("log.new"), PositionFile::at(self.at("store.memo")))?;
-        let wanted = Wanted {
+    fn load_copy(&self) -> io::Result<Recovered> {
+        let log_dir = Directory::open(self.path("log.new"), PositionFile::at(self.path("store.memo")))?;
+        let options = RecoveryOptions {
             owner: self.identity.to_string(),
             buckets: self.identity.buckets,
             cache_bytes: 0,
@@ -217,43 +216,43 @@ impl Takeover<'_> {
             rng: self.env.rng(SALT_STREAM),
         };
 
-        load(Arc::new(folder), wanted).map_err(|refusal| match refusal {
-            Refusal::Disk(_, error) => error,
+        recover(Arc::new(log_dir), options).map_err(|error| match error {
+            RecoveryError::Io(_, error) => error,
             _ => io::Error::other("the copy cannot be read"),
         })
     }
 
-    /// Puts in the place of the old database one that earlier versions refuse with a reason.
-    fn leave_sign(&self) -> Result<(), OpenError> {
+    /// Replaces the old database with the guard.
+    fn install_guard(&self) -> Result<(), OpenError> {
         self.discard("db.sign")?;
-        // fjall would tell every new node's operator of a database that is none.
-        let create = || Old::create(&self.at("db.sign"), &self.sign());
-        tracing::dispatcher::with_default(&Dispatch::none(), create).map_err(|fault| self.unreadable(fault))?;
-        if self.at("db").exists() && !self.at("db.taken").exists() {
+        // Silence fjall, which would otherwise log the creation of a database on every new node.
+        let create = || FjallStore::create(&self.path("db.sign"), &self.guard_owner());
+        tracing::dispatcher::with_default(&Dispatch::none(), create).map_err(|error| self.read_error(error))?;
+        if self.path("db").exists() && !self.path("db.taken").exists() {
             self.rename("db", "db.taken")?;
         }
         self.discard("db")?;
         self.rename("db.sign", "db")
     }
 
-    /// What an earlier version says of the storage's owner. Existing stores are recognized by this text, so it does not
-    /// change with the log format.
-    fn sign(&self) -> String {
+    /// Returns the guard's owner text, which the old release prints in its error. Existing stores are recognized by
+    /// this text, so it must not change.
+    fn guard_owner(&self) -> String {
         format!("{}{UNSALTED_OWNER_SUFFIX}, which needs a later version of this program", self.identity)
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// Renames, for good.
+    /// Renames a directory durably.
     fn rename(&self, from: &str, to: &str) -> Result<(), OpenError> {
-        let renamed = fs::rename(self.at(from), self.at(to)).and_then(|()| File::open(self.directory)?.sync_all());
+        let renamed = fs::rename(self.path(from), self.path(to)).and_then(|()| File::open(self.directory)?.sync_all());
         renamed.map_err(|error| self.failed(from, error))
     }
 
     fn discard(&self, name: &str) -> Result<(), OpenError> {
-        let path = self.at(name);
+        let path = self.path(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.failed(name, error)),
@@ -262,31 +261,28 @@ impl Takeover<'_> {
     }
 
     fn failed(&self, name: &str, error: io::Error) -> OpenError {
-        OpenError::File { path: self.at(name), error }
+        OpenError::File { path: self.path(name), error }
     }
 
-    fn unreadable(&self, fault: Fault) -> OpenError {
-        match fault {
-            Fault::Disk(error) => self.failed("db", error),
-            Fault::Damaged(reason) => OpenError::Damaged { directory: self.at("db"), reason },
+    fn read_error(&self, error: ReadError) -> OpenError {
+        match error {
+            ReadError::Io(error) => self.failed("db", error),
+            ReadError::Corrupt(reason) => OpenError::Damaged { directory: self.path("db"), reason },
         }
     }
 
-    fn not_copied(&self, error: &io::Error) -> OpenError {
+    fn copy_error(&self, error: &io::Error) -> OpenError {
         OpenError::Unsuitable {
             what: name(self.directory),
-            reason: format!(
-                "an earlier version wrote it, and its records could not be copied into today's format: {error}"
-            ),
-            remedy:
-                "look at that disk, make as much room as they take, and start the node again; nothing was changed, so \
-                     that version can still use it"
-                    .to_owned(),
+            reason: format!("it is a fjall store, and migrating its records failed: {error}"),
+            remedy: "check the disk, free as much space as the store takes, and restart the node; the old store is \
+                     unchanged, so the previous release can still use it"
+                .to_owned(),
         }
     }
 }
 
-/// A record as the log has it. Writers believe a header unchecked, so only a record that is whole gets one.
+/// Converts a record to a log entry. Writers trust headers without validation, so only a valid record gets one.
 fn entry<'a>(hash: &ClusterHash, (bucket, key, value): &'a Record) -> Entry<'a> {
     let state = (*bucket != Bucket::SYSTEM)
         .then(|| record::decode(hash, key, &Bytes::from_owner(value.clone())).ok())

@@ -1,4 +1,4 @@
-//! Storages of earlier versions are made by the database that they used, interrupted everywhere, and read back.
+//! Tests of the migration, including interruptions at every step.
 
 use super::*;
 use crate::common::env::Env;
@@ -8,28 +8,28 @@ use crate::storage::contract::identity;
 use crate::storage::embedded::tests::{open, try_open};
 use crate::storage::{Durability, Engine, contract};
 
-/// A directory as an earlier version left it, closed in order or not, with its position file.
-fn earlier(directory: &Path, clean: bool) -> Epoch {
+/// Creates a fjall store and its position file, with or without a clean shutdown.
+fn create_fjall_store(directory: &Path, clean: bool) -> Epoch {
     use crate::storage::epoch::SavedPosition;
 
     let position = StoragePosition { epoch: Epoch(77), opens: 3, commits: 9 };
-    let old = Old::create(&directory.join("db"), &format!("{}, storage format 1", identity("n1")));
+    let old = FjallStore::create(&directory.join("db"), &format!("{}, storage format 1", identity("n1")));
     old.unwrap();
-    let old = Old::open(&directory.join("db")).unwrap().unwrap();
+    let old = FjallStore::open(&directory.join("db")).unwrap().unwrap();
     for n in 0..3000u32 {
         old.put(n % 64, &n.to_be_bytes(), &vec![7; n as usize * 3]);
     }
     old.put(Bucket::SYSTEM.0, b"hint", b"");
-    old.put_seal(&BatchTrailer { position, clean, synced: true });
+    old.put_trailer(&BatchTrailer { position, clean, synced: true });
     let position_file =
-        SavedPosition { position, clean, synced: true, run: crate::storage::embedded::open::machine_run() };
+        SavedPosition { position, clean, synced: true, run_id: crate::storage::embedded::open::boot_id() };
     PositionFile::at(directory.join("store.memo"))
         .save(&position_file, &ClusterHash::new(&identity("n1").cluster))
         .unwrap();
     position.epoch
 }
 
-async fn holds_all(engine: &Engine) {
+async fn assert_all_records(engine: &Engine) {
     assert_eq!(engine.size().await.unwrap().keys, 3001);
     for n in [0u32, 1, 1500, 2999] {
         let value = contract::get(engine, n % 64, n.to_be_bytes()).await.unwrap();
@@ -38,22 +38,23 @@ async fn holds_all(engine: &Engine) {
 }
 
 #[tokio::test]
-async fn an_earlier_storage_is_taken_over_with_its_epoch_and_refuses_the_earlier_version() {
+async fn migration_keeps_epoch_and_leaves_guard() {
     for clean in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let epoch = earlier(dir.path(), clean);
+        let epoch = create_fjall_store(dir.path(), clean);
         for _ in 0..2 {
             let (engine, warnings) = try_open(dir.path(), Durability::EveryBatch).await.unwrap();
             assert_eq!((engine.epoch(), warnings), (epoch, vec![]));
-            holds_all(&engine).await;
+            assert_all_records(&engine).await;
             engine.close().await.unwrap();
         }
         let mut left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         left.sort();
         assert_eq!(left, ["db", "log", "store.lock", "store.memo"]);
-        let sign = Old::open(&dir.path().join("db")).unwrap().unwrap();
+        let guard = FjallStore::open(&dir.path().join("db")).unwrap().unwrap();
         assert!(
-            sign.identity()
+            guard
+                .identity()
                 .unwrap()
                 .unwrap()
                 .ends_with("storage format 2, which needs a later version of this program")
@@ -62,7 +63,7 @@ async fn an_earlier_storage_is_taken_over_with_its_epoch_and_refuses_the_earlier
 }
 
 #[tokio::test]
-async fn whole_records_get_their_headers_and_damaged_ones_none() {
+async fn only_valid_records_get_headers() {
     let hash = ClusterHash::new(&identity("n1").cluster);
     let mut state = Siblings::new();
     let new = NewVersion {
@@ -76,8 +77,8 @@ async fn whole_records_get_their_headers_and_damaged_ones_none() {
     let stored = record::encode(&hash, b"whole", &state);
 
     let dir = tempfile::tempdir().unwrap();
-    earlier(dir.path(), true);
-    let old = Old::open(&dir.path().join("db")).unwrap().unwrap();
+    create_fjall_store(dir.path(), true);
+    let old = FjallStore::open(&dir.path().join("db")).unwrap().unwrap();
     old.put(1, b"whole", &stored);
     old.put(1, b"misplaced", &stored);
     drop(old);
@@ -90,58 +91,58 @@ async fn whole_records_get_their_headers_and_damaged_ones_none() {
     assert_eq!(held[1], Some(stored).into());
 }
 
-/// Each state of the directory between two steps.
+/// Covers the state of the directory after each step.
 #[tokio::test]
-async fn a_takeover_that_was_interrupted_is_begun_again_or_ended() {
+async fn interrupted_migration_resumes() {
     let whole = tempfile::tempdir().unwrap();
-    let epoch = earlier(whole.path(), true);
+    let epoch = create_fjall_store(whole.path(), true);
     for interrupted in 0..6 {
         let dir = tempfile::tempdir().unwrap();
         contract::copy_all(whole.path(), dir.path());
         let owner = identity("n1");
         let env = Env::real();
-        let takeover = Takeover { directory: dir.path(), identity: &owner, env: &env };
+        let migration = Migration { directory: dir.path(), identity: &owner, env: &env };
         if interrupted == 0 {
             fs::create_dir(dir.path().join("log.new")).unwrap();
             fs::write(dir.path().join("log.new/000001.log"), "half a copy").unwrap();
         } else {
-            assert_eq!(takeover.copy_all().unwrap(), None);
+            assert_eq!(migration.copy_all().unwrap(), None);
         }
         if interrupted > 1 {
-            takeover.rename("db", "db.taken").unwrap();
+            migration.rename("db", "db.taken").unwrap();
         }
         if interrupted > 2 {
-            Old::create(&dir.path().join("db"), &takeover.sign()).unwrap();
+            FjallStore::create(&dir.path().join("db"), &migration.guard_owner()).unwrap();
         }
         if interrupted > 3 {
-            takeover.rename("log.new", "log").unwrap();
+            migration.rename("log.new", "log").unwrap();
         }
         if interrupted > 4 {
             fs::remove_dir_all(dir.path().join("db.taken/keyspaces")).unwrap();
         }
         let engine = open(dir.path(), Durability::EveryBatch).await;
         assert_eq!(engine.epoch(), epoch, "interrupted at {interrupted}");
-        holds_all(&engine).await;
+        assert_all_records(&engine).await;
         engine.close().await.unwrap();
         assert!(!dir.path().join("db.taken").exists());
     }
 }
 
 #[tokio::test]
-async fn somebody_elses_earlier_storage_is_refused_and_stays() {
+async fn foreign_fjall_store_is_rejected_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    earlier(dir.path(), true);
+    create_fjall_store(dir.path(), true);
     let path = dir.path().to_owned();
     let config = crate::storage::StoreConfig::Embedded { path, durability: Durability::Off, cache_bytes: 0 };
     let error = Engine::open(&config, &identity("n2"), &Env::real()).await.unwrap_err();
     assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
-    holds_all(&open(dir.path(), Durability::Off).await).await;
+    assert_all_records(&open(dir.path(), Durability::Off).await).await;
 }
 
 #[tokio::test]
-async fn of_a_damaged_earlier_storage_the_rest_is_taken_over_under_a_new_epoch_and_its_files_are_kept() {
+async fn corrupt_fjall_store_is_migrated_partly_and_kept() {
     let dir = tempfile::tempdir().unwrap();
-    let epoch = earlier(dir.path(), true);
+    let epoch = create_fjall_store(dir.path(), true);
     let paths = fs::read_dir(dir.path().join("db")).unwrap().map(|entry| entry.unwrap().path());
     let journal = paths.filter(|path| path.extension().is_some_and(|ending| ending == "jnl")).max().unwrap();
     let mut bytes = fs::read(&journal).unwrap();
@@ -150,24 +151,24 @@ async fn of_a_damaged_earlier_storage_the_rest_is_taken_over_under_a_new_epoch_a
     fs::write(journal, bytes).unwrap();
 
     let (engine, warnings) = try_open(dir.path(), Durability::EveryBatch).await.unwrap();
-    assert!(warnings.iter().any(|warning| warning.finding.contains("had damaged places")), "{warnings:?}");
+    assert!(warnings.iter().any(|warning| warning.finding.contains("partly corrupt")), "{warnings:?}");
     assert_ne!(engine.epoch(), epoch);
     assert_eq!(contract::get(&engine, 1500 % 64, 1500u32.to_be_bytes()).await.unwrap(), vec![7; 4_500]);
     assert!(engine.size().await.unwrap().keys < 3001);
-    assert!(dir.path().join("db.taken").join(DAMAGED).exists());
+    assert!(dir.path().join("db.taken").join(CORRUPT_MARKER).exists());
 }
 
 #[tokio::test]
-async fn a_copy_that_cannot_be_written_leaves_the_earlier_storage_as_it_was() {
+async fn failed_copy_leaves_fjall_store_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    let epoch = earlier(dir.path(), true);
-    fs::write(dir.path().join("log.new"), "no folder").unwrap();
-    let refused =
-        Takeover { directory: dir.path(), identity: &identity("n1"), env: &Env::real() }.copy_all().unwrap_err();
-    assert!(refused.to_string().contains("could not be copied"), "{refused}");
+    let epoch = create_fjall_store(dir.path(), true);
+    fs::write(dir.path().join("log.new"), "not a directory").unwrap();
+    let error =
+        Migration { directory: dir.path(), identity: &identity("n1"), env: &Env::real() }.copy_all().unwrap_err();
+    assert!(error.to_string().contains("migrating its records failed"), "{error}");
     assert!(!dir.path().join("log.new").exists());
 
     let engine = open(dir.path(), Durability::EveryBatch).await;
     assert_eq!(engine.epoch(), epoch);
-    holds_all(&engine).await;
+    assert_all_records(&engine).await;
 }
