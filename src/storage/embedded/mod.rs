@@ -12,7 +12,7 @@
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
 //! | `open`, `recovery`, `walk`, `key_file`, `watermark` | recovery at startup |
-//! | `migration` | conversion of fjall stores |
+//! | `migration` | conversion of fjall stores, with the `fjall-migration` feature |
 
 mod clean;
 pub(crate) mod core;
@@ -22,6 +22,7 @@ pub(crate) mod index;
 mod key_file;
 mod log;
 mod maintenance;
+#[cfg(feature = "fjall-migration")]
 mod migration;
 pub(crate) mod open;
 pub(crate) mod recovery;
@@ -237,7 +238,10 @@ fn open_directory(
     create_directory(directory).map_err(failed)?;
     // Lock first, so that two processes never share the log or the position file.
     let lock = Some(open::lock(directory)?);
+    #[cfg(feature = "fjall-migration")]
     let migration_warning = migration::migrate(directory, &identity, &env)?;
+    #[cfg(not(feature = "fjall-migration"))]
+    let migration_warning = reject_fjall_store(directory).map(|()| None)?;
 
     let log_dir = directory.join("log");
     let position_file = PositionFile::at(directory.join("store.memo"));
@@ -250,6 +254,23 @@ fn open_directory(
         OpenParams { disk, log_dir, lock, durability, cache_bytes, identity, file_min, run_id, env }.open()?;
     warnings.extend(migration_warning);
     Ok((core, warnings))
+}
+
+/// Fails if `directory` holds a fjall store whose migration has not finished. Opening it would create an empty log.
+#[cfg(any(test, not(feature = "fjall-migration")))]
+fn reject_fjall_store(directory: &Path) -> Result<(), OpenError> {
+    let exists = |name: &str| {
+        let path = directory.join(name);
+        path.try_exists().map_err(|error| OpenError::File { path, error })
+    };
+    if exists(LOG_DIRECTORY)? || !(exists("db")? || exists("db.taken")?) {
+        return Ok(());
+    }
+    Err(OpenError::Unsuitable {
+        what: open::name(directory),
+        reason: "it is a fjall store, and this program was built without the `fjall-migration` feature".to_owned(),
+        remedy: "start the node once with a build that has the default features".to_owned(),
+    })
 }
 
 /// Syncs the log at the interval that the durability requires. This is a separate task so that slow maintenance cannot

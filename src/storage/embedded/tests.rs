@@ -292,3 +292,17 @@ async fn reusing_files_loses_nothing() {
     engine.close().await.unwrap();
     check(&open(dir.path(), Durability::Off).await).await;
 }
+
+#[test]
+fn fjall_store_is_rejected_without_migration_feature() {
+    let cases: [(&[&str], bool); 4] =
+        [(&[], true), (&["db", "log"], true), (&["db"], false), (&["db.taken", "log.new"], false)];
+    for (directories, opens) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        directories.iter().for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
+        match super::reject_fjall_store(dir.path()) {
+            Ok(()) => assert!(opens, "{directories:?}"),
+            Err(error) => assert!(!opens && error.to_string().contains("`fjall-migration` feature"), "{error}"),
+        }
+    }
+}
