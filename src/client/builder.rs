@@ -11,7 +11,7 @@ use rand::Rng;
 use crate::client::call::Calls;
 use crate::client::hedge::HedgePolicy;
 use crate::client::route::Routes;
-use crate::client::{Client, ClientError, Hedging, Inner, watch};
+use crate::client::{Client, ClientError, Hedging, Inner, members};
 use crate::common::env::Env;
 use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
 use crate::net::link::LinkSettings;
@@ -191,7 +191,7 @@ impl ClientBuilder {
 
         let client = Client { inner: Arc::new(inner), namespace, resolver: None };
         client.refresh().await?;
-        scope.spawn("client/watch", watch::poll_view(routes, cluster, scope.clone()));
+        scope.spawn("client/watch", members::poll_view(routes, cluster, scope.clone()));
 
         if let Some(name) = &client.inner.pinned
             && client.view().members().values().all(|member| member.name != *name)

@@ -21,7 +21,7 @@ use tracing::Instrument;
 use crate::client::choose::NodeState;
 use crate::client::error::{ClientError, Unreachable};
 use crate::client::hedge::{HedgePolicy, RequestShape};
-use crate::client::lives::TtlAdjuster;
+use crate::client::ttl::TtlAdjuster;
 use crate::client::metrics::OperationKind;
 use crate::client::order::NodeOrder;
 use crate::client::race::{Attempt, AttemptError, AttemptReason, Race, SentItems};

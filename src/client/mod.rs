@@ -84,7 +84,7 @@ mod error;
 mod explain;
 mod hedge;
 mod kv;
-mod lives;
+mod ttl;
 mod load;
 mod metrics;
 mod order;
@@ -97,7 +97,7 @@ mod set;
 mod table;
 mod target;
 mod value;
-mod watch;
+mod members;
 mod write;
 
 use std::sync::Arc;
@@ -120,7 +120,7 @@ pub use session::Session;
 pub use set::{BatchSet, SetOptions};
 use tokio::time::Instant;
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
-pub use watch::{MemberEvent, MemberEvents};
+pub use members::{MemberEvent, MemberEvents};
 
 use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::{Call, Calls, unexpected};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::client::error::ClientError;
-use crate::client::lives::TtlAdjuster;
+use crate::client::ttl::TtlAdjuster;
 use crate::client::route::{encode, encode_noop};
 use crate::client::target::Target;
 use crate::common::env::millis;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::node;
-use crate::config::settle::MergedSettings;
+use crate::config::merge::MergedSettings;
 use crate::net::certs::verify;
 use crate::net::certs::verify::ExpectedIdentity;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::config::node;
 use crate::config::problem::ConfigError;
-use crate::config::settle::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
+use crate::config::merge::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::config::value::{HostPort, Value};
 use crate::model::types::{ClusterName, Consistency, Namespace, Zone};
 use crate::net::TlsFiles;

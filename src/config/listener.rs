@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::config::settings::{databases, prefixes};
-use crate::config::settle::MergedSettings;
+use crate::config::merge::MergedSettings;
 use crate::config::value::Value;
 use crate::model::types::Namespace;
 

@@ -13,7 +13,7 @@ pub mod problem;
 
 mod document;
 
-pub mod settle;
+pub mod merge;
 
 pub mod node;
 
@@ -39,7 +39,7 @@ pub use flags::{ClientFlags, NodeFlags};
 pub use node::NodeConfig;
 pub use problem::{ConfigError, Problem};
 use settings::{CLIENT, NODE};
-use settle::{ENV_CONFIG, Inputs, MergedSettings};
+use merge::{ENV_CONFIG, Inputs, MergedSettings};
 
 /// The host checks to run in addition to validating the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::common::limits;
 use crate::config::listener::RedisListener;
 use crate::config::problem::Source;
 use crate::config::redis::RedisConfig;
-use crate::config::settle::{MergedSettings, SourcedValue};
+use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::value::{HostPort, Value};
 use crate::config::{Problem, listener, redis};
 use crate::model::types::{

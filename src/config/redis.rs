@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::settle::MergedSettings;
+use crate::config::merge::MergedSettings;
 use crate::config::value::HostPort;
 use crate::model::types::Invalid;
 use crate::net::certs::files;

@@ -25,7 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::config::settle::Inputs;
+use crate::config::merge::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::CertificateReloader;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::doctor::words::{duration, names};
+use crate::doctor::format::{duration, names};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, clocks, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::CertificateExpiry;

@@ -1,6 +1,6 @@
 //! Detects clock skew, and identifies the wrong clock if enough other nodes agree.
 
-use crate::doctor::words::{duration, names};
+use crate::doctor::format::{duration, names};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 

@@ -1,6 +1,6 @@
 //! Detects members that are down, flapping, unreachable or not ready.
 
-use crate::doctor::words::{duration, names, verb};
+use crate::doctor::format::{duration, names, verb};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};

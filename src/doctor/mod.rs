@@ -13,7 +13,7 @@ mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
-mod words;
+mod format;
 
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;

@@ -1,7 +1,7 @@
 //! Detects replicas that do not converge and keys that accumulate siblings.
 
 use crate::common::limits;
-use crate::doctor::words::{duration, list};
+use crate::doctor::format::{duration, list};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{NodeReport, SiblingWarning};

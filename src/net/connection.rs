@@ -30,7 +30,7 @@ use crate::net::keepalive::{Monitored, Silence, Wakeup};
 use crate::net::lane::{Lane, WriteFailed};
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
-use crate::net::{bulk, congestion, frame, pack, transit};
+use crate::net::{bulk, congestion, frame, compression, transit};
 
 /// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
 const KEEPALIVE_PROBE: &[u8] = &[0];
@@ -266,14 +266,14 @@ impl Connection {
         let head = RequestHead { id: 0, deadline_ms: remaining_ms(deadline) };
         let kind = if is_compressed { frame::PACKED } else { frame::BULK };
 
-        let (length, body) = pack::compress(body, is_compressed, &self.0.shared.counters.compression_saved);
+        let (length, body) = compression::compress(body, is_compressed, &self.0.shared.counters.compression_saved);
         let prefix = frame::bulk_prefix(kind, body.len(), |buffer| {
             frame::put_request_head(buffer, head);
-            pack::put_length(buffer, length);
+            compression::put_length(buffer, length);
         });
 
         let reply = self.send_bulk(prefix, body, deadline).await?;
-        pack::decompress(reply, is_compressed).map_err(|error| self.0.shared.lost(error.to_string()))
+        compression::decompress(reply, is_compressed).map_err(|error| self.0.shared.lost(error.to_string()))
     }
 
     /// Sends a request on a new bulk stream and reads the reply from the same stream.

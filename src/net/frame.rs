@@ -9,7 +9,7 @@
 //!
 //! The side that opens a stream first writes one byte that identifies the stream's kind: a lane, which carries many
 //! frames, or a bulk stream, which carries a single frame that is typically too large for a lane. The body of a bulk
-//! frame may be compressed (see `pack`).
+//! frame may be compressed (see `compression`).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream};
@@ -21,7 +21,7 @@ use crate::common::limits;
 pub(crate) const LANE: u8 = 1;
 /// First byte of a bulk stream.
 pub(crate) const BULK: u8 = 2;
-/// First byte of a bulk stream whose request and reply bodies use the compressed encoding of `pack`.
+/// First byte of a bulk stream whose request and reply bodies use the compressed encoding of `compression`.
 pub(crate) const PACKED: u8 = 3;
 
 /// Size of a length prefix, both of a frame and of a compressed body.

@@ -43,7 +43,7 @@ mod established;
 mod frame;
 mod keepalive;
 mod lane;
-mod pack;
+mod compression;
 pub(crate) mod pem;
 mod pending;
 mod policer;

@@ -27,7 +27,7 @@ use crate::net::lane::Lane;
 use crate::net::peer::Peer;
 use crate::net::reply::{Replies, Responder, framed};
 use crate::net::transit::Transit;
-use crate::net::{bulk, frame, pack};
+use crate::net::{bulk, frame, compression};
 
 /// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -270,7 +270,7 @@ impl<H: Handler> Serving<H> {
         self.counters.frames_received.increment();
         self.counters.bytes_received.count(frame.len());
         let head = frame::take_request(&mut frame)?;
-        let frame = pack::decompress(frame, is_compressed)?;
+        let frame = compression::decompress(frame, is_compressed)?;
         let request = self.incoming(head, arrived, frame);
 
         let (status, body) = match self.is_expired(&request) {
@@ -280,10 +280,10 @@ impl<H: Handler> Serving<H> {
         drop(permit);
         self.counters.frames_sent.increment();
 
-        let (length, body) = pack::compress(body, is_compressed, &self.counters.compression_saved);
+        let (length, body) = compression::compress(body, is_compressed, &self.counters.compression_saved);
         let mut prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, head.id, status);
-            pack::put_length(buffer, length);
+            compression::put_length(buffer, length);
         });
         // Omit the kind byte, which only the side that opened the stream sends.
         let prefix = prefix.split_off(1);

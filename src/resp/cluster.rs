@@ -14,7 +14,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
-use crate::resp::words::is;
+use crate::resp::args::is;
 
 /// The number of hash slots in Redis Cluster.
 const SLOTS: u16 = 16_384;

@@ -22,13 +22,13 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::resp::parse::{Args, ParseError, Parser};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::room::MemoryBudget;
+use crate::resp::budget::MemoryBudget;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
-use crate::resp::standing::ReplyMode;
+use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::transaction::TransactionGuard;
-use crate::resp::{refusals, table};
+use crate::resp::{unsupported, table};
 
 /// The size of one read from the socket, except within large arguments.
 const READ_CHUNK: usize = 16 * 1024;
@@ -401,8 +401,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 }
 
 fn unknown_command(args: &Args) -> CommandError {
-    if refusals::reason_for(&args[0]).is_some() {
-        return refusals::error(&args[0]);
+    if unsupported::reason_for(&args[0]).is_some() {
+        return unsupported::error(&args[0]);
     }
 
     let name = String::from_utf8_lossy(&args[0]);

@@ -20,7 +20,7 @@ use crate::node::{Local, Party};
 use crate::resp::interpreter::interpret;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
-use crate::resp::standing::{ConnectionState, ReplyMode};
+use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::tls::ReloadingTls;
 use crate::resp::{connection, tls};
 

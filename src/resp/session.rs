@@ -11,9 +11,9 @@ use crate::node::Party;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
-use crate::resp::standing::{ConnectionState, ReplyMode};
-use crate::resp::words::{glob_matches, integer, is};
-use crate::resp::{refusals, users};
+use crate::resp::state::{ConnectionState, ReplyMode};
+use crate::resp::args::{glob_matches, integer, is};
+use crate::resp::{unsupported, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -282,7 +282,7 @@ pub(super) fn scripts(_: &mut Session, args: &Args) -> CommandResult {
         }
         _ => {
             let name = String::from_utf8_lossy(&args[0]).to_uppercase();
-            let reason = refusals::reason_for(b"eval");
+            let reason = unsupported::reason_for(b"eval");
             Err(CommandError::err(format!("{name} is not supported: {}", reason.unwrap_or_default())))
         }
     }

@@ -11,7 +11,7 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::ParseUpdate;
-use crate::resp::words::{integer, is};
+use crate::resp::args::{integer, is};
 use crate::resp::{cluster, session};
 
 /// The maximum length of a command name.

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::resp::refusals;
+use crate::resp::unsupported;
 use crate::resp::reply::{CommandError, Reply};
-use crate::resp::words::is;
+use crate::resp::args::is;
 
 /// Tracks whether a connection is between a rejected `MULTI` and the command that ends the transaction.
 #[derive(Debug, Default)]
@@ -21,14 +21,14 @@ impl TransactionGuard {
         let (name, args) = command.split_first()?;
         if !self.open {
             self.open = is(name, "multi");
-            return self.open.then(|| Reply::Error(refusals::error(name)));
+            return self.open.then(|| Reply::Error(unsupported::error(name)));
         }
 
         // As in Redis, `EXEC` ends a transaction whatever its arguments are, `DISCARD` and `RESET` do so only when they
         // are well-formed, and `QUIT` is never part of a transaction.
         if is(name, "exec") {
             self.open = false;
-            let reason = refusals::reason_for(name).unwrap_or_default();
+            let reason = unsupported::reason_for(name).unwrap_or_default();
             Some(Reply::Error(CommandError(format!("EXECABORT Transaction discarded because of: {reason}").into())))
         } else if is(name, "discard") && args.is_empty() {
             self.open = false;

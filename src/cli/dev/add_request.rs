@@ -17,7 +17,7 @@ use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::ports::Ports;
 use crate::cli::dev::{directory, files};
 use crate::common::limits;
-use crate::config::settle::Inputs;
+use crate::config::merge::Inputs;
 use crate::config::{HostChecks, load_node};
 
 /// The polling interval for requests and responses.

@@ -24,7 +24,7 @@ use crate::cli::dev::{
 };
 use crate::cli::{Context, program};
 use crate::config::client::DEV_CLIENT_FILE;
-use crate::config::settle::Inputs;
+use crate::config::merge::Inputs;
 use crate::config::{HostChecks, load_node};
 use crate::daemon;
 use crate::model::types::NodeName;

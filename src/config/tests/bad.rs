@@ -2,7 +2,7 @@
 
 use std::net::{TcpListener, UdpSocket};
 
-use crate::config::settle::Inputs;
+use crate::config::merge::Inputs;
 use crate::config::tests::{NODE, NOW_MS, file, fixture_dir, mask_fixture_dir};
 use crate::config::{HostChecks, load_client, load_node};
 

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 
 use crate::common::env::Env;
 use crate::common::env::frozen::at;
-use crate::config::settle::Inputs;
+use crate::config::merge::Inputs;
 use crate::model::types::ClusterName;
 use crate::net::certs::subject::parse_grant;
 use crate::net::certs::{Authority, Subject, store};

@@ -2,7 +2,7 @@
 
 mod credential;
 mod hostile;
-mod life;
+mod lifecycle;
 mod material;
 mod raw;
 mod traffic;

@@ -11,7 +11,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{integer, is};
+use crate::resp::args::{integer, is};
 
 /// Parses a bit offset into a byte index and a bit mask.
 fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {

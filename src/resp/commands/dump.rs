@@ -7,7 +7,7 @@ use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::words::{integer, is};
+use crate::resp::args::{integer, is};
 use crate::wire::command::Expiry;
 
 /// The length of the checksum that follows the encoded value, in bytes.

@@ -9,7 +9,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{ScanOptions, float, integer};
+use crate::resp::args::{ScanOptions, float, integer};
 
 type Field = (Bytes, Bytes);
 

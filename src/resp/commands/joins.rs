@@ -14,7 +14,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, integer, is, limit};
+use crate::resp::args::{float, integer, is, limit};
 
 /// A set operation on sorted sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

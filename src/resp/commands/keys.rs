@@ -15,7 +15,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{ScanOptions, glob_matches, integer, is, literal_prefix};
+use crate::resp::args::{ScanOptions, glob_matches, integer, is, literal_prefix};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;

@@ -7,7 +7,7 @@ use crate::resp::commands::strings::string;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::words::{integer, is};
+use crate::resp::args::{integer, is};
 
 /// The options of `LCS`.
 #[derive(Debug, Default)]

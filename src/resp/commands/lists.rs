@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::resp::parse::Args;
-use crate::resp::refusals;
+use crate::resp::unsupported;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{index_range, integer, is, parse_count};
+use crate::resp::args::{index_range, integer, is, parse_count};
 
 pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
     match value.map(|value| value.read()) {
@@ -126,7 +126,7 @@ pub(in crate::resp) fn lmove(args: &[Bytes]) -> Parsed<'_> {
 /// Moves an element between the ends of one list. Two different keys are rejected, because that would need two writes.
 fn rotate(args: &[Bytes], from: End, to: End) -> Parsed<'_> {
     if args[1] != args[2] {
-        return Err(refusals::error(&args[0]));
+        return Err(unsupported::error(&args[0]));
     }
 
     update(move |_, current| {

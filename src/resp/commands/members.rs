@@ -9,7 +9,7 @@ use rand::seq::index;
 
 use crate::common::limits;
 use crate::resp::reply::CommandError;
-use crate::resp::words::{integer, is};
+use crate::resp::args::{integer, is};
 
 /// The number of lookups up to which a linear search is used instead of building an index.
 const LINEAR_SEARCH_MAX: usize = 4;

@@ -10,7 +10,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, index_range, integer, is};
+use crate::resp::args::{float, index_range, integer, is};
 
 /// The ordering that a range refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply, format_score};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, is, parse_count};
+use crate::resp::args::{float, is, parse_count};
 use crate::wire::command::Expiry;
 
 /// A member with its score.

@@ -11,7 +11,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{integer, limit, parse_count};
+use crate::resp::args::{integer, limit, parse_count};
 use crate::wire::command::Expiry;
 
 fn members(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {

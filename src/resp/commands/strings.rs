@@ -13,7 +13,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::words::{float, index_range, integer, is};
+use crate::resp::args::{float, index_range, integer, is};
 use crate::wire::command::Expiry;
 
 const TOO_LONG: CommandError =
