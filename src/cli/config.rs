@@ -4,8 +4,8 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::cli::Context;
-use crate::config::settings::{CLIENT, NODE};
 use crate::config::merge::MergedSettings;
+use crate::config::settings::{CLIENT, NODE};
 use crate::config::{ClientFlags, ConfigError, HostChecks, NodeFlags, load_client, load_node, show};
 
 /// Arguments of `config`.

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::client::error::ClientError;
-use crate::client::ttl::TtlAdjuster;
 use crate::client::route::{encode, encode_noop};
 use crate::client::target::Target;
+use crate::client::ttl::TtlAdjuster;
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::net::NetError;

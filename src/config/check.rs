@@ -8,8 +8,8 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::config::node;
 use crate::config::merge::MergedSettings;
+use crate::config::node;
 use crate::net::certs::verify;
 use crate::net::certs::verify::ExpectedIdentity;
 

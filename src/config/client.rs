@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::config::merge::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::config::node;
 use crate::config::problem::ConfigError;
-use crate::config::merge::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::config::value::{HostPort, Value};
 use crate::model::types::{ClusterName, Consistency, Namespace, Zone};
 use crate::net::TlsFiles;

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::config::settings::{databases, prefixes};
 use crate::config::merge::MergedSettings;
+use crate::config::settings::{databases, prefixes};
 use crate::config::value::Value;
 use crate::model::types::Namespace;
 

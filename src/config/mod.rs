@@ -36,10 +36,10 @@ use std::path::PathBuf;
 
 pub use client::ClientConfig;
 pub use flags::{ClientFlags, NodeFlags};
+use merge::{ENV_CONFIG, Inputs, MergedSettings};
 pub use node::NodeConfig;
 pub use problem::{ConfigError, Problem};
 use settings::{CLIENT, NODE};
-use merge::{ENV_CONFIG, Inputs, MergedSettings};
 
 /// The host checks to run in addition to validating the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use crate::common::limits;
 use crate::config::listener::RedisListener;
+use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::problem::Source;
 use crate::config::redis::RedisConfig;
-use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::value::{HostPort, Value};
 use crate::config::{Problem, listener, redis};
 use crate::model::types::{

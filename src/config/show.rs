@@ -4,9 +4,9 @@ use std::fmt::Write;
 
 use serde_json::json;
 
+use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::redis::mask_url;
 use crate::config::settings::{Catalogue, DefaultValue, Kind, Setting};
-use crate::config::merge::{MergedSettings, SourcedValue};
 
 /// Formats a value for display, masking secrets.
 fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> String {

@@ -6,6 +6,7 @@
 mod certificates;
 mod clocks;
 mod finding;
+mod format;
 mod members;
 mod paths;
 mod replicas;
@@ -13,7 +14,6 @@ mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
-mod format;
 
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;

@@ -1,7 +1,7 @@
 //! Detects blocked network paths between two members that other members can both reach.
 
-use crate::doctor::members::UNREACHABLE_MS;
 use crate::doctor::format::{duration, names};
+use crate::doctor::members::UNREACHABLE_MS;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};

@@ -30,7 +30,7 @@ use crate::net::keepalive::{Monitored, Silence, Wakeup};
 use crate::net::lane::{Lane, WriteFailed};
 use crate::net::peer::Peer;
 use crate::net::pending::Pending;
-use crate::net::{bulk, congestion, frame, compression, transit};
+use crate::net::{bulk, compression, congestion, frame, transit};
 
 /// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
 const KEEPALIVE_PROBE: &[u8] = &[0];

@@ -37,13 +37,13 @@ pub mod tls;
 
 mod bulk;
 mod chain;
+mod compression;
 mod congestion;
 mod duplex;
 mod established;
 mod frame;
 mod keepalive;
 mod lane;
-mod compression;
 pub(crate) mod pem;
 mod pending;
 mod policer;

@@ -27,7 +27,7 @@ use crate::net::lane::Lane;
 use crate::net::peer::Peer;
 use crate::net::reply::{Replies, Responder, framed};
 use crate::net::transit::Transit;
-use crate::net::{bulk, frame, compression};
+use crate::net::{bulk, compression, frame};
 
 /// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use ring::digest;
 
 use crate::model::types::NodeName;
+use crate::resp::args::is;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
-use crate::resp::args::is;
 
 /// The number of hash slots in Redis Cluster.
 const SLOTS: u16 = 16_384;

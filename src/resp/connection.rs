@@ -20,15 +20,15 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::common::limits;
+use crate::resp::budget::MemoryBudget;
 use crate::resp::parse::{Args, ParseError, Parser};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
-use crate::resp::budget::MemoryBudget;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::transaction::TransactionGuard;
-use crate::resp::{unsupported, table};
+use crate::resp::{table, unsupported};
 
 /// The size of one read from the socket, except within large arguments.
 const READ_CHUNK: usize = 16 * 1024;

@@ -6,6 +6,8 @@
 //! its key (`envelope`) and runs there (`interpreter`). This module knows nothing about replicas: it is a client of
 //! [`crate::node::Local`].
 
+mod args;
+mod budget;
 mod cluster;
 mod commands;
 mod connection;
@@ -14,9 +16,7 @@ mod envelope;
 mod interpreter;
 mod listener;
 mod parse;
-mod unsupported;
 mod reply;
-mod budget;
 mod scope;
 mod server;
 mod session;
@@ -24,9 +24,9 @@ mod state;
 mod table;
 mod tls;
 mod transaction;
+mod unsupported;
 mod update;
 mod users;
-mod args;
 
 pub use interpreter::interpret;
 pub use listener::{Redis, RedisError, StreamListener};

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use crate::common::limits;
 use crate::model::types::Consistency;
 use crate::node::Party;
+use crate::resp::args::{glob_matches, integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
-use crate::resp::args::{glob_matches, integer, is};
 use crate::resp::{unsupported, users};
 
 /// The Redis version that is emulated and reported to clients.

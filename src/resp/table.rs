@@ -5,13 +5,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::resp::args::{integer, is};
 use crate::resp::commands::{bits, dump, expiry, hashes, joins, keys, lcs, lists, ranges, scores, sets, strings};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::ParseUpdate;
-use crate::resp::args::{integer, is};
 use crate::resp::{cluster, session};
 
 /// The maximum length of a command name.

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::resp::unsupported;
-use crate::resp::reply::{CommandError, Reply};
 use crate::resp::args::is;
+use crate::resp::reply::{CommandError, Reply};
+use crate::resp::unsupported;
 
 /// Tracks whether a connection is between a rejected `MULTI` and the command that ends the transaction.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Redis commands that are deliberately unsupported, each with the reason and an alternative.
 
-use crate::resp::reply::CommandError;
 use crate::resp::args::is;
+use crate::resp::reply::CommandError;
 
 /// Groups of command names, each with its reason and alternative.
 pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use clap::{Args as _, Command, FromArgMatches};
 
 use crate::cli::Usage;
+use crate::config::merge::{ENV_MEMBERS, Inputs, MergedSettings};
 use crate::config::problem::Source;
 use crate::config::settings::NODE;
-use crate::config::merge::{ENV_MEMBERS, Inputs, MergedSettings};
 use crate::config::value::Value;
 use crate::config::{ConfigError, NodeFlags, Problem};
 

@@ -1,7 +1,7 @@
 //! Checks the manual's settings tables and example configurations against the code.
 
-use crate::config::settings::{CLIENT, NODE};
 use crate::config::merge::Inputs;
+use crate::config::settings::{CLIENT, NODE};
 use crate::config::show::keys_markdown;
 use crate::config::{HostChecks, load_client, load_node};
 

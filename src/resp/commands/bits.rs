@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 
 use crate::common::limits;
 use crate::model::collection::Value;
+use crate::resp::args::{integer, is};
 use crate::resp::commands::strings::{byte_range, string};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{integer, is};
 
 /// Parses a bit offset into a byte index and a bit mask.
 fn parse_bit_offset(arg: &Bytes) -> Result<(usize, u8), CommandError> {

@@ -3,11 +3,11 @@
 use ring::digest;
 
 use crate::model::collection::Value;
+use crate::resp::args::{integer, is};
 use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::args::{integer, is};
 use crate::wire::command::Expiry;
 
 /// The length of the checksum that follows the encoded value, in bytes.

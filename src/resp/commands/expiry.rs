@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
+use crate::resp::args::{integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{integer, is};
 use crate::wire::command::Expiry;
 
 /// The unit of an expiry argument, and whether it is relative or absolute.

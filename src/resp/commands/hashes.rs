@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::resp::args::{ScanOptions, float, integer};
 use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::commands::strings;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{ScanOptions, float, integer};
 
 type Field = (Bytes, Bytes);
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::model::collection::{Value, ValueKind, by_score};
 use crate::net::Permission;
+use crate::resp::args::{float, integer, is, limit};
 use crate::resp::commands::lists::End;
 use crate::resp::commands::scores::{Scored, members, scored, store};
 use crate::resp::commands::{lists, scores};
@@ -14,7 +15,6 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{float, integer, is, limit};
 
 /// A set operation on sorted sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

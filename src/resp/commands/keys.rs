@@ -10,12 +10,12 @@ use crate::common::limits;
 use crate::model::collection::Value;
 use crate::model::types::Namespace;
 use crate::net::Permission;
+use crate::resp::args::{ScanOptions, glob_matches, integer, is, literal_prefix};
 use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{ScanOptions, glob_matches, integer, is, literal_prefix};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use crate::common::limits;
+use crate::resp::args::{integer, is};
 use crate::resp::commands::strings::string;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::args::{integer, is};
 
 /// The options of `LCS`.
 #[derive(Debug, Default)]

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::resp::args::{index_range, integer, is, parse_count};
 use crate::resp::parse::Args;
-use crate::resp::unsupported;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
+use crate::resp::unsupported;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{index_range, integer, is, parse_count};
 
 pub(super) fn elements(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {
     match value.map(|value| value.read()) {

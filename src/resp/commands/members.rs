@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::seq::index;
 
 use crate::common::limits;
-use crate::resp::reply::CommandError;
 use crate::resp::args::{integer, is};
+use crate::resp::reply::CommandError;
 
 /// The number of lookups up to which a linear search is used instead of building an index.
 const LINEAR_SEARCH_MAX: usize = 4;

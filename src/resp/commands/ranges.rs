@@ -5,12 +5,12 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::model::collection::Value;
+use crate::resp::args::{float, index_range, integer, is};
 use crate::resp::commands::scores::{Scored, members, read, scored, store};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{float, index_range, integer, is};
 
 /// The ordering that a range refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
+use crate::resp::args::{float, is, parse_count};
 use crate::resp::commands::hashes::{scan_options, single_page};
 use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply, format_score};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{float, is, parse_count};
 use crate::wire::command::Expiry;
 
 /// A member with its score.

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::resp::args::{integer, limit, parse_count};
 use crate::resp::commands::hashes::{scan_options, single_page};
 use crate::resp::commands::members::{Members, parse_sample_args, remove, sample_indices};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{integer, limit, parse_count};
 use crate::wire::command::Expiry;
 
 fn members(value: Option<EncodedValue>) -> Result<Vec<Bytes>, CommandError> {

@@ -7,13 +7,13 @@ use bytes::{Bytes, BytesMut};
 
 use crate::common::limits;
 use crate::model::collection::{EncodedValue, Value};
+use crate::resp::args::{float, index_range, integer, is};
 use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::decimal;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{Parsed, Write, update};
-use crate::resp::args::{float, index_range, integer, is};
 use crate::wire::command::Expiry;
 
 const TOO_LONG: CommandError =
