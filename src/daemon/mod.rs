@@ -33,7 +33,7 @@ use crate::daemon::signals::Signals;
 use crate::daemon::startup::{
     STATUS_READY, ShutdownRequested, Startup, TransientError, notify_systemd, update_systemd_status,
 };
-use crate::membership::members::gossip::{Founding, GossipParts};
+use crate::membership::members::gossip::{Bootstrap, GossipParts};
 use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
@@ -236,15 +236,15 @@ async fn discover_cluster(
     endpoint: &Endpoint,
     startup: &mut Startup,
 ) -> anyhow::Result<ClusterInfo> {
-    let founding = Founding::at(&config.data_dir, &config.cluster, &config.name);
+    let founding = Bootstrap::new(&config.data_dir, &config.cluster, &config.name);
     if !config.members.is_empty() {
         let listed = parts::configured_cluster(config);
-        startup.step(async || Ok(founding.keep(&listed)?)).await?;
+        startup.step(async || Ok(founding.save(&listed)?)).await?;
         return Ok(listed);
     }
     let seeds: Vec<String> = config.seeds.iter().map(ToString::to_string).collect();
     let (reasons, mut wait_reasons) = tokio::sync::mpsc::channel(1);
-    let discovery = founding.learn_and_tell(endpoint, &seeds, env, reasons);
+    let discovery = founding.fetch(endpoint, &seeds, env, reasons);
     tokio::pin!(discovery);
     loop {
         tokio::select! {

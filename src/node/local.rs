@@ -240,7 +240,7 @@ impl Local {
 
     /// Whether a node is connected and answered in time of late.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.core().peer(node).is_prompt()
+        self.core().peer(node).is_responsive()
     }
 }
 

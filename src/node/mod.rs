@@ -46,9 +46,9 @@ pub use timeouts::Timeouts;
 use crate::common::env::Env;
 #[cfg(doc)]
 use crate::common::limits;
-use crate::membership::members::gossip::{self, Gossip, GossipError, GossipParts, Order};
+use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
 use crate::membership::members::peers::Peers;
-use crate::membership::members::views::{Views, overruled};
+use crate::membership::members::views::{Views, override_warnings};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::link::LinkSettings;
@@ -172,7 +172,7 @@ pub enum RenewError {
 fn first_view(cluster: ClusterInfo, known: Option<Layout>) -> Result<ClusterView, StartError> {
     let later = known.filter(|known| known.version > cluster.layout.version);
     let view = ClusterView::new(later.map_or_else(|| cluster.clone(), |known| cluster.with_layout(known)))?;
-    overruled(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
+    override_warnings(&view).into_iter().for_each(|text| tracing::warn!("{text}"));
     Ok(view)
 }
 
@@ -248,7 +248,7 @@ impl Node {
         let background = env.child();
         let meters = Arc::new(Meters::default());
         let replica = Replica::start(engine, (places, id), clock_drift, meters.clone(), trees, hints_max, &storage);
-        peers.follow(&views.latest());
+        peers.reconcile(&views.latest());
 
         let base = Base {
             id,
@@ -337,7 +337,7 @@ impl Node {
         material.verify_chain(material.chain(), provider, wall_ms).map_err(untrusted)?;
 
         self.endpoint.reload(material)?;
-        let told = self.core.gossip.ask(|reply| Order::Renew(Box::new(material.clone()), reply)).await;
+        let told = self.core.gossip.call(|reply| DriverCommand::Renew(Box::new(material.clone()), reply)).await;
         Ok(told.ok_or(RenewError::Busy)??)
     }
 

@@ -7,13 +7,13 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
 use crate::common::limits;
-use crate::membership::members::gossip::OwnState;
+use crate::membership::members::gossip::LocalState;
 use crate::membership::swim::{ClusterState, StorageHealth};
 use crate::node::core::Core;
 use crate::storage::StoreError;
 
-impl OwnState for Core {
-    fn part(&self) -> ClusterState {
+impl LocalState for Core {
+    fn ownership_phase(&self) -> ClusterState {
         self.mover.part()
     }
 
@@ -25,11 +25,11 @@ impl OwnState for Core {
         self.started.elapsed()
     }
 
-    fn storage_is_known(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+    fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move { drop(self.replica.decided(deadline).await) })
     }
 
-    fn try_storage(&self) -> BoxFuture<'_, StorageHealth> {
+    fn check_storage(&self) -> BoxFuture<'_, StorageHealth> {
         Box::pin(try_storage(self))
     }
 }

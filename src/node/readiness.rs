@@ -22,7 +22,7 @@ pub(crate) fn obstacles(base: &Base) -> Vec<String> {
         Health::Ok | Health::Slow { .. } | Health::LosingData { .. } => {}
     }
 
-    if !base.gossip.begun.is_cancelled() {
+    if !base.gossip.running.is_cancelled() {
         reasons.push("no member is told of this node: advertise.gossip stands for no address yet".to_owned());
     }
 
@@ -63,7 +63,8 @@ fn quorums(base: &Base) -> Vec<String> {
     }
 
     // Mostly one reason holds for all of them, such as another authority.
-    let why = lost.iter().find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.unreached(*id)?.why)));
+    let why =
+        lost.iter().find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.why)));
     let names: Vec<String> = lost.iter().map(|id| view.name_of(*id).to_string()).collect();
     let lost = names.join(", ") + &why.unwrap_or_default();
 

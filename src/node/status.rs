@@ -1,7 +1,7 @@
 //! What a node reports: how it is, and who the members are as it sees them.
 
 use crate::common::meter::Distribution;
-use crate::membership::members::views::overruled;
+use crate::membership::members::views::override_warnings;
 use crate::membership::swim::StorageHealth;
 use crate::node::core::Core;
 use crate::node::readiness;
@@ -63,7 +63,7 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
         what: view.layout().differences().iter().map(Change::describe).collect(),
         copies_left: tasks::copies_left(&core.mover),
     });
-    LayoutStatus { version: view.version(), change, overruled: overruled(&view) }
+    LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
 }
 
 /// Returns the kind whose figures are reported for a kind of request. Scripts may read `reserve`, which counted a

@@ -53,7 +53,7 @@ async fn forward_order(base: &Base, order: TaskOrder, patience: Duration, report
 
     let one = async |node: NodeId| {
         let request = Request::Tasks(TasksRequest { order: order.clone(), everywhere: false });
-        let answer = match base.peers.request(node, request, CallOptions::itself(patience)).await {
+        let answer = match base.peers.request(node, request, CallOptions::internal(patience)).await {
             Ok(Reply::Tasks(theirs)) => Ok(*theirs),
             Ok(other) => Err(unexpected(other)),
             Err(error) => Err(error),
@@ -67,7 +67,7 @@ async fn forward_order(base: &Base, order: TaskOrder, patience: Duration, report
                 report.found |= theirs.found;
                 report.tasks.extend(theirs.tasks);
             }
-            Err(error) => report.silent.push((name, error.why)),
+            Err(error) => report.silent.push((name, error.reason)),
         }
     }
 }

@@ -51,7 +51,7 @@ impl Watchers {
             () = base.env.stopped() => Ok(Reply::Unchanged),
             () = peer.closed() => Ok(Reply::Unchanged),
             () = place.replaced.cancelled() => Ok(Reply::Unchanged),
-            view = base.views.other_than(known) => Ok(Reply::View(view.info().clone())),
+            view = base.views.wait_for_change(known) => Ok(Reply::View(view.info().clone())),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),
         }
     }

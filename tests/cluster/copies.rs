@@ -109,7 +109,7 @@ async fn a_namespace_gets_a_third_copy_under_load_while_a_node_is_killed_and_kee
     counters.round(&client).await;
 
     let status = done(&cluster, "status").await.to_string();
-    assert!(status.contains("the configuration says namespaces.default.n = 2; the cluster goes by 3"), "{status}");
+    assert!(status.contains("the configuration sets namespaces.default.n = 2, but the cluster uses 3"), "{status}");
     let (status, refused) = ask(&cluster, "cluster copies default 1 --yes").await;
     assert!(status == Some(1) && refused["refused"].to_string().contains("would be on one node"), "{refused}");
     let (status, refused) = ask(&cluster, "cluster plan copies elsewhere 2").await;

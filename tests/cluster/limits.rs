@@ -180,9 +180,9 @@ async fn a_node_whose_gossip_name_does_not_resolve_still_tells_its_status() {
     let patience = Duration::from_secs(10);
     let asked = tokio::time::timeout(patience, wire.ask(&Request::Status)).await;
     let Reply::Status(status) = asked.expect("the status hangs") else { panic!("no status") };
-    assert!(status.gossip.contains("has not begun"), "{}", status.gossip);
+    assert!(status.gossip.contains("has not started"), "{}", status.gossip);
     let asked = tokio::time::timeout(patience, wire.ask(&Request::Members)).await;
-    assert!(error(asked.expect("the members hang")).to_string().contains("has not begun"));
+    assert!(error(asked.expect("the members hang")).to_string().contains("has not started"));
     let client = cluster.client().await;
     client.put("k", "v", PutOptions::default()).await.unwrap();
 }

@@ -236,7 +236,8 @@ async fn a_node_that_starts_before_its_seed_waits_for_it() {
     cluster.kill(1).await;
     let (mut node, log) = start_with_seeds(&cluster, "n9", &[]);
     let said = || std::fs::read_to_string(&log).unwrap();
-    eventually("it asks in vain", async || said().contains("no seed describes the cluster yet")).await;
+    eventually("it asks in vain", async || said().contains("waiting for a seed to provide the cluster description"))
+        .await;
     assert!(node.0.try_wait().unwrap().is_none(), "{}", said());
     assert!(!said().contains("node started"), "it cannot know whom to serve for: {}", said());
     cluster.launch(1);
@@ -249,7 +250,7 @@ async fn a_node_that_starts_before_its_seed_waits_for_it() {
     let mut again = program(&["node", "--config", config.to_str().unwrap()]);
     let _again = Guard(again.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     all_hold(&cluster, &[0, 2], "n9", MemberState::Alive).await;
-    assert!(said().contains("no seed answers"), "{}", said());
+    assert!(said().contains("no seed responded"), "{}", said());
 }
 
 #[tokio::test]
@@ -274,7 +275,7 @@ async fn clusters_never_merge_whatever_they_have_in_common() -> Result<(), Clien
     let (mut node, log) = start_with_seeds(&cluster, "n8", &["--cluster-name", "other"]);
     let status = node.0.wait().unwrap();
     let said = std::fs::read_to_string(log).unwrap();
-    assert!(!status.success() && said.contains("is of cluster dev, not other"), "{said}");
+    assert!(!status.success() && said.contains("belongs to cluster dev, not other"), "{said}");
     // With a list of its own it starts, and finds nobody.
     let alone = ["--cluster-name", "other", "--member", "name=n7,quic=127.0.0.1:1"];
     let settings = [alone.as_slice(), &["--listen-quic", "127.0.0.1:0"]].concat();
@@ -287,7 +288,7 @@ async fn clusters_never_merge_whatever_they_have_in_common() -> Result<(), Clien
     let seed = beside.text(0, "quic");
     let (_node, log) = start_with_seeds(&cluster, "n6", &["--cluster-seeds", seed]);
     eventually("the seed does not take it in", async || {
-        std::fs::read_to_string(&log).unwrap().contains("no seed describes the cluster yet")
+        std::fs::read_to_string(&log).unwrap().contains("waiting for a seed to provide the cluster description")
     })
     .await;
     for (cluster, members) in [(&cluster, 2), (&beside, 1)] {

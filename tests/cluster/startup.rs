@@ -184,7 +184,7 @@ async fn a_node_says_why_its_seeds_refuse_it_and_ends_when_it_is_told_to() {
     let mut node = Alone::new(&format!("seeds = [\"{}\"]", cluster.text(0, "quic")));
     node.issue(&Env::real(), 30);
     node.start();
-    waits_for(&node.admin, &["no seed describes the cluster yet", "authority"]).await;
+    waits_for(&node.admin, &["waiting for a seed to provide the cluster description", "authority"]).await;
     let mut process = node.process.take().unwrap();
     send(process.id(), Signal::TERM);
     assert!(process.wait().unwrap().success());

@@ -40,11 +40,13 @@ pub fn load_or_create(data_dir: &Path, env: &Env) -> Result<EndpointKeys, KeysEr
 }
 
 fn decode(bytes: &[u8]) -> io::Result<EndpointKeys> {
-    let broken = || io::Error::new(io::ErrorKind::InvalidData, "holds no endpoint keys: remove it to have new ones");
-    let (reset, connection_id) = bytes.split_at_checked(64).ok_or_else(broken)?;
+    let corrupt = || {
+        io::Error::new(io::ErrorKind::InvalidData, "the endpoint key file is corrupt: remove it to generate new keys")
+    };
+    let (reset, connection_id) = bytes.split_at_checked(64).ok_or_else(corrupt)?;
     Ok(EndpointKeys {
-        reset: reset.try_into().map_err(|_| broken())?,
-        connection_id: connection_id.try_into().map_err(|_| broken())?,
+        reset: reset.try_into().map_err(|_| corrupt())?,
+        connection_id: connection_id.try_into().map_err(|_| corrupt())?,
     })
 }
 
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_made_once_and_kept() {
+    fn keys_are_generated_once_and_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let first = load_or_create(dir.path(), &Env::real()).unwrap();
         let second = load_or_create(dir.path(), &Env::real()).unwrap();

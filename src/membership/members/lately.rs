@@ -9,26 +9,26 @@ use crate::common::env::millis;
 
 /// A lock-free flag that one task sets for a limited time and other tasks read.
 #[derive(Debug)]
-pub(crate) struct Lately {
-    made: Instant,
-    /// The expiry time, in milliseconds after `made`.
+pub(crate) struct ExpiringFlag {
+    created: Instant,
+    /// The expiry time, in milliseconds after `created`.
     until_ms: AtomicU64,
 }
 
-impl Lately {
+impl ExpiringFlag {
     /// Creates a flag that is not set.
-    pub(crate) fn never() -> Self {
-        Self { made: Instant::now(), until_ms: AtomicU64::new(0) }
+    pub(crate) fn unset() -> Self {
+        Self { created: Instant::now(), until_ms: AtomicU64::new(0) }
     }
 
     /// Sets the flag for `lasts` from now, replacing any earlier expiry.
-    pub(crate) fn note(&self, lasts: Duration) {
-        self.until_ms.store(millis(self.made.elapsed() + lasts), Ordering::Relaxed);
+    pub(crate) fn set_for(&self, duration: Duration) {
+        self.until_ms.store(millis(self.created.elapsed() + duration), Ordering::Relaxed);
     }
 
     /// Returns whether the flag is currently set.
-    pub(crate) fn holds(&self) -> bool {
-        millis(self.made.elapsed()) < self.until_ms.load(Ordering::Relaxed)
+    pub(crate) fn is_set(&self) -> bool {
+        millis(self.created.elapsed()) < self.until_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -37,15 +37,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_holds_for_as_long_as_was_said_last() {
-        let lately = Lately::never();
-        assert!(!lately.holds());
-        for lasts in [10, 1, 5] {
-            lately.note(Duration::from_secs(lasts));
-            tokio::time::advance(Duration::from_secs(lasts) - Duration::from_millis(1)).await;
-            assert!(lately.holds());
+    async fn latest_duration_determines_expiry() {
+        let flag = ExpiringFlag::unset();
+        assert!(!flag.is_set());
+        for duration in [10, 1, 5] {
+            flag.set_for(Duration::from_secs(duration));
+            tokio::time::advance(Duration::from_secs(duration) - Duration::from_millis(1)).await;
+            assert!(flag.is_set());
             tokio::time::advance(Duration::from_millis(1)).await;
-            assert!(!lately.holds());
+            assert!(!flag.is_set());
         }
     }
 }

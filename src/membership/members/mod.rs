@@ -16,4 +16,4 @@ pub(crate) mod peer;
 pub(crate) mod peers;
 pub(crate) mod views;
 
-pub(crate) use explains::Note;
+pub(crate) use explains::PeerCall;

@@ -4,30 +4,30 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::membership::members::lately::Lately;
-use crate::membership::swim::{Standing, StorageHealth};
+use crate::membership::members::lately::ExpiringFlag;
+use crate::membership::swim::{Liveness, StorageHealth};
 use crate::net::FIRST_PROTOCOL;
 use crate::net::link::{Link, LinkState};
 use crate::wire::consensus;
 
 /// Time for which a peer is deprioritized after a request to it went unanswered.
-const AVOIDED: Duration = Duration::from_secs(1);
+const AVOID_DURATION: Duration = Duration::from_secs(1);
 
 /// The connection to another member.
 pub(super) struct Peer {
     pub(super) link: Link,
     /// Set while the peer is deprioritized because of an unanswered request.
-    avoided: Lately,
+    avoided: ExpiringFlag,
 }
 
 impl Peer {
     pub(super) fn new(link: Link) -> Self {
-        Self { link, avoided: Lately::never() }
+        Self { link, avoided: ExpiringFlag::unset() }
     }
 
     /// Deprioritizes the peer briefly after an unanswered request.
     pub(super) fn avoid(&self) {
-        self.avoided.note(AVOIDED);
+        self.avoided.set_for(AVOID_DURATION);
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -39,7 +39,7 @@ impl Peer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberHealth {
     /// The member's liveness status.
-    pub(crate) standing: Standing,
+    pub(crate) liveness: Liveness,
     pub(crate) storage: StorageHealth,
     /// The run of the member's process that this information describes.
     pub(crate) process_id: u64,
@@ -47,16 +47,15 @@ pub(crate) struct MemberHealth {
 
 impl MemberHealth {
     /// Returns whether gossip considers the member reachable, that is, alive or suspect.
-    pub(super) fn is_heard(self) -> bool {
-        matches!(self.standing, Standing::Alive | Standing::Suspect)
+    pub(super) fn is_reachable(self) -> bool {
+        matches!(self.liveness, Liveness::Alive | Liveness::Suspect)
     }
 
     /// Returns whether the change from `self` to `now` is a failure: a reachable member was declared dead, or restarted
     /// without leaving first.
-    pub(super) fn is_lost_by(self, now: Self) -> bool {
-        self.is_heard()
-            && (now.standing == Standing::Failed
-                || (now.process_id != self.process_id && now.standing != Standing::Left))
+    pub(super) fn is_failure(self, now: Self) -> bool {
+        self.is_reachable()
+            && (now.liveness == Liveness::Dead || (now.process_id != self.process_id && now.liveness != Liveness::Left))
     }
 }
 
@@ -68,39 +67,39 @@ pub(crate) struct PeerState {
 }
 
 impl PeerState {
-    /// Returns whether the connection is up, however slow it is, and gossip does not consider the member failed or
+    /// Returns whether the connection is up, however slow it is, and gossip does not consider the member dead or
     /// departed. A member that has never responded is not connected.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_own
-            || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_heard)
+            || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_reachable)
     }
 
     /// Returns whether the member is connected, is not suspect and has no recent unanswered request. Such members are
     /// tried first.
-    pub(crate) fn is_prompt(&self) -> bool {
+    pub(crate) fn is_responsive(&self) -> bool {
         self.is_connected()
-            && self.health.is_none_or(|health| health.standing == Standing::Alive)
-            && !self.peer.as_ref().is_some_and(|peer| peer.avoided.holds())
+            && self.health.is_none_or(|health| health.liveness == Liveness::Alive)
+            && !self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set())
     }
 
     /// Returns whether the member is considered down: by gossip or, if gossip does not know it, by its connection
     /// state.
-    pub(crate) fn is_failed(&self) -> bool {
-        self.health.map_or_else(|| !self.is_connected(), |health| !health.is_heard())
+    pub(crate) fn is_down(&self) -> bool {
+        self.health.map_or_else(|| !self.is_connected(), |health| !health.is_reachable())
     }
 
     /// Returns whether the member can serve reads.
-    pub(crate) fn takes_reads(&self) -> bool {
+    pub(crate) fn accepts_reads(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)
     }
 
     /// Checks whether a delete is worth sending. A node whose disk is full still accepts deletes.
-    pub(crate) fn takes_deletes(&self) -> bool {
+    pub(crate) fn accepts_deletes(&self) -> bool {
         self.is_connected() && self.storage() != StorageHealth::Down
     }
 
     /// Returns whether the member can accept writes.
-    pub(crate) fn takes_writes(&self) -> bool {
+    pub(crate) fn accepts_writes(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::ReadOnly | StorageHealth::Down)
     }
 
@@ -125,7 +124,7 @@ impl PeerState {
     }
 
     /// Returns whether the member supports only the first protocol version.
-    pub(crate) fn is_old(&self) -> bool {
+    pub(crate) fn uses_first_protocol(&self) -> bool {
         self.protocol() == Some(FIRST_PROTOCOL)
     }
 
@@ -136,12 +135,12 @@ impl PeerState {
 
     /// Checks whether the member can vote now, as far as this node knows.
     pub(crate) fn can_vote(&self) -> bool {
-        self.takes_reads() && !self.predates_consensus()
+        self.accepts_reads() && !self.predates_consensus()
     }
 
     /// Returns whether several requests to the member may be batched into one message. Batching needs a newer protocol
     /// version, and is not used while the connection spreads requests over several lanes.
-    pub(crate) fn takes_together(&self) -> bool {
+    pub(crate) fn accepts_batches(&self) -> bool {
         self.protocol() > Some(FIRST_PROTOCOL)
             && !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())
     }

@@ -13,8 +13,8 @@ use tracing::Instrument;
 
 use crate::common::env::{Env, millis};
 use crate::common::limits;
-use crate::membership::members::explains::Explains;
-use crate::membership::members::losses::Losses;
+use crate::membership::members::explains::CallRecorder;
+use crate::membership::members::losses::FailureHistory;
 use crate::membership::members::peer::{MemberHealth, Peer, PeerState};
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
@@ -32,26 +32,29 @@ use crate::wire::status::PeerStatus;
 #[derive(Debug, Clone)]
 pub(crate) struct PeerError {
     /// The reason, for use in error messages.
-    pub(crate) why: String,
+    pub(crate) reason: String,
     /// Whether the request may have been executed.
-    pub(crate) maybe: bool,
+    pub(crate) maybe_executed: bool,
 }
 
 impl From<NetError> for PeerError {
     fn from(error: NetError) -> Self {
-        let maybe = !error.surely_not_executed();
-        let why = match error {
+        let maybe_executed = !error.surely_not_executed();
+        let reason = match error {
             NetError::NotSent { reason, .. } | NetError::Refused { reason, .. } => reason.to_string(),
-            NetError::Unanswered { reason, .. } => format!("no answer: {reason}"),
+            NetError::Unanswered { reason, .. } => format!("no response: {reason}"),
             other => other.to_string(),
         };
-        Self { why, maybe }
+        Self { reason, maybe_executed }
     }
 }
 
 impl From<ServeError> for PeerError {
     fn from(error: ServeError) -> Self {
-        Self { why: error.to_string(), maybe: matches!(error, ServeError::Deadline(_) | ServeError::Uncertain(_)) }
+        Self {
+            reason: error.to_string(),
+            maybe_executed: matches!(error, ServeError::Deadline(_) | ServeError::Uncertain(_)),
+        }
     }
 }
 
@@ -67,9 +70,9 @@ pub(crate) struct CallOptions {
 }
 
 impl CallOptions {
-    /// Returns options for an internal call that belongs to no client request, with `patience` as its timeout.
-    pub(crate) fn itself(patience: Duration) -> Self {
-        Self { trace: TraceId::NONE, deadline: Instant::now() + patience, layout: None }
+    /// Returns options for an internal call that belongs to no client request, with `timeout` as its timeout.
+    pub(crate) fn internal(timeout: Duration) -> Self {
+        Self { trace: TraceId::NONE, deadline: Instant::now() + timeout, layout: None }
     }
 }
 
@@ -84,14 +87,14 @@ pub(crate) struct Traffic {
 
 /// The connections to peers, and the information that gossip has reported about them.
 #[derive(Default)]
-struct Known {
+struct PeerTable {
     peers: BTreeMap<NodeId, Arc<Peer>>,
     /// The name and QUIC address of every member known to gossip, whether or not it owns data.
     addresses: BTreeMap<NodeId, (NodeName, String)>,
     /// The health of each member that gossip has reported on.
     health: BTreeMap<NodeId, MemberHealth>,
     /// Recent failures of each member.
-    losses: Losses,
+    failures: FailureHistory,
 }
 
 /// The pool of connections to the other members.
@@ -100,63 +103,63 @@ pub(crate) struct Peers {
     endpoint: Endpoint,
     settings: LinkSettings,
     env: Env,
-    known: RwLock<Known>,
+    table: RwLock<PeerTable>,
     /// The peer calls of requests that are being explained.
-    explains: Explains,
+    call_recorder: CallRecorder,
     /// Notified when a peer rejects a request because the local layout is outdated.
     pub(crate) outdated: Notify,
 }
 
 impl Peers {
-    /// Creates an empty pool. [`Peers::follow`] adds the connections.
+    /// Creates an empty pool. [`Peers::reconcile`] adds the connections.
     pub(crate) fn new(endpoint: &Endpoint, settings: &LinkSettings, own: NodeId, env: &Env) -> Arc<Self> {
         Arc::new(Self {
             own,
             endpoint: endpoint.clone(),
             settings: settings.clone(),
             env: env.clone(),
-            known: RwLock::default(),
-            explains: Explains::default(),
+            table: RwLock::default(),
+            call_recorder: CallRecorder::default(),
             outdated: Notify::new(),
         })
     }
 
-    fn known(&self) -> RwLockReadGuard<'_, Known> {
-        self.known.read()
+    fn table(&self) -> RwLockReadGuard<'_, PeerTable> {
+        self.table.read()
     }
 
-    fn known_mut(&self) -> RwLockWriteGuard<'_, Known> {
-        self.known.write()
+    fn table_mut(&self) -> RwLockWriteGuard<'_, PeerTable> {
+        self.table.write()
     }
 
     /// Reconciles the connections with the members in `view` and those known to gossip, excluding the local node.
     /// Connections are established in the background and kept for as long as the peer is a member.
-    pub(crate) fn follow(&self, view: &ClusterView) {
+    pub(crate) fn reconcile(&self, view: &ClusterView) {
         self.env.record_activity();
-        let mut known = self.known_mut();
-        let mut wanted = known.addresses.clone();
+        let mut table = self.table_mut();
+        let mut wanted = table.addresses.clone();
         for (id, member) in view.members() {
             wanted.insert(*id, (member.name.clone(), member.quic.clone()));
         }
         wanted.remove(&self.own);
-        known.peers.retain(|id, _| wanted.contains_key(id));
+        table.peers.retain(|id, _| wanted.contains_key(id));
 
         for (id, (name, quic)) in wanted {
             let addresses = vec![quic];
-            if let Some(peer) = known.peers.get(&id) {
+            if let Some(peer) = table.peers.get(&id) {
                 peer.link.set_addresses(addresses);
                 continue;
             }
 
             let link = Link::duplex(&self.endpoint, name, addresses, self.settings.clone(), &self.env);
             link.start();
-            known.peers.insert(id, Arc::new(Peer::new(link)));
+            table.peers.insert(id, Arc::new(Peer::new(link)));
         }
     }
 
-    /// Registers a member discovered by gossip. The next call to [`Peers::follow`] connects to it.
+    /// Registers a member discovered by gossip. The next call to [`Peers::reconcile`] connects to it.
     pub(crate) fn add_known(&self, node: NodeId, name: &NodeName, quic: &str) {
-        let addresses = &mut self.known_mut().addresses;
+        let addresses = &mut self.table_mut().addresses;
         if addresses.len() < limits::MEMBERS_MAX || addresses.contains_key(&node) {
             addresses.insert(node, (name.clone(), quic.to_owned()));
         }
@@ -164,35 +167,35 @@ impl Peers {
 
     /// Discards the address and health that gossip reported for a member.
     pub(crate) fn forget(&self, node: NodeId) {
-        let mut known = self.known_mut();
-        known.addresses.remove(&node);
-        known.health.remove(&node);
+        let mut table = self.table_mut();
+        table.addresses.remove(&node);
+        table.health.remove(&node);
     }
 
     /// Returns whether gossip knows the member.
     pub(crate) fn knows(&self, node: NodeId) -> bool {
-        self.known().addresses.contains_key(&node)
+        self.table().addresses.contains_key(&node)
     }
 
     /// Returns the name of a member known to gossip.
     pub(crate) fn name_of(&self, node: NodeId) -> Option<NodeName> {
-        self.known().addresses.get(&node).map(|(name, _)| name.clone())
+        self.table().addresses.get(&node).map(|(name, _)| name.clone())
     }
 
     /// Updates a member's health from gossip.
     pub(crate) fn set_health(&self, node: NodeId, health: MemberHealth) {
-        let mut known = self.known_mut();
-        let before = known.health.insert(node, health);
-        if before.is_some_and(|before| before.is_lost_by(health)) {
-            known.losses.note(node, Instant::now());
+        let mut table = self.table_mut();
+        let before = table.health.insert(node, health);
+        if before.is_some_and(|before| before.is_failure(health)) {
+            table.failures.record(node, Instant::now());
         }
 
         // The connection may look alive although the process behind it is gone. Check it now, so that the next request
         // does not fail on it.
-        if before.is_none_or(|old| (old.standing, old.process_id) != (health.standing, health.process_id))
-            && let Some(peer) = known.peers.get(&node)
+        if before.is_none_or(|old| (old.liveness, old.process_id) != (health.liveness, health.process_id))
+            && let Some(peer) = table.peers.get(&node)
         {
-            peer.link.set_peer_down(!health.is_heard());
+            peer.link.set_peer_down(!health.is_reachable());
             peer.link.mark_suspect();
         }
     }
@@ -206,18 +209,18 @@ impl Peers {
 
     /// Returns the peers whose connections are up, regardless of gossip.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
-        self.known().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
+        self.table().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
     }
 
     /// Returns whether the first connection attempt to any member is still in progress.
     pub(crate) fn is_connecting(&self) -> bool {
-        self.known().peers.values().any(|peer| matches!(peer.link.state(), LinkState::Idle | LinkState::Connecting))
+        self.table().peers.values().any(|peer| matches!(peer.link.state(), LinkState::Idle | LinkState::Connecting))
     }
 
     /// Returns the peers that are connected or that gossip considers reachable.
     pub(crate) fn in_contact(&self) -> Vec<NodeId> {
         let mut nodes: BTreeSet<NodeId> = self.linked().into_iter().collect();
-        nodes.extend(self.known().health.iter().filter(|(_, health)| health.is_heard()).map(|(id, _)| *id));
+        nodes.extend(self.table().health.iter().filter(|(_, health)| health.is_reachable()).map(|(id, _)| *id));
         nodes.into_iter().collect()
     }
 
@@ -228,11 +231,11 @@ impl Peers {
 
     /// Returns the number of requests in flight to each peer.
     pub(crate) fn pending(&self) -> Vec<(NodeId, usize)> {
-        self.known().peers.iter().map(|(node, peer)| (*node, peer.link.pending())).collect()
+        self.table().peers.iter().map(|(node, peer)| (*node, peer.link.pending())).collect()
     }
 
     fn get(&self, node: NodeId) -> Option<Arc<Peer>> {
-        self.known().peers.get(&node).cloned()
+        self.table().peers.get(&node).cloned()
     }
 
     /// Returns a snapshot of a member's state.
@@ -240,8 +243,8 @@ impl Peers {
         if node == self.own {
             return PeerState { is_own: true, peer: None, health: None };
         }
-        let known = self.known();
-        PeerState { is_own: false, peer: known.peers.get(&node).cloned(), health: known.health.get(&node).copied() }
+        let table = self.table();
+        PeerState { is_own: false, peer: table.peers.get(&node).cloned(), health: table.health.get(&node).copied() }
     }
 
     /// Returns whether the connection to a member has the given remote address.
@@ -250,27 +253,27 @@ impl Peers {
     }
 
     /// Returns the number of a member's recent failures.
-    pub(crate) fn losses(&self, node: NodeId) -> u32 {
-        self.known().losses.of_late(node, Instant::now())
+    pub(crate) fn recent_failures(&self, node: NodeId) -> u32 {
+        self.table().failures.recent(node, Instant::now())
     }
 
     /// Returns the reason and duration of a member's disconnection. Returns `None` if the member is connected or
     /// unknown, or if the first connection attempt is still in progress.
-    pub(crate) fn unreached(&self, node: NodeId) -> Option<ConnectFailure> {
+    pub(crate) fn disconnection(&self, node: NodeId) -> Option<ConnectFailure> {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
         let address = link.addresses().into_iter().next().unwrap_or_default();
-        Some(ConnectFailure { address, why: PeerError::from(error).why, for_ms: millis(since.elapsed()) })
+        Some(ConnectFailure { address, why: PeerError::from(error).reason, for_ms: millis(since.elapsed()) })
     }
 
     /// Returns the recorder of peer calls for explained requests.
-    pub(crate) fn explains(&self) -> &Explains {
-        &self.explains
+    pub(crate) fn call_recorder(&self) -> &CallRecorder {
+        &self.call_recorder
     }
 
     /// Describes each peer for the status report.
     pub(crate) fn status(&self, view: &ClusterView) -> Vec<PeerStatus> {
-        let known = self.known();
+        let table = self.table();
         let describe = |(id, peer): (&NodeId, &Arc<Peer>)| {
             let state = match peer.link.state() {
                 LinkState::Up => "up".to_owned(),
@@ -280,10 +283,10 @@ impl Peers {
 
             let quic = peer.link.addresses().into_iter().next().unwrap_or_default();
             let rtt_us = peer.link.rtt().and_then(|rtt| u64::try_from(rtt.as_micros()).ok());
-            let name = known.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
+            let name = table.addresses.get(id).map_or_else(|| view.name_of(*id), |(name, _)| name.clone());
             PeerStatus { name, quic, state, rtt_us }
         };
-        known.peers.iter().map(describe).collect()
+        table.peers.iter().map(describe).collect()
     }
 
     /// Merges records into a peer's replica, and returns one result per write.
@@ -357,13 +360,15 @@ impl Peers {
     pub(crate) async fn dropped(
         &self,
         node: NodeId,
-        asked: DroppedRequest,
+        request: DroppedRequest,
         options: CallOptions,
     ) -> Result<DroppedReply, PeerError> {
-        let keys = asked.keys.len();
-        match self.request(node, Request::Dropped(asked), options).await? {
-            Reply::Dropped(answer) if answer.dropped.len() == keys => Ok(answer),
-            Reply::Dropped(_) => Err(PeerError { why: "answered for other keys".to_owned(), maybe: false }),
+        let keys = request.keys.len();
+        match self.request(node, Request::Dropped(request), options).await? {
+            Reply::Dropped(response) if response.dropped.len() == keys => Ok(response),
+            Reply::Dropped(_) => {
+                Err(PeerError { reason: "responded with the wrong number of keys".to_owned(), maybe_executed: false })
+            }
             other => Err(unexpected(other)),
         }
     }
@@ -375,38 +380,40 @@ impl Peers {
         request: Request,
         options: CallOptions,
     ) -> Result<Reply, PeerError> {
-        let place = self.explains.asked(options.trace, node, request.label());
-        let answer = self.send(node, request, options).await;
-        self.explains.answered(options.trace, place, || match &answer {
+        let index = self.call_recorder.call_started(options.trace, node, request.label());
+        let response = self.send(node, request, options).await;
+        self.call_recorder.call_completed(options.trace, index, || match &response {
             Ok(reply) => reply.error().map(ToString::to_string),
-            Err(error) => Some(error.why.clone()),
+            Err(error) => Some(error.reason.clone()),
         });
-        answer
+        response
     }
 
     async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
-        let gone = || PeerError { why: "is not a member".to_owned(), maybe: false };
-        let peer = self.get(node).ok_or_else(gone)?;
+        let not_a_member = || PeerError { reason: "is not a member".to_owned(), maybe_executed: false };
+        let peer = self.get(node).ok_or_else(not_a_member)?;
 
         let span = tracing::debug_span!("peer_call", %node, label = request.label());
         let traced = Traced { trace: options.trace, layout: options.layout, request };
         let protocol = traced.request.protocol();
-        let asked = peer.link.request_with_protocol(protocol, options.deadline, |frame| encode(&traced, frame));
-        let answer = asked.instrument(span).await;
+        let call = peer.link.request_with_protocol(protocol, options.deadline, |frame| encode(&traced, frame));
+        let response = call.instrument(span).await;
 
-        if let Err(error @ NetError::Unanswered { .. }) = &answer {
-            tracing::debug!(request = %options.trace, %node, %error, "a peer did not answer");
+        if let Err(error @ NetError::Unanswered { .. }) = &response {
+            tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
             peer.avoid();
         }
-        let answer = answer?;
+        let response = response?;
 
-        let reply = blob::decode(&answer)
-            .map_err(|error| PeerError { why: format!("sent an unreadable reply: {error}"), maybe: true })?;
+        let reply = blob::decode(&response).map_err(|error| PeerError {
+            reason: format!("sent an undecodable response: {error}"),
+            maybe_executed: true,
+        })?;
         match reply {
             Reply::Error(ServeError::OldLayout(_)) => self.outdated.notify_one(),
             // The peer denied access to this node, not to the client. Report unavailability, because another node may
             // be able to serve the client.
-            Reply::Error(ServeError::Forbidden(why)) => return Ok(Reply::Error(ServeError::Unavailable(why))),
+            Reply::Error(ServeError::Forbidden(reason)) => return Ok(Reply::Error(ServeError::Unavailable(reason))),
             _ => {}
         }
         Ok(reply)
@@ -420,20 +427,22 @@ impl Peers {
         request: Request,
         deadline: Instant,
     ) -> Result<(Reply, Traffic), PeerError> {
-        let gone = || PeerError { why: "is not a member".to_owned(), maybe: false };
-        let peer = self.get(node).ok_or_else(gone)?;
+        let not_a_member = || PeerError { reason: "is not a member".to_owned(), maybe_executed: false };
+        let peer = self.get(node).ok_or_else(not_a_member)?;
 
         let protocol = request.protocol();
         let mut body = BytesMut::new();
         encode(&Traced::untraced(request), &mut body);
         let sent = body.len() as u64;
-        let answer = peer.link.request_in_bulk(protocol, deadline - Instant::now(), body.freeze()).await?;
+        let response = peer.link.request_in_bulk(protocol, deadline - Instant::now(), body.freeze()).await?;
 
-        let reply = blob::decode(&answer)
-            .map_err(|error| PeerError { why: format!("sent an unreadable reply: {error}"), maybe: true })?;
+        let reply = blob::decode(&response).map_err(|error| PeerError {
+            reason: format!("sent an undecodable response: {error}"),
+            maybe_executed: true,
+        })?;
         match reply {
             Reply::Error(error) => Err(error.into()),
-            reply => Ok((reply, Traffic { sent, received: answer.len() as u64 })),
+            reply => Ok((reply, Traffic { sent, received: response.len() as u64 })),
         }
     }
 }
@@ -444,14 +453,14 @@ pub(crate) fn encode<T: serde::Serialize>(message: &T, frame: &mut BytesMut) {
 }
 
 /// Returns the error for a reply that lacks the requested result.
-pub(crate) fn empty() -> PeerError {
-    PeerError { why: "sent an empty reply".to_owned(), maybe: true }
+pub(crate) fn empty_response() -> PeerError {
+    PeerError { reason: "sent an empty response".to_owned(), maybe_executed: true }
 }
 
 /// Converts an error reply, or a reply of the wrong type, into an error.
 pub(crate) fn unexpected(reply: Reply) -> PeerError {
     match reply {
         Reply::Error(error) => error.into(),
-        _ => PeerError { why: "sent a reply of the wrong kind".to_owned(), maybe: true },
+        _ => PeerError { reason: "sent an unexpected response type".to_owned(), maybe_executed: true },
     }
 }

@@ -13,7 +13,7 @@ use crate::placement::view::{ClusterView, ViewError};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
 /// A callback that receives each new view before the view is published.
-type Follower = Box<dyn Fn(&ClusterView) + Send + Sync>;
+type ViewListener = Box<dyn Fn(&ClusterView) + Send + Sync>;
 
 /// Holds the current cluster view. The view is replaced atomically, and a request keeps the view that it started with.
 pub(crate) struct Views {
@@ -22,20 +22,20 @@ pub(crate) struct Views {
     changing: Mutex<()>,
     changed: Notify,
     peers: Arc<Peers>,
-    follower: Follower,
+    listener: ViewListener,
 }
 
 impl Views {
     /// Creates the holder with an initial view. The caller is responsible for passing that view to `peers` and
-    /// `follower`.
+    /// `listener`.
     pub(crate) fn new(
         first: ClusterView,
         peers: Arc<Peers>,
-        follower: impl Fn(&ClusterView) + Send + Sync + 'static,
+        listener: impl Fn(&ClusterView) + Send + Sync + 'static,
     ) -> Self {
         let latest = RwLock::new(Arc::new(first));
-        let follower = Box::new(follower);
-        Self { latest, changing: Mutex::default(), changed: Notify::new(), peers, follower }
+        let listener = Box::new(listener);
+        Self { latest, changing: Mutex::default(), changed: Notify::new(), peers, listener }
     }
 
     /// Returns the current view.
@@ -54,7 +54,7 @@ impl Views {
     }
 
     /// Waits for a view whose digest differs from `known`, and returns it.
-    pub(crate) async fn other_than(&self, known: u64) -> Arc<ClusterView> {
+    pub(crate) async fn wait_for_change(&self, known: u64) -> Arc<ClusterView> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before reading the view, so that no change is missed.
@@ -72,17 +72,17 @@ impl Views {
     /// returns `None`, the view is kept. Returns whether the view was replaced.
     pub(crate) fn change(&self, change: impl FnOnce(&ClusterInfo) -> Option<ClusterInfo>) -> Result<bool, ViewError> {
         let _changing = self.changing.lock();
-        let present = self.latest();
-        let Some(info) = change(present.info()) else { return Ok(false) };
-        let next = Arc::new(present.becoming(info)?);
+        let current = self.latest();
+        let Some(info) = change(current.info()) else { return Ok(false) };
+        let next = Arc::new(current.becoming(info)?);
 
-        let known = overruled(&present);
-        for text in overruled(&next).into_iter().filter(|text| !known.contains(text)) {
+        let known = override_warnings(&current);
+        for text in override_warnings(&next).into_iter().filter(|text| !known.contains(text)) {
             tracing::warn!("{text}");
         }
 
-        self.peers.follow(&next);
-        (self.follower)(&next);
+        self.peers.reconcile(&next);
+        (self.listener)(&next);
         self.replace(next);
         Ok(true)
     }
@@ -93,46 +93,47 @@ impl Views {
     }
 
     /// Updates a member's data plane address, and returns whether the view changed.
-    pub(crate) fn moved(&self, node: NodeId, quic: &str) -> bool {
+    pub(crate) fn update_address(&self, node: NodeId, quic: &str) -> bool {
         let changed = self.change(|info| {
-            let is_elsewhere = |member: &MemberInfo| ClusterHash::node_id(&member.name) == node && member.quic != quic;
-            let at = info.members.iter().position(is_elsewhere)?;
+            let has_moved = |member: &MemberInfo| ClusterHash::node_id(&member.name) == node && member.quic != quic;
+            let index = info.members.iter().position(has_moved)?;
 
             let mut info = info.clone();
-            let member = &mut info.members[at];
-            tracing::info!(member = %member.name, from = member.quic, to = quic, "a member has moved");
+            let member = &mut info.members[index];
+            tracing::info!(member = %member.name, from = member.quic, to = quic, "member address changed");
             member.quic = quic.to_owned();
             Some(info)
         });
 
         changed.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the cluster cannot be described with a member's new address");
+            tracing::warn!(%error, "failed to apply a member's new address to the cluster view");
             false
         })
     }
 }
 
 /// Returns a warning for each namespace whose configured replication factor is overridden by the layout.
-pub(crate) fn overruled(view: &ClusterView) -> Vec<String> {
-    let tell = |(namespace, configured, n)| {
+pub(crate) fn override_warnings(view: &ClusterView) -> Vec<String> {
+    let warning = |(namespace, configured, n)| {
         format!(
-            "the configuration says namespaces.{namespace}.n = {configured}; the cluster goes by {n}, so write that there"
+            "the configuration sets namespaces.{namespace}.n = {configured}, but the cluster uses {n}; update the \
+             configuration to match"
         )
     };
-    view.overruled().map(tell).collect()
+    view.overruled().map(warning).collect()
 }
 
 /// Returns the namespace settings that all nodes must agree on.
-pub(crate) fn agreed(view: &ClusterView) -> Vec<(&Namespace, NamespacePolicy)> {
+pub(crate) fn shared_policies(view: &ClusterView) -> Vec<(&Namespace, NamespacePolicy)> {
     // The layout's replication factor takes precedence. The configured one applies only if the layout has none.
-    let settled = |name| view.copies(name).map(|copies| copies.next);
+    let from_layout = |name| view.copies(name).map(|copies| copies.next);
     let namespaces = view.info().namespaces.iter();
-    namespaces.map(|(name, policy)| (name, policy.with_copies(settled(name).unwrap_or(policy.n)))).collect()
+    namespaces.map(|(name, policy)| (name, policy.with_copies(from_layout(name).unwrap_or(policy.n)))).collect()
 }
 
 /// Returns a hash of the settings that must be identical on all nodes.
 pub(crate) fn settings_hash(view: &ClusterView) -> u64 {
-    let settings = (view.info().partitions, agreed(view));
+    let settings = (view.info().partitions, shared_policies(view));
     let bytes = postcard::to_stdvec(&settings).expect("numbers and names always encode into memory");
     view.hash().checksum(b"settings", &bytes)
 }

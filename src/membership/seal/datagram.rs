@@ -13,7 +13,7 @@ use ring::{digest, hkdf};
 
 use crate::common::limits;
 use crate::membership::seal::keyring::{Key, KeyId, Keyring};
-use crate::membership::seal::window::Window;
+use crate::membership::seal::window::ReplayWindow;
 use crate::model::types::{ClusterName, NodeId};
 
 const VERSION: u8 = 1;
@@ -65,7 +65,7 @@ impl Binding {
         let sender = sender.0.to_be_bytes();
         let process_id = process_id.0.to_be_bytes();
         let info = [b"dynamomini gossip seal 1".as_slice(), &sender, &process_id];
-        let okm = secret.expand(&info, ALGORITHM).expect("the length is the algorithm's own");
+        let okm = secret.expand(&info, ALGORITHM).expect("the output length is the algorithm's key length");
         LessSafeKey::new(UnboundKey::from(okm))
     }
 
@@ -87,35 +87,42 @@ pub struct Sealer {
     sender: NodeId,
     process_id: ProcessId,
     counter: u64,
-    using: Option<(KeyId, LessSafeKey)>,
+    active: Option<(KeyId, LessSafeKey)>,
     /// The time at which each key in the keyring was first seen.
-    known: BTreeMap<KeyId, Duration>,
+    first_seen: BTreeMap<KeyId, Duration>,
 }
 
 impl Sealer {
     /// Creates a sealer for one process of one node.
     pub fn new(cluster: &ClusterName, sender: NodeId, process_id: ProcessId) -> Self {
-        Self { binding: Binding::new(cluster), sender, process_id, counter: 0, using: None, known: BTreeMap::new() }
+        Self {
+            binding: Binding::new(cluster),
+            sender,
+            process_id,
+            counter: 0,
+            active: None,
+            first_seen: BTreeMap::new(),
+        }
     }
 
     /// Selects the key to encrypt with. As long as the current key is valid, the sealer switches to the preferred key
     /// only after knowing it for [`limits::KEY_ACTIVATION_DELAY`], which gives peers time to receive it.
     ///
     /// Call this periodically and whenever the keyring changes. `now` is monotonic time from any fixed origin.
-    pub fn follow(&mut self, keyring: &Keyring, now: Duration) {
-        self.known.retain(|id, _| keyring.key(*id).is_some());
+    pub fn select_key(&mut self, keyring: &Keyring, now: Duration) {
+        self.first_seen.retain(|id, _| keyring.key(*id).is_some());
         for (id, _) in keyring.entries().filter(|(_, entry)| entry.key.is_some()) {
-            self.known.entry(id).or_insert(now);
+            self.first_seen.entry(id).or_insert(now);
         }
         let preferred = keyring.preferred();
-        let using = self.using.as_ref().map(|(id, _)| *id);
-        if preferred == using {
+        let active = self.active.as_ref().map(|(id, _)| *id);
+        if preferred == active {
             return;
         }
-        let settled = |id: KeyId| self.known.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
-        let lost = using.is_none_or(|id| keyring.key(id).is_none());
-        self.using = match preferred {
-            Some(id) if lost || settled(id) => keyring.key(id).map(|key| {
+        let settled = |id: KeyId| self.first_seen.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
+        let is_revoked = active.is_none_or(|id| keyring.key(id).is_none());
+        self.active = match preferred {
+            Some(id) if is_revoked || settled(id) => keyring.key(id).map(|key| {
                 let derived = self.binding.derive(key, self.sender, self.process_id);
                 (id, derived)
             }),
@@ -126,7 +133,7 @@ impl Sealer {
 
     /// Returns the ID of the key in use.
     pub fn key_id(&self) -> Option<KeyId> {
-        self.using.as_ref().map(|(id, _)| *id)
+        self.active.as_ref().map(|(id, _)| *id)
     }
 
     /// Returns the local process ID.
@@ -136,7 +143,7 @@ impl Sealer {
 
     /// Encrypts a message. Returns `None` if there is no key or the counter is exhausted.
     pub fn seal(&mut self, message: &[u8]) -> Option<Vec<u8>> {
-        let (id, key) = self.using.as_ref()?;
+        let (id, key) = self.active.as_ref()?;
         if self.counter > COUNTER_MAX {
             return None;
         }
@@ -160,27 +167,27 @@ impl Sealer {
 
 /// The reason that a datagram was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Refused {
+pub enum DropReason {
     /// The datagram belongs to another protocol or has an unknown version.
     #[error("not a gossip datagram")]
     Junk,
     /// The datagram is too short to hold a header and a tag.
-    #[error("cut short")]
+    #[error("truncated")]
     Truncated,
     /// The datagram belongs to another cluster.
-    #[error("of another cluster")]
+    #[error("belongs to another cluster")]
     WrongCluster,
     /// The datagram is encrypted with a key that is not in the keyring.
-    #[error("sealed with a key that is not in the keyring")]
+    #[error("encrypted with a key that is not in the keyring")]
     UnknownKey,
     /// The datagram is a duplicate, or is older than the replay window.
-    #[error("seen before")]
+    #[error("replayed")]
     Replayed,
     /// The datagram comes from an earlier process of its sender.
-    #[error("from an earlier life of its sender")]
+    #[error("sent by an earlier process of its sender")]
     OldBoot,
     /// Authentication failed: the datagram is forged, corrupt or truncated.
-    #[error("the seal is broken")]
+    #[error("authentication failed")]
     Forged,
     /// The datagram names the local node as its sender.
     #[error("names this node as its sender")]
@@ -203,20 +210,20 @@ pub struct Opened {
 pub struct Opener {
     binding: Binding,
     own: NodeId,
-    senders: BTreeMap<NodeId, Sender>,
+    senders: BTreeMap<NodeId, SenderState>,
 }
 
 #[derive(Debug)]
-struct Sender {
+struct SenderState {
     process_id: ProcessId,
-    window: Window,
-    heard: Duration,
+    window: ReplayWindow,
+    last_heard: Duration,
     key: Option<(KeyId, LessSafeKey)>,
 }
 
-impl Sender {
-    fn new(process_id: ProcessId, heard: Duration) -> Self {
-        Self { process_id, window: Window::default(), heard, key: None }
+impl SenderState {
+    fn new(process_id: ProcessId, last_heard: Duration) -> Self {
+        Self { process_id, window: ReplayWindow::default(), last_heard, key: None }
     }
 }
 
@@ -227,17 +234,17 @@ struct Header {
     counter: u64,
 }
 
-fn header(datagram: &[u8], binding: &Binding) -> Result<Header, Refused> {
+fn header(datagram: &[u8], binding: &Binding) -> Result<Header, DropReason> {
     let mut rest = datagram;
     if datagram.first() != Some(&VERSION) {
-        return Err(Refused::Junk);
+        return Err(DropReason::Junk);
     }
     if datagram.len() < OVERHEAD {
-        return Err(Refused::Truncated);
+        return Err(DropReason::Truncated);
     }
     rest = &rest[1..];
     if take::<2>(&mut rest)? != binding.cluster_tag() {
-        return Err(Refused::WrongCluster);
+        return Err(DropReason::WrongCluster);
     }
     let key = take::<4>(&mut rest)?;
     let sender = NodeId(u64::from_be_bytes(take(&mut rest)?));
@@ -247,8 +254,8 @@ fn header(datagram: &[u8], binding: &Binding) -> Result<Header, Refused> {
     Ok(Header { key, sender, process_id, counter: u64::from_be_bytes(counter) })
 }
 
-fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Refused> {
-    let (first, rest) = bytes.split_first_chunk::<N>().ok_or(Refused::Truncated)?;
+fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], DropReason> {
+    let (first, rest) = bytes.split_first_chunk::<N>().ok_or(DropReason::Truncated)?;
     *bytes = rest;
     Ok(*first)
 }
@@ -261,10 +268,10 @@ impl Opener {
 
     /// Sets a sender's current process ID from a trusted source. The ID may be lower than the previous one, which
     /// happens if the sender's clock has moved backwards.
-    pub fn expect(&mut self, sender: NodeId, process_id: ProcessId, now: Duration) {
+    pub fn set_process_id(&mut self, sender: NodeId, process_id: ProcessId, now: Duration) {
         if sender != self.own && self.senders.get(&sender).is_none_or(|known| known.process_id != process_id) {
-            self.room();
-            self.senders.insert(sender, Sender::new(process_id, now));
+            self.evict_if_full();
+            self.senders.insert(sender, SenderState::new(process_id, now));
         }
     }
 
@@ -279,19 +286,19 @@ impl Opener {
     ///
     /// # Errors
     /// Returns the reason to drop the datagram. The opener's state is then unchanged.
-    pub fn open(&mut self, datagram: &[u8], keyring: &Keyring, now: Duration) -> Result<Opened, Refused> {
+    pub fn open(&mut self, datagram: &[u8], keyring: &Keyring, now: Duration) -> Result<Opened, DropReason> {
         let header = header(datagram, &self.binding)?;
         if header.sender == self.own {
-            return Err(Refused::OwnName);
+            return Err(DropReason::OwnName);
         }
         let known = self.senders.get(&header.sender);
         match known {
             Some(known) if known.process_id == header.process_id && !known.window.is_fresh(header.counter) => {
-                return Err(Refused::Replayed);
+                return Err(DropReason::Replayed);
             }
             // A lower process ID may be a restart after a clock rollback. Accept it only once the higher ID is silent.
-            Some(known) if header.process_id < known.process_id && now < known.heard + limits::BOOT_SILENCE => {
-                return Err(Refused::OldBoot);
+            Some(known) if header.process_id < known.process_id && now < known.last_heard + limits::BOOT_SILENCE => {
+                return Err(DropReason::OldBoot);
             }
             _ => {}
         }
@@ -301,59 +308,59 @@ impl Opener {
             Some((_, key)) => (self.unseal(datagram, &header, key)?, None),
             None => self.unseal_with_any(datagram, &header, keyring)?,
         };
-        self.note(&header, derived, now);
+        self.record_accepted(&header, derived, now);
         Ok(Opened { sender: header.sender, boot: header.process_id, message })
     }
 
-    fn unseal(&self, datagram: &[u8], header: &Header, key: &LessSafeKey) -> Result<Vec<u8>, Refused> {
+    fn unseal(&self, datagram: &[u8], header: &Header, key: &LessSafeKey) -> Result<Vec<u8>, DropReason> {
         let (head, sealed) = datagram.split_at(HEADER);
         let mut message = sealed.to_vec();
         let associated = self.binding.associated(head);
         let opened = key.open_in_place(nonce(header.counter), associated, &mut message);
-        let length = opened.map_err(|_| Refused::Forged)?.len();
+        let length = opened.map_err(|_| DropReason::Forged)?.len();
         message.truncate(length);
         Ok(message)
     }
 
     /// Tries every key that matches the header's short key ID. There is more than one only if short IDs collide.
-    #[expect(clippy::type_complexity, reason = "a message, and the key it was opened with")]
+    #[expect(clippy::type_complexity, reason = "the plaintext and the key that decrypted it")]
     fn unseal_with_any(
         &self,
         datagram: &[u8],
         header: &Header,
         keyring: &Keyring,
-    ) -> Result<(Vec<u8>, Option<(KeyId, LessSafeKey)>), Refused> {
-        let mut refused = Refused::UnknownKey;
+    ) -> Result<(Vec<u8>, Option<(KeyId, LessSafeKey)>), DropReason> {
+        let mut reason = DropReason::UnknownKey;
         for (id, entry) in keyring.entries().filter(|(id, _)| id.short() == header.key) {
             let Some(key) = &entry.key else { continue };
             let derived = self.binding.derive(key, header.sender, header.process_id);
             match self.unseal(datagram, header, &derived) {
                 Ok(message) => return Ok((message, Some((id, derived)))),
-                Err(error) => refused = error,
+                Err(error) => reason = error,
             }
         }
-        Err(refused)
+        Err(reason)
     }
 
-    fn note(&mut self, header: &Header, derived: Option<(KeyId, LessSafeKey)>, now: Duration) {
+    fn record_accepted(&mut self, header: &Header, derived: Option<(KeyId, LessSafeKey)>, now: Duration) {
         if !self.senders.contains_key(&header.sender) {
-            self.room();
+            self.evict_if_full();
         }
-        let sender = self.senders.entry(header.sender).or_insert_with(|| Sender::new(header.process_id, now));
+        let sender = self.senders.entry(header.sender).or_insert_with(|| SenderState::new(header.process_id, now));
         if sender.process_id != header.process_id {
-            *sender = Sender::new(header.process_id, now);
+            *sender = SenderState::new(header.process_id, now);
         }
-        sender.heard = now;
-        sender.window.note(header.counter);
+        sender.last_heard = now;
+        sender.window.mark(header.counter);
         if derived.is_some() {
             sender.key = derived;
         }
     }
 
     /// If the sender table is full, evicts the sender that has been silent the longest.
-    fn room(&mut self) {
+    fn evict_if_full(&mut self) {
         if self.senders.len() >= limits::GOSSIP_SENDERS_MAX
-            && let Some(silent) = self.senders.iter().min_by_key(|(_, sender)| sender.heard).map(|(id, _)| *id)
+            && let Some(silent) = self.senders.iter().min_by_key(|(_, sender)| sender.last_heard).map(|(id, _)| *id)
         {
             self.senders.remove(&silent);
         }

@@ -94,20 +94,20 @@ pub struct Keyring(BTreeMap<KeyId, KeyEntry>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The key is not in the keyring.
-    #[error("there is no key {0}: `dynamomini cluster keys list` shows those there are")]
+    #[error("unknown key {0}: run `dynamomini cluster keys list` to see the keys")]
     Unknown(KeyId),
     /// The key was removed, and removal is permanent.
-    #[error("key {0} was removed and cannot come back: add a new one")]
+    #[error("key {0} was removed and cannot be restored: add a new key")]
     Removed(KeyId),
     /// The key is in use for encryption.
-    #[error("key {0} is in use: use another one first, then remove this one")]
+    #[error("key {0} is in use: switch to another key before removing it")]
     InUse(KeyId),
     /// The keyring is full.
-    #[error("the keyring holds {max} keys, removed ones among them, and takes no more", max = limits::KEYS_MAX)]
+    #[error("the keyring is full: it holds {max} keys, including removed ones", max = limits::KEYS_MAX)]
     Full,
     /// A key is stored under an ID that does not match it.
-    #[error("the keyring contradicts itself: key {0} is not the one it is named")]
-    Misnamed(KeyId),
+    #[error("the keyring is corrupt: key {0} does not match its ID")]
+    IdMismatch(KeyId),
 }
 
 impl Keyring {
@@ -164,7 +164,7 @@ impl Keyring {
     pub fn merge(&mut self, other: &Self) -> Result<bool, KeyringError> {
         if let Some((id, _)) = other.0.iter().find(|(id, entry)| entry.key.as_ref().is_some_and(|key| key.id() != **id))
         {
-            return Err(KeyringError::Misnamed(*id));
+            return Err(KeyringError::IdMismatch(*id));
         }
         let new = other.0.keys().filter(|id| !self.0.contains_key(id)).count();
         if self.0.len() + new > limits::KEYS_MAX {
@@ -185,8 +185,8 @@ impl Keyring {
     /// Returns the key that all nodes should encrypt with: the most recently activated key, or the oldest key if none
     /// was activated. A node that started alone therefore adopts the key of the cluster that it joins.
     pub fn preferred(&self) -> Option<KeyId> {
-        let living = self.0.iter().filter(|(_, entry)| entry.key.is_some());
-        living.max_by_key(|(id, entry)| (entry.used, Reverse(entry.made_ms), **id)).map(|(id, _)| *id)
+        let usable = self.0.iter().filter(|(_, entry)| entry.key.is_some());
+        usable.max_by_key(|(id, entry)| (entry.used, Reverse(entry.made_ms), **id)).map(|(id, _)| *id)
     }
 
     /// Iterates over all entries, including the tombstones of removed keys.

@@ -14,7 +14,7 @@ mod window;
 #[cfg(test)]
 mod tests;
 
-pub use datagram::{OVERHEAD, Opened, Opener, ProcessId, Refused, Sealer};
+pub use datagram::{DropReason, OVERHEAD, Opened, Opener, ProcessId, Sealer};
 pub use keyring::{Key, KeyEntry, KeyId, Keyring, KeyringError};
 
 /// Deprecated alias for [`ProcessId`].

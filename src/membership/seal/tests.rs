@@ -28,7 +28,7 @@ fn ring_of(numbers: &[u8]) -> Keyring {
 
 fn sealer(name: &str, sender: u64, boot: u64, ring: &Keyring) -> Sealer {
     let mut sealer = Sealer::new(&cluster(name), NodeId(sender), ProcessId(boot));
-    sealer.follow(ring, NOW);
+    sealer.select_key(ring, NOW);
     sealer
 }
 
@@ -37,7 +37,7 @@ fn opener() -> Opener {
 }
 
 #[test]
-fn what_was_sealed_opens_once() {
+fn sealed_datagram_opens_once() {
     let ring = ring_of(&[1]);
     let mut sealer = sealer("a", 1, 1, &ring);
     let mut opener = opener();
@@ -45,99 +45,99 @@ fn what_was_sealed_opens_once() {
     assert_eq!(datagram.len(), 5 + OVERHEAD);
     let opened = opener.open(&datagram, &ring, NOW).unwrap();
     assert_eq!(opened, Opened { sender: NodeId(1), boot: ProcessId(1), message: b"hello".to_vec() });
-    assert_eq!(opener.open(&datagram, &ring, NOW), Err(Refused::Replayed));
+    assert_eq!(opener.open(&datagram, &ring, NOW), Err(DropReason::Replayed));
 }
 
 #[test]
-fn another_cluster_an_unknown_key_and_ones_own_name_are_refused_by_kind() {
+fn invalid_datagrams_report_their_drop_reason() {
     let ring = ring_of(&[1]);
     let mut opener = opener();
     let foreign = sealer("b", 1, 1, &ring).seal(b"x").unwrap();
-    assert_eq!(opener.open(&foreign, &ring, NOW), Err(Refused::WrongCluster));
+    assert_eq!(opener.open(&foreign, &ring, NOW), Err(DropReason::WrongCluster));
     // Copying the cluster tag is not enough, because the full cluster ID is authenticated.
     let mut marked = foreign.clone();
     marked[1..3].copy_from_slice(&sealer("a", 1, 1, &ring).seal(b"x").unwrap()[1..3]);
-    assert_eq!(opener.open(&marked, &ring, NOW), Err(Refused::Forged));
+    assert_eq!(opener.open(&marked, &ring, NOW), Err(DropReason::Forged));
     let unknown = sealer("a", 1, 1, &ring_of(&[2])).seal(b"x").unwrap();
-    assert_eq!(opener.open(&unknown, &ring, NOW), Err(Refused::UnknownKey));
+    assert_eq!(opener.open(&unknown, &ring, NOW), Err(DropReason::UnknownKey));
     let own = sealer("a", 99, 1, &ring).seal(b"x").unwrap();
-    assert_eq!(opener.open(&own, &ring, NOW), Err(Refused::OwnName));
-    assert_eq!(opener.open(b"", &ring, NOW), Err(Refused::Junk));
-    assert_eq!(opener.open(&unknown[..20], &ring, NOW), Err(Refused::Truncated));
-    assert_eq!(opener.senders(), 0, "what was refused left traces");
+    assert_eq!(opener.open(&own, &ring, NOW), Err(DropReason::OwnName));
+    assert_eq!(opener.open(b"", &ring, NOW), Err(DropReason::Junk));
+    assert_eq!(opener.open(&unknown[..20], &ring, NOW), Err(DropReason::Truncated));
+    assert_eq!(opener.senders(), 0, "a dropped datagram changed the opener's state");
 }
 
 #[test]
-fn an_earlier_life_is_refused_until_the_later_one_is_silent_or_disowned() {
+fn earlier_process_is_rejected_until_later_one_is_silent_or_replaced() {
     let ring = ring_of(&[1]);
     let mut opener = opener();
     let (mut old, mut new) = (sealer("a", 1, 5, &ring), sealer("a", 1, 6, &ring));
     opener.open(&old.seal(b"1").unwrap(), &ring, NOW).unwrap();
     opener.open(&new.seal(b"2").unwrap(), &ring, NOW).unwrap();
     let late = old.seal(b"3").unwrap();
-    assert_eq!(opener.open(&late, &ring, NOW), Err(Refused::OldBoot));
+    assert_eq!(opener.open(&late, &ring, NOW), Err(DropReason::OldBoot));
     opener.open(&late, &ring, NOW + limits::BOOT_SILENCE).unwrap();
     opener.open(&new.seal(b"4").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
-    opener.expect(NodeId(1), ProcessId(5), NOW + limits::BOOT_SILENCE);
+    opener.set_process_id(NodeId(1), ProcessId(5), NOW + limits::BOOT_SILENCE);
     opener.open(&old.seal(b"5").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
 }
 
 #[test]
-fn boots_grow_also_when_the_clock_goes_back() {
+fn process_ids_increase_despite_clock_rollback() {
     let first = ProcessId::after(None, 1_000_000, 7);
     let second = ProcessId::after(Some(first), 900_000, 9);
     assert!(second > first && ProcessId::after(Some(second), 2_000_000, 0) > second);
 }
 
 #[test]
-fn senders_are_bounded_and_the_silent_are_forgotten_first() {
+fn full_sender_table_evicts_least_recently_heard() {
     let ring = ring_of(&[1]);
     let mut opener = opener();
     let first = sealer("a", 1_000_000, 1, &ring).seal(b"x").unwrap();
     opener.open(&first, &ring, NOW).unwrap();
     for sender in 1_000_001..1_000_001 + limits::GOSSIP_SENDERS_MAX as u64 {
-        opener.expect(NodeId(sender), ProcessId(1), NOW + Duration::from_secs(1));
+        opener.set_process_id(NodeId(sender), ProcessId(1), NOW + Duration::from_secs(1));
     }
     assert_eq!(opener.senders(), limits::GOSSIP_SENDERS_MAX);
-    assert!(opener.open(&first, &ring, NOW).is_ok(), "its sender was still remembered");
+    assert!(opener.open(&first, &ring, NOW).is_ok(), "the least recently heard sender was not evicted");
 }
 
 #[test]
-fn a_new_key_seals_only_once_it_has_settled_and_old_ones_open_until_removed() {
+fn rotation_delays_new_key_and_accepts_old_key_until_removed() {
     let mut ring = ring_of(&[1]);
     let mut sealer = sealer("a", 1, 1, &ring);
     let mut opener = opener();
     let second = ring.add(key(2), 2).unwrap();
     ring.use_key(second).unwrap();
-    sealer.follow(&ring, NOW);
-    assert_eq!(sealer.key_id(), Some(key(1).id()), "others may not have it");
+    sealer.select_key(&ring, NOW);
+    assert_eq!(sealer.key_id(), Some(key(1).id()), "peers may not have the new key yet");
     let before = sealer.seal(b"old").unwrap();
-    sealer.follow(&ring, NOW + limits::KEY_ACTIVATION_DELAY);
+    sealer.select_key(&ring, NOW + limits::KEY_ACTIVATION_DELAY);
     assert_eq!(sealer.key_id(), Some(second));
     let after = sealer.seal(b"new").unwrap();
     assert_eq!(ring.remove(second), Err(KeyringError::InUse(second)));
     opener.open(&after, &ring, NOW).unwrap();
     ring.remove(key(1).id()).unwrap();
     opener.keys_changed(&ring);
-    assert_eq!(opener.open(&before, &ring, NOW), Err(Refused::UnknownKey));
+    assert_eq!(opener.open(&before, &ring, NOW), Err(DropReason::UnknownKey));
     assert_eq!(ring.add(key(1), 9), Err(KeyringError::Removed(key(1).id())));
 }
 
 #[test]
-fn a_key_that_is_removed_under_a_sealer_is_given_up_at_once() {
+fn sealer_drops_removed_key_immediately() {
     let mut ring = ring_of(&[1, 2]);
     let mut sealer = sealer("a", 1, 1, &ring);
-    assert_eq!(sealer.key_id(), Some(key(1).id()), "without an order the oldest is used");
+    assert_eq!(sealer.key_id(), Some(key(1).id()), "the oldest key is used until one is activated");
     ring.use_key(key(2).id()).unwrap();
     ring.remove(key(1).id()).unwrap();
-    sealer.follow(&ring, NOW);
+    sealer.select_key(&ring, NOW);
     assert_eq!(sealer.key_id(), Some(key(2).id()));
-    sealer.follow(&Keyring::default(), NOW);
+    sealer.select_key(&Keyring::default(), NOW);
     assert_eq!((sealer.key_id(), sealer.seal(b"x")), (None, None));
 }
 
 #[test]
-fn a_keyring_takes_no_more_than_its_bound_and_no_misnamed_key() {
+fn keyring_rejects_overflow_and_mismatched_ids() {
     let mut ring = Keyring::default();
     for number in 0..limits::KEYS_MAX {
         let mut bytes = [0; 32];
@@ -148,11 +148,11 @@ fn a_keyring_takes_no_more_than_its_bound_and_no_misnamed_key() {
     assert_eq!(ring.clone().merge(&ring_of(&[255])), Err(KeyringError::Full));
     let bytes = postcard::to_stdvec(&ring_of(&[1])).unwrap();
     let misnamed: Keyring = postcard::from_bytes(&[&bytes[..1], &[7; 8], &bytes[9..]].concat()).unwrap();
-    assert!(matches!(Keyring::default().merge(&misnamed), Err(KeyringError::Misnamed(_))));
+    assert!(matches!(Keyring::default().merge(&misnamed), Err(KeyringError::IdMismatch(_))));
 }
 
 #[test]
-fn ids_are_pinned_and_read_back() {
+fn key_id_round_trips_through_text() {
     let id = key(1).id();
     assert_eq!(id.to_string().parse(), Ok(id));
     assert!("12".parse::<KeyId>().is_err() && "+000000000000000".parse::<KeyId>().is_err());
@@ -179,7 +179,7 @@ fn after(steps: &[Step]) -> Keyring {
     let mut ring = ring_of(&[0, 1]);
     for step in steps {
         // A rejected step leaves the keyring unchanged.
-        let _refused = match step {
+        let _result = match step {
             Step::Add(number) => ring.add(key(*number), u64::from(*number)).map(drop),
             Step::Use(number) => ring.use_key(key(*number).id()),
             Step::Remove(number) => ring.remove(key(*number).id()),
@@ -190,43 +190,43 @@ fn after(steps: &[Step]) -> Keyring {
 
 proptest! {
     #[test]
-    fn keyrings_merge_in_any_order_and_the_removed_stay_removed(a in steps(), b in steps(), c in steps()) {
+    fn merge_is_order_independent_and_keeps_removals(a in steps(), b in steps(), c in steps()) {
         let [a, b, c] = [after(&a), after(&b), after(&c)];
         let merged = |rings: [&Keyring; 3]| {
-            let mut sum = Keyring::default();
+            let mut union = Keyring::default();
             for ring in rings {
-                sum.merge(ring).unwrap();
+                union.merge(ring).unwrap();
             }
-            sum
+            union
         };
-        let sum = merged([&a, &b, &c]);
+        let union = merged([&a, &b, &c]);
         for other in [merged([&c, &b, &a]), merged([&b, &a, &c]), merged([&c, &a, &b])] {
-            prop_assert_eq!(&sum, &other);
-            prop_assert_eq!(sum.digest(), other.digest());
+            prop_assert_eq!(&union, &other);
+            prop_assert_eq!(union.digest(), other.digest());
         }
-        prop_assert!(!sum.clone().merge(&sum).unwrap());
+        prop_assert!(!union.clone().merge(&union).unwrap());
         for (id, entry) in [&a, &b, &c].into_iter().flat_map(Keyring::entries) {
             if entry.key.is_none() {
-                prop_assert!(sum.key(id).is_none());
+                prop_assert!(union.key(id).is_none());
             }
         }
     }
 
     #[test]
-    fn damage_anywhere_is_refused_and_changes_nothing(at in 0..80usize, bit in 0..8u8, cut in 0..80usize) {
+    fn corrupt_datagram_is_rejected_without_side_effects(at in 0..80usize, bit in 0..8u8, cut in 0..80usize) {
         let ring = ring_of(&[1]);
         let datagram = sealer("a", 1, 1, &ring).seal(&[7; 35]).unwrap();
         let mut opener = opener();
-        let mut damaged = datagram.clone();
-        damaged[at % datagram.len()] ^= 1 << bit;
-        prop_assert!(opener.open(&damaged, &ring, NOW).is_err());
+        let mut corrupt = datagram.clone();
+        corrupt[at % datagram.len()] ^= 1 << bit;
+        prop_assert!(opener.open(&corrupt, &ring, NOW).is_err());
         prop_assert!(opener.open(&datagram[..cut.min(datagram.len() - 1)], &ring, NOW).is_err());
         prop_assert_eq!(opener.senders(), 0);
         prop_assert!(opener.open(&datagram, &ring, NOW).is_ok());
     }
 
     #[test]
-    fn junk_is_refused(junk in proptest::collection::vec(any::<u8>(), 0..200), plausible in any::<bool>()) {
+    fn random_bytes_are_rejected(junk in proptest::collection::vec(any::<u8>(), 0..200), plausible in any::<bool>()) {
         let ring = ring_of(&[1]);
         let mut junk = junk;
         if plausible && junk.len() > 7 {
@@ -251,15 +251,15 @@ proptest! {
     }
 
     #[test]
-    fn the_window_agrees_with_a_set(steps in proptest::collection::vec(0..3000u64, 1..300)) {
-        let mut window = super::window::Window::default();
+    fn replay_window_matches_set_model(steps in proptest::collection::vec(0..3000u64, 1..300)) {
+        let mut window = super::window::ReplayWindow::default();
         let mut seen = std::collections::BTreeSet::new();
         for counter in steps {
             let highest = seen.last().copied().unwrap_or(0);
             let recent = counter + limits::REPLAY_WINDOW as u64 > highest;
             prop_assert_eq!(window.is_fresh(counter), recent && !seen.contains(&counter));
             if window.is_fresh(counter) {
-                window.note(counter);
+                window.mark(counter);
                 seen.insert(counter);
             }
         }

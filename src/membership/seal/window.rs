@@ -7,14 +7,14 @@ const WORDS: usize = limits::REPLAY_WINDOW / 64;
 
 /// The replay window for one sender process.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Window {
+pub(crate) struct ReplayWindow {
     /// The highest counter received, plus one.
     next: u64,
     /// A circular bitmap of received counters, indexed by the counter modulo the window size.
     seen: [u64; WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     /// Returns whether `counter` has not been received and is not older than the window.
     pub(crate) fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
@@ -24,7 +24,7 @@ impl Window {
     }
 
     /// Marks `counter` as received. The caller must have checked `is_fresh`.
-    pub(crate) fn note(&mut self, counter: u64) {
+    pub(crate) fn mark(&mut self, counter: u64) {
         if counter >= self.next {
             let steps = (counter - self.next).min(limits::REPLAY_WINDOW as u64);
             // The bits of skipped counters still describe counters from a full window ago, so clear them.
@@ -34,18 +34,18 @@ impl Window {
         self.set(counter, true);
     }
 
-    fn place(counter: u64) -> (usize, u64) {
-        let at = usize::try_from(counter % limits::REPLAY_WINDOW as u64).expect("a window is short");
-        (at / 64, 1 << (at % 64))
+    fn bit_position(counter: u64) -> (usize, u64) {
+        let index = usize::try_from(counter % limits::REPLAY_WINDOW as u64).expect("the window size fits in usize");
+        (index / 64, 1 << (index % 64))
     }
 
     fn bit(&self, counter: u64) -> bool {
-        let (word, bit) = Self::place(counter);
+        let (word, bit) = Self::bit_position(counter);
         self.seen[word] & bit != 0
     }
 
     fn set(&mut self, counter: u64, value: bool) {
-        let (word, bit) = Self::place(counter);
+        let (word, bit) = Self::bit_position(counter);
         if value { self.seen[word] |= bit } else { self.seen[word] &= !bit }
     }
 }

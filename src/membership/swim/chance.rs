@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// A SplitMix64 generator.
 #[derive(Debug, Clone)]
-pub(super) struct Chance(u64);
+pub(super) struct SplitMix(u64);
 
 /// Hashes a number with the SplitMix64 mixing function.
 pub(super) fn mix(number: u64) -> u64 {
@@ -16,7 +16,7 @@ pub(super) fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-impl Chance {
+impl SplitMix {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -35,8 +35,8 @@ impl Chance {
     }
 
     /// Returns a random duration between zero and `longest`, inclusive.
-    pub(super) fn up_to(&mut self, longest: Duration) -> Duration {
-        let micros = usize::try_from(longest.as_micros()).unwrap_or(usize::MAX);
+    pub(super) fn up_to(&mut self, max: Duration) -> Duration {
+        let micros = usize::try_from(max.as_micros()).unwrap_or(usize::MAX);
         Duration::from_micros(u64::try_from(self.below(micros.saturating_add(1))).unwrap_or(0))
     }
 
@@ -57,21 +57,21 @@ impl Chance {
         &mut self,
         items: &[T],
         count: usize,
-        passes: impl Fn(T) -> bool,
+        filter: impl Fn(T) -> bool,
     ) -> Vec<T> {
         let mut chosen: Vec<T> = Vec::with_capacity(count);
         // Large lists use a bounded number of random draws. Small lists are filtered and shuffled instead.
         if items.len() > 4 * count {
             for _ in 0..8 * count {
                 let item = items[self.below(items.len())];
-                if chosen.len() < count && passes(item) && !chosen.contains(&item) {
+                if chosen.len() < count && filter(item) && !chosen.contains(&item) {
                     chosen.push(item);
                 }
             }
             return chosen;
         }
 
-        chosen.extend(items.iter().copied().filter(|item| passes(*item)));
+        chosen.extend(items.iter().copied().filter(|item| filter(*item)));
         self.shuffle(&mut chosen);
         chosen.truncate(count);
         chosen

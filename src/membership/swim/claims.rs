@@ -1,30 +1,30 @@
 //! State transitions caused by records, suspicions and death claims.
 //!
 //! A record is accepted only if it is newer than the known one and is signed by its member. An accusation applies only
-//! to the record version (`Edition`) that it names, so any newer record refutes it.
+//! to the record version (`RecordVersion`) that it names, so any newer record refutes it.
 
 use std::time::Duration;
 
 use crate::common::limits;
 use crate::membership::swim::Swim;
-use crate::membership::swim::event::{Event, Standing};
+use crate::membership::swim::event::{Event, Liveness};
 use crate::membership::swim::member::{Death, Member, State, Suspicion};
 use crate::membership::swim::message::{Accusation, Accuser, Part};
-use crate::membership::swim::probe::REFUSAL_COUNTS;
+use crate::membership::swim::probe::CLOSED_PORT_TTL;
 use crate::membership::swim::record::{Envelope, RecordError, Signed};
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Maximum age, in tenths of a second, of a death claim that can apply to a reachable member. An older claim may come
 /// from the side of a network partition that was itself cut off.
-const FRESH: u32 = 100;
+const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// Number of a suspect's predecessors in ID order that probe it immediately to confirm a suspicion.
 const WATCHERS: usize = 3;
 /// Number of accusers that must have found the port closed for the short suspicion timeout to apply. Hosts rate-limit
 /// ICMP errors, so not every accuser receives one.
-const REFUSALS_ENOUGH: usize = 2;
+const CLOSED_PORT_ACCUSERS: usize = 2;
 /// Time after a failed probe or relayed ping during which a peer's accusation triggers a new local probe.
-const FAILURE_COUNTS: Duration = Duration::from_secs(3);
+const FAILED_PROBE_TTL: Duration = Duration::from_secs(3);
 
 impl Swim {
     /// Applies a record if it is newer than the known one and correctly signed, and returns whether it was applied.
@@ -33,7 +33,7 @@ impl Swim {
         let record = match envelope.open(self.own.record().cluster) {
             Ok(record) => record,
             Err(error) => {
-                self.refuse(error);
+                self.count_rejected_record(error);
                 return false;
             }
         };
@@ -44,22 +44,22 @@ impl Swim {
             return false;
         }
 
-        if let Some(held) = self.table.get(node)
-            && held.edition() >= record.edition()
+        if let Some(known) = self.table.get(node)
+            && known.version() >= record.version()
         {
             return false;
         }
 
-        match envelope.take(record, &*self.notary) {
+        match envelope.verify(record, &*self.signer) {
             Ok(signed) => self.on_newer_record(now, node, signed, dead),
             Err(error) => {
-                self.refuse(error);
+                self.count_rejected_record(error);
                 false
             }
         }
     }
 
-    fn refuse(&mut self, error: RecordError) {
+    fn count_rejected_record(&mut self, error: RecordError) {
         match error {
             RecordError::Forged => self.counters.records_forged += 1,
             RecordError::OtherCluster => self.counters.records_other_cluster += 1,
@@ -68,14 +68,14 @@ impl Swim {
     }
 
     fn on_newer_record(&mut self, now: Duration, node: NodeId, signed: Signed, dead: bool) -> bool {
-        let Some(held) = self.table.get(node) else {
-            return self.on_stranger(now, node, signed, dead);
+        let Some(known) = self.table.get(node) else {
+            return self.on_new_member(now, node, signed, dead);
         };
-        let before = held.state.clone();
-        let old = held.signed.clone();
-        let shown = held.standing();
+        let before = known.state.clone();
+        let old = known.signed.clone();
+        let reported = known.liveness();
 
-        self.look_for_conflict(node, &old, &signed);
+        self.detect_name_conflict(node, &old, &signed);
         let left = signed.record().left;
         let same_instance = old.record().process_id == signed.record().process_id;
         let changed = !old.record().same_content(signed.record());
@@ -85,7 +85,7 @@ impl Swim {
             member.failed_probe = None;
             member.state = if left { State::Left } else { State::Up };
             if !same_instance {
-                member.forgive();
+                member.reset_flapping();
             }
         });
 
@@ -93,19 +93,19 @@ impl Swim {
             self.declare_dead(now, node, Vec::new());
             return true;
         }
-        self.tell(now, node);
+        self.broadcast(now, node);
         if left {
-            self.departed(now, node, shown);
+            self.on_departure(now, node, reported);
             return true;
         }
 
         match before {
             State::Down(_) | State::Left | State::Unverified => {
-                self.returned(now, node, same_instance && matches!(before, State::Down(_)));
+                self.on_return(now, node, same_instance && matches!(before, State::Down(_)));
                 return true;
             }
-            State::Suspect(_) if shown == Standing::Suspect => {
-                self.stands(now, node);
+            State::Suspect(_) if reported == Liveness::Suspect => {
+                self.mark_status_change(now, node);
                 self.events.push(Event::Refuted(node));
             }
             State::Up | State::Suspect(_) => {}
@@ -117,9 +117,9 @@ impl Swim {
         true
     }
 
-    fn on_stranger(&mut self, now: Duration, node: NodeId, signed: Signed, dead: bool) -> bool {
-        if !self.make_room() {
-            self.counters.records_crowded += 1;
+    fn on_new_member(&mut self, now: Duration, node: NodeId, signed: Signed, dead: bool) -> bool {
+        if !self.ensure_capacity() {
+            self.counters.records_table_full += 1;
             return false;
         }
 
@@ -134,7 +134,7 @@ impl Swim {
         if up {
             self.enter_round(node);
             self.announce_joined(node);
-            self.tell(now, node);
+            self.broadcast(now, node);
         } else {
             self.retry_by(now);
         }
@@ -143,7 +143,7 @@ impl Swim {
 
     /// Ensures that the table has space for another member, evicting the longest-absent member if necessary. Returns
     /// `false` if the limit on reachable members is reached or no member can be evicted.
-    fn make_room(&mut self) -> bool {
+    fn ensure_capacity(&mut self) -> bool {
         if self.table.reachable().len() + 1 >= limits::MEMBERS_MAX {
             return false;
         }
@@ -152,15 +152,15 @@ impl Swim {
         }
 
         let gone = self.table.iter().filter(|(_, member)| !member.is_reachable());
-        let longest = gone.min_by_key(|(_, member)| member.since).map(|(node, _)| node);
-        if let Some(node) = longest {
+        let oldest = gone.min_by_key(|(_, member)| member.since).map(|(node, _)| node);
+        if let Some(node) = oldest {
             self.table.remove(node);
             self.events.push(Event::Forgotten(node));
         }
-        longest.is_some()
+        oldest.is_some()
     }
 
-    fn look_for_conflict(&mut self, node: NodeId, old: &Signed, new: &Signed) {
+    fn detect_name_conflict(&mut self, node: NodeId, old: &Signed, new: &Signed) {
         let old = old.record();
         let new = new.record();
         let mutual = new.rival == Some(old.process_id) && old.rival == Some(new.process_id);
@@ -171,7 +171,7 @@ impl Swim {
 
     /// Handles a newer record from a member that was dead, had left or was unverified. `refuted` means that the same
     /// process refuted its death, which is the only case in which flap damping applies.
-    fn returned(&mut self, now: Duration, node: NodeId, refuted: bool) {
+    fn on_return(&mut self, now: Duration, node: NodeId, refuted: bool) {
         self.enter_round(node);
         let Some(member) = self.table.get_mut(node) else { return };
 
@@ -179,27 +179,27 @@ impl Swim {
             Some(wait) if refuted => {
                 member.probation = Some(now + wait);
                 self.counters.damped += 1;
-                self.timers.at(now + wait, Timer::Probation(node));
+                self.timers.schedule(now + wait, Timer::Probation(node));
             }
             _ => {
                 member.since = now;
                 self.announce_alive(node);
                 if refuted {
-                    self.hurry_retries(now);
+                    self.retry_dead_early(now);
                 }
             }
         }
     }
 
-    fn departed(&mut self, now: Duration, node: NodeId, shown: Standing) {
+    fn on_departure(&mut self, now: Duration, node: NodeId, reported: Liveness) {
         self.drop_probes(node);
-        self.stands(now, node);
-        if shown != Standing::Left {
+        self.mark_status_change(now, node);
+        if reported != Liveness::Left {
             self.events.push(Event::Left(node));
         }
     }
 
-    fn stands(&mut self, now: Duration, node: NodeId) {
+    fn mark_status_change(&mut self, now: Duration, node: NodeId) {
         if let Some(member) = self.table.get_mut(node) {
             member.since = now;
         }
@@ -219,9 +219,9 @@ impl Swim {
 
     /// Applies an accusation received from `from`. It is a death claim if `age` is set, and a suspicion otherwise.
     pub(super) fn on_accusation(&mut self, now: Duration, from: NodeId, accusation: Accusation, age: Option<u32>) {
-        let Accusation { node, edition, accusers } = accusation;
+        let Accusation { node, record_version: version, accusers } = accusation;
         if node == self.me {
-            if edition == self.own.record().edition() {
+            if version == self.own.record().version() {
                 self.refute(now);
             }
             return;
@@ -237,7 +237,7 @@ impl Swim {
             self.counters.unknown += 1;
             return;
         };
-        if member.edition() != edition {
+        if member.version() != version {
             self.counters.stale += 1;
             return;
         }
@@ -252,23 +252,25 @@ impl Swim {
 
         match age {
             Some(_) if unverified => self.declare_dead(now, node, all),
-            Some(age) if age <= FRESH && all.len() >= self.enough() => self.declare_dead(now, node, all),
-            Some(age) if age > FRESH => self.tell_accused(now, node, from),
+            Some(age) if age <= DEATH_CLAIM_MAX_AGE && all.len() >= self.required_accusers() => {
+                self.declare_dead(now, node, all)
+            }
+            Some(age) if age > DEATH_CLAIM_MAX_AGE => self.notify_accused(now, node, from),
             _ if unverified => {}
             _ => self.suspect(now, node, &accusers),
         }
     }
 
     /// Returns the number of accusers needed to confirm a suspicion at the current cluster size.
-    fn enough(&self) -> usize {
+    fn required_accusers(&self) -> usize {
         // The list includes the suspect but not the local member, so its length is the number of observers.
-        self.config.enough(self.table.reachable().len())
+        self.config.required_accusers(self.table.reachable().len())
     }
 
     /// Marks a member as suspect, or adds `accusers` to an existing suspicion and recomputes its deadline.
     pub(super) fn suspect(&mut self, now: Duration, node: NodeId, accusers: &[Accuser]) {
         let Some(member) = self.table.get(node) else { return };
-        let shown = member.standing();
+        let reported = member.liveness();
         let (mut suspicion, fresh) = match &member.state {
             State::Up => (Suspicion { began: now, accusers: Vec::new(), deadline: now }, true),
             State::Suspect(suspicion) => (suspicion.clone(), false),
@@ -279,31 +281,31 @@ impl Swim {
             return;
         }
 
-        let mine = suspicion.accusers.iter().any(|accuser| accuser.node == self.me);
-        suspicion.deadline = suspicion.began + self.term(&suspicion, mine);
-        self.timers.at(suspicion.deadline, Timer::Suspicion(node));
+        let is_accuser = suspicion.accusers.iter().any(|accuser| accuser.node == self.me);
+        suspicion.deadline = suspicion.began + self.suspicion_timeout(&suspicion, is_accuser);
+        self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));
         self.table.change(node, |member| member.state = State::Suspect(suspicion));
-        self.tell(now, node);
+        self.broadcast(now, node);
 
-        if fresh && shown == Standing::Alive {
-            self.stands(now, node);
+        if fresh && reported == Liveness::Alive {
+            self.mark_status_change(now, node);
             self.events.push(Event::Suspect(node));
         }
-        if !mine {
+        if !is_accuser {
             self.confirm(now, node);
         }
     }
 
-    fn term(&self, suspicion: &Suspicion, mine: bool) -> Duration {
-        let enough = self.enough();
+    fn suspicion_timeout(&self, suspicion: &Suspicion, is_accuser: bool) -> Duration {
+        let required = self.required_accusers();
         let refused = suspicion.accusers.iter().filter(|accuser| accuser.refused).count();
 
-        if !mine {
+        if !is_accuser {
             self.config.suspicion_max + Duration::from_secs(1)
-        } else if suspicion.accusers.len() >= enough && refused >= enough.min(REFUSALS_ENOUGH) {
+        } else if suspicion.accusers.len() >= required && refused >= required.min(CLOSED_PORT_ACCUSERS) {
             self.config.suspicion_refused
         } else {
-            self.config.suspicion(suspicion.accusers.len(), enough)
+            self.config.suspicion(suspicion.accusers.len(), required)
         }
     }
 
@@ -311,11 +313,11 @@ impl Swim {
     /// suspect or is one of the suspect's closest predecessors.
     fn confirm(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get(node) else { return };
-        let since_failure = member.failed_probe.map(|(at, refused)| (now.saturating_sub(at), refused));
+        let since_failure = member.failed_probe.map(|(index, refused)| (now.saturating_sub(index), refused));
 
         match since_failure {
-            Some((since, true)) if since < REFUSAL_COUNTS => self.raise_suspicion(now, node, true),
-            Some((since, _)) if since < FAILURE_COUNTS => self.recheck(now, node),
+            Some((since, true)) if since < CLOSED_PORT_TTL => self.raise_suspicion(now, node, true),
+            Some((since, _)) if since < FAILED_PROBE_TTL => self.recheck(now, node),
             _ => {
                 let up = self.table.before(node).filter(|(_, member)| member.is_up() || member.is_reachable());
                 // The local member is not in the table, so count the members between it and the suspect.
@@ -343,16 +345,16 @@ impl Swim {
         suspicion.accusers.retain(|accuser| accuser.node != self.me);
 
         if suspicion.accusers.is_empty() {
-            let shown = self.table.get(node).map(Member::standing);
+            let reported = self.table.get(node).map(Member::liveness);
             self.table.change(node, |member| member.state = State::Up);
-            self.news.forget(node);
-            if shown == Some(Standing::Suspect) {
-                self.stands(now, node);
+            self.broadcasts.forget(node);
+            if reported == Some(Liveness::Suspect) {
+                self.mark_status_change(now, node);
                 self.events.push(Event::Refuted(node));
             }
         } else {
-            suspicion.deadline = now + self.term(&suspicion, false);
-            self.timers.at(suspicion.deadline, Timer::Suspicion(node));
+            suspicion.deadline = now + self.suspicion_timeout(&suspicion, false);
+            self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));
             self.table.change(node, |member| member.state = State::Suspect(suspicion));
         }
     }
@@ -373,7 +375,7 @@ impl Swim {
             // Neither a death claim nor a refutation has arrived. Only accusers may declare a death, so probe.
             let mut suspicion = suspicion.clone();
             suspicion.deadline = now + self.config.suspicion_max;
-            self.timers.at(suspicion.deadline, Timer::Suspicion(node));
+            self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));
             self.table.change(node, |member| member.state = State::Suspect(suspicion));
             self.recheck(now, node);
         }
@@ -381,37 +383,37 @@ impl Swim {
 
     /// Marks a member as dead, gossips the death and schedules retries.
     fn declare_dead(&mut self, now: Duration, node: NodeId, accusers: Vec<Accuser>) {
-        let Some(shown) = self.table.get(node).map(Member::standing) else { return };
+        let Some(reported) = self.table.get(node).map(Member::liveness) else { return };
         let wait = self.config.retry_interval;
-        let retry_at = now + wait + self.chance.up_to(wait);
+        let retry_at = now + wait + self.rng.up_to(wait);
 
         self.table.change(node, |member| {
             member.state = State::Down(Death { at: now, accusers });
-            member.died(now);
+            member.record_death(now);
             (member.retry_at, member.retry_wait) = (retry_at, wait);
         });
 
         self.retry_by(retry_at);
         self.drop_probes(node);
-        self.tell(now, node);
+        self.broadcast(now, node);
 
-        if shown != Standing::Failed {
-            self.stands(now, node);
-            self.events.push(Event::Failed(node));
+        if reported != Liveness::Dead {
+            self.mark_status_change(now, node);
+            self.events.push(Event::Dead(node));
         }
     }
 
     /// Declares a restored member dead because it has not responded since startup.
-    pub(super) fn give_up(&mut self, now: Duration, node: NodeId) {
+    pub(super) fn expire_unverified(&mut self, now: Duration, node: NodeId) {
         self.declare_dead(now, node, vec![Accuser { node: self.me, refused: false }]);
-        self.events.push(Event::Failed(node));
+        self.events.push(Event::Dead(node));
     }
 
     /// Tells a member that is reachable from here that `by` considers it dead, so that it can refute the claim.
-    pub(super) fn tell_accused(&mut self, now: Duration, node: NodeId, by: NodeId) {
+    pub(super) fn notify_accused(&mut self, now: Duration, node: NodeId, by: NodeId) {
         let Some(member) = self.table.get(node) else { return };
         let accusation =
-            Accusation { node, edition: member.edition(), accusers: vec![Accuser { node: by, refused: false }] };
+            Accusation { node, record_version: member.version(), accusers: vec![Accuser { node: by, refused: false }] };
         self.send_parts(now, node, &[Part::Dead { accusation, age: 0 }]);
     }
 }
@@ -421,9 +423,9 @@ fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     let mut changed = false;
     for other in others {
         match accusers.iter().position(|accuser| accuser.node == other.node) {
-            Some(at) => {
-                changed |= other.refused && !accusers[at].refused;
-                accusers[at].refused |= other.refused;
+            Some(index) => {
+                changed |= other.refused && !accusers[index].refused;
+                accusers[index].refused |= other.refused;
             }
             None if accusers.len() < limits::ACCUSERS_MAX => {
                 accusers.push(*other);

@@ -94,41 +94,41 @@ impl Config {
     }
 
     /// Returns how many times each update is transmitted in a cluster of the given size.
-    pub(super) fn sends(&self, members: usize) -> u32 {
+    pub(super) fn retransmit_limit(&self, members: usize) -> u32 {
         // The number of decimal digits is an integer approximation of the logarithm, rounded up.
         self.retransmit * (members + 1).checked_ilog10().map_or(1, |log| log + 1)
     }
 
     /// Returns the number of accusers needed to confirm a suspicion, given that `observers` members can probe.
-    pub(super) fn enough(&self, observers: usize) -> usize {
+    pub(super) fn required_accusers(&self, observers: usize) -> usize {
         self.accusers.min(limits::ACCUSERS_MAX).min(observers).max(1)
     }
 
     /// Returns the suspicion timeout. As in Lifeguard, it falls logarithmically from the maximum to the minimum as
-    /// `accusers` approaches `enough`.
-    pub(super) fn suspicion(&self, accusers: usize, enough: usize) -> Duration {
+    /// `accusers` approaches `required_accusers`.
+    pub(super) fn suspicion(&self, accusers: usize, required: usize) -> Duration {
         let min = self.suspicion_min;
         let max = self.suspicion_max.max(self.suspicion_min);
-        if enough <= 1 {
+        if required <= 1 {
             // No other member can confirm the suspicion, so allow time for several more probes instead.
             return (2 * min).min(max);
         }
-        if accusers >= enough {
+        if accusers >= required {
             return min;
         }
 
         let count = |number: usize| f64::from(u32::try_from(number).unwrap_or(u32::MAX));
-        let share = count(accusers.max(1)).ln() / count(enough).ln();
+        let share = count(accusers.max(1)).ln() / count(required).ln();
         max - (max - min).mul_f64(share.clamp(0.0, 1.0))
     }
 
     /// Returns the ping timeout for a member with the given round-trip time.
-    pub(super) fn patience(&self, rtt: Option<Duration>) -> Duration {
-        let far = rtt.map_or(Duration::ZERO, |rtt| 4 * rtt);
-        far.clamp(self.ping_timeout, self.patience_max())
+    pub(super) fn ping_timeout_for(&self, rtt: Option<Duration>) -> Duration {
+        let scaled = rtt.map_or(Duration::ZERO, |rtt| 4 * rtt);
+        scaled.clamp(self.ping_timeout, self.ping_timeout_max())
     }
 
-    pub(super) fn patience_max(&self) -> Duration {
+    pub(super) fn ping_timeout_max(&self) -> Duration {
         5 * self.ping_timeout
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suspicion_shrinks_with_each_accuser_down_to_the_shortest() {
+    fn suspicion_timeout_shrinks_with_each_accuser() {
         let config = Config::lan();
         let times: Vec<Duration> = (1..=5).map(|accusers| config.suspicion(accusers, 3)).collect();
         assert_eq!(times[0], config.suspicion_max);
@@ -147,8 +147,8 @@ mod tests {
     }
 
     #[test]
-    fn sends_grow_with_the_logarithm_of_the_members() {
+    fn retransmit_limit_grows_logarithmically() {
         let config = Config::lan();
-        assert_eq!([1, 8, 9, 99, 999, 5000].map(|members| config.sends(members)), [4, 4, 8, 12, 16, 16]);
+        assert_eq!([1, 8, 9, 99, 999, 5000].map(|members| config.retransmit_limit(members)), [4, 4, 8, 12, 16, 16]);
     }
 }

@@ -44,7 +44,7 @@ pub struct Counters {
     /// Accusations rejected for not matching the current version of the member's record.
     pub stale: u64,
     /// Responses that matched no outstanding request.
-    pub unasked: u64,
+    pub unsolicited: u64,
     /// Records rejected for being malformed or exceeding a limit.
     pub records_malformed: u64,
     /// Records rejected for belonging to another cluster.
@@ -52,9 +52,9 @@ pub struct Counters {
     /// Records rejected for having an invalid signature.
     pub records_forged: u64,
     /// Records rejected because the membership table was full.
-    pub records_crowded: u64,
+    pub records_table_full: u64,
     /// Probes and relay requests dropped because too many were in flight.
-    pub crowded: u64,
+    pub overloaded: u64,
     /// Sync messages rejected for being malformed.
     pub syncs_malformed: u64,
 }

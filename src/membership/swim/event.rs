@@ -56,7 +56,7 @@ pub enum Effect {
         /// The member to check.
         peer: NodeId,
     },
-    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::answer_ping`], and pass the response as
+    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::handle_ping`], and pass the response as
     /// [`Input::StreamPong`]. The timeout should be about two seconds, and at most five.
     StreamPing {
         /// The member to ping.
@@ -66,7 +66,7 @@ pub enum Effect {
         /// The request payload.
         bytes: Vec<u8>,
     },
-    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::answer_sync`], and pass the response as
+    /// Send `bytes` over QUIC to the member's [`crate::membership::swim::Swim::handle_sync`], and pass the response as
     /// [`Input::SyncReply`]. The timeout should be about five seconds.
     Sync {
         /// The member to sync with.
@@ -81,22 +81,22 @@ pub enum Effect {
 pub enum Event {
     /// A previously unknown member is up.
     Joined(Arc<Record>),
-    /// A member that had failed or left is up again, possibly after a restart.
+    /// A member that was dead or had left is up again, possibly after a restart.
     Alive(Arc<Record>),
     /// A member failed a probe and is now suspect. It may still refute the suspicion.
     Suspect(NodeId),
     /// A suspected member proved to be alive.
     Refuted(NodeId),
     /// A member was declared dead.
-    Failed(NodeId),
+    Dead(NodeId),
     /// A member left voluntarily.
     Left(NodeId),
-    /// A member that had failed or left was evicted from the full membership table.
+    /// A member that was dead or had left was evicted from the full membership table.
     Forgotten(NodeId),
     /// A member's metadata changed.
     Updated(Arc<Record>),
     /// A member responds on its data plane, but nothing is listening at its advertised gossip address.
-    Elsewhere(Arc<Record>),
+    WrongGossipAddress(Arc<Record>),
     /// Two live processes are using the same name.
     Conflict {
         /// The node ID derived from the name.
@@ -110,31 +110,31 @@ pub enum Event {
 
 /// A member's liveness status, as seen by the local member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum Liveness {
     /// The member is responding.
     Alive,
     /// The member failed a probe, but still has time to refute the suspicion.
     Suspect,
     /// The member is considered dead. It is retried indefinitely.
-    Failed,
+    Dead,
     /// The member left voluntarily.
     Left,
 }
 
 /// A snapshot of the local view of one member.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct MemberSnapshot {
     /// The member's ID.
     pub node: NodeId,
     /// The metadata that the member published.
     pub record: Arc<Record>,
-    pub standing: Standing,
-    /// Time of the last change of `standing`, on the driver's clock.
+    pub liveness: Liveness,
+    /// Time of the last change of `liveness`, on the driver's clock.
     pub since: Duration,
     /// Smoothed round-trip time of direct pings, or `None` before the first ack.
     pub rtt: Option<Duration>,
     /// Time at which a datagram last arrived from the member's address, on the driver's clock.
-    pub heard: Option<Duration>,
+    pub last_heard: Option<Duration>,
     /// Number of consecutive probes that were answered only through a relay or a stream.
-    pub detours: u32,
+    pub indirect_acks: u32,
 }

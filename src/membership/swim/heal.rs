@@ -11,21 +11,21 @@ use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Minimum time between rounds of retrying dead members.
-const ROUND: Duration = Duration::from_millis(200);
+const RETRY_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of dead members retried in one round.
-const AT_ONCE: usize = 4;
+const RETRIES_PER_ROUND: usize = 4;
 /// Maximum backoff between one member's retries of a dead peer.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Time for which a restored member may remain unverified before it is declared dead.
-const UNVERIFIED: Duration = Duration::from_secs(15);
+const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of dead members that are retried early when another one returns.
-const HURRY: usize = 32;
+const EARLY_RETRIES_MAX: usize = 32;
 /// Maximum backoff between attempts to contact seeds while no peer is reachable.
-const ALONE_MAX: Duration = Duration::from_secs(3);
+const ISOLATED_SEED_BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// Interval between attempts to contact a seed that is not a reachable member, while other peers are reachable.
-const NOT_ALONE: Duration = Duration::from_secs(20);
+const SEED_RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of seeds contacted per attempt while no peer is reachable.
-const SEEDS_AT_ONCE: usize = 4;
+const SEEDS_PER_ATTEMPT: usize = 4;
 
 /// The seed addresses and their retry backoff.
 #[derive(Debug, Default)]
@@ -58,8 +58,12 @@ impl Swim {
         }
 
         due.sort_unstable();
-        let next = if due.len() > AT_ONCE { Some(now + ROUND) } else { later.map(|at| at.max(now + ROUND)) };
-        for (_, node) in due.into_iter().take(AT_ONCE) {
+        let next = if due.len() > RETRIES_PER_ROUND {
+            Some(now + RETRY_ROUND_INTERVAL)
+        } else {
+            later.map(|at| at.max(now + RETRY_ROUND_INTERVAL))
+        };
+        for (_, node) in due.into_iter().take(RETRIES_PER_ROUND) {
             self.retry(now, node);
         }
         if let Some(next) = next {
@@ -71,7 +75,7 @@ impl Swim {
     pub(super) fn retry_by(&mut self, when: Duration) {
         if self.retries_due.is_none_or(|due| when < due) {
             self.retries_due = Some(when);
-            self.timers.at(when, Timer::Retry);
+            self.timers.schedule(when, Timer::Retry);
         }
     }
 
@@ -79,33 +83,33 @@ impl Swim {
         let alive = u32::try_from(self.table.reachable().len() + 1).unwrap_or(u32::MAX);
         let interval = self.config.retry_interval;
         // Scale the maximum backoff with the cluster size, so that the total retry rate stays constant.
-        let most = (interval / 2 * alive).clamp(2 * interval, WAIT_MAX);
+        let max_wait = (interval / 2 * alive).clamp(2 * interval, RETRY_BACKOFF_MAX);
 
         let Some(member) = self.table.get_mut(node) else { return };
-        let unanswered = member.state == State::Unverified && now.saturating_sub(member.since) > UNVERIFIED;
-        let wait = (member.retry_wait * 2).clamp(interval, most);
-        let jittered = self.chance.jitter(wait);
+        let timed_out = member.state == State::Unverified && now.saturating_sub(member.since) > UNVERIFIED_TIMEOUT;
+        let wait = (member.retry_wait * 2).clamp(interval, max_wait);
+        let jittered = self.rng.jitter(wait);
 
         if let Some(member) = self.table.get_mut(node) {
             member.retry_wait = wait;
             member.retry_at = now + jittered;
         }
 
-        self.retry_by(now + jittered.max(ROUND));
+        self.retry_by(now + jittered.max(RETRY_ROUND_INTERVAL));
         self.send_parts(now, node, &[Part::Ping { seq: 0, target: node }]);
-        if unanswered {
-            self.give_up(now, node);
+        if timed_out {
+            self.expire_unverified(now, node);
         }
     }
 
     /// Retries dead members early after one of them has returned, because a partition may have healed.
-    pub(super) fn hurry_retries(&mut self, now: Duration) {
+    pub(super) fn retry_dead_early(&mut self, now: Duration) {
         let down = self.table.iter().filter(|(_, member)| matches!(member.state, State::Down(_)));
         let mut nodes: Vec<NodeId> = down.map(|(node, _)| node).collect();
-        self.chance.shuffle(&mut nodes);
+        self.rng.shuffle(&mut nodes);
 
-        for node in nodes.into_iter().take(HURRY) {
-            let soon = now + self.chance.up_to(self.config.retry_interval / 2);
+        for node in nodes.into_iter().take(EARLY_RETRIES_MAX) {
+            let soon = now + self.rng.up_to(self.config.retry_interval / 2);
             if let Some(member) = self.table.get_mut(node)
                 && member.retry_at > soon
             {
@@ -122,7 +126,7 @@ impl Swim {
         self.seeds.addresses = others.take(limits::SEEDS_MAX).collect();
         self.seeds.wait = Duration::ZERO;
         self.seeds.next = now;
-        self.timers.at(now, Timer::Seeds);
+        self.timers.schedule(now, Timer::Seeds);
     }
 
     /// Contacts seeds that are not reachable members. This happens frequently while no peer is reachable, and
@@ -136,23 +140,24 @@ impl Swim {
         let member_at = |address: SocketAddr| {
             self.table.at(address).and_then(|node| self.table.get(node)).is_some_and(|member| member.is_reachable())
         };
-        let strangers: Vec<SocketAddr> =
+        let candidates: Vec<SocketAddr> =
             self.seeds.addresses.iter().copied().filter(|address| !member_at(*address)).collect();
 
-        let count = if alone { SEEDS_AT_ONCE } else { 1 };
-        for address in self.chance.sample(&strangers, count, |_| true) {
+        let count = if alone { SEEDS_PER_ATTEMPT } else { 1 };
+        for address in self.rng.sample(&candidates, count, |_| true) {
             let mut writer = Writer::new(&self.header(Belief::Unknown), self.config.datagram_max);
             writer.push(&Part::Hello);
             writer.push(&Part::Record(self.own.envelope()));
-            let bytes = self.sent(writer);
+            let bytes = self.finish_datagram(writer);
             self.send_raw(address, bytes);
         }
 
         let interval = self.config.retry_interval / 2;
-        self.seeds.wait = if alone { (self.seeds.wait * 2).clamp(interval, ALONE_MAX) } else { NOT_ALONE };
+        self.seeds.wait =
+            if alone { (self.seeds.wait * 2).clamp(interval, ISOLATED_SEED_BACKOFF_MAX) } else { SEED_RETRY_INTERVAL };
         // If the last peer has become unreachable, the clamp above replaces the long interval with the short one.
-        let wait = self.chance.jitter(self.seeds.wait);
+        let wait = self.rng.jitter(self.seeds.wait);
         self.seeds.next = now + wait;
-        self.timers.at(self.seeds.next, Timer::Seeds);
+        self.timers.schedule(self.seeds.next, Timer::Seeds);
     }
 }

@@ -16,12 +16,12 @@ impl LocalHealth {
     }
 
     /// Records evidence that the local member is slow or isolated.
-    pub(super) fn worse(&mut self, by: u32) {
+    pub(super) fn degrade(&mut self, by: u32) {
         self.0 = (self.0 + by).min(WORST);
     }
 
     /// Records a successful probe.
-    pub(super) fn better(&mut self) {
+    pub(super) fn improve(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }
 }

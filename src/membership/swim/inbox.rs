@@ -11,18 +11,18 @@ use crate::membership::swim::Swim;
 use crate::membership::swim::event::Effect;
 use crate::membership::swim::member::State;
 use crate::membership::swim::message::{Belief, Datagram, Header, Part, Writer, decode};
-use crate::membership::swim::record::Edition;
+use crate::membership::swim::record::RecordVersion;
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Minimum time between unsolicited corrections sent to one member.
-const TELL_EVERY: Duration = Duration::from_millis(100);
+const CORRECTION_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of records that one reply carries, and also that it requests.
-const RECORDS_A_REPLY: usize = 8;
+const RECORDS_PER_REPLY: usize = 8;
 
 /// The contents of a reply, collected while a datagram is processed.
 #[derive(Debug, Default)]
-struct Reply {
+struct PendingReply {
     acks: Vec<u32>,
     nacks: Vec<u32>,
     /// Members whose records the sender requested or has in a stale version.
@@ -32,22 +32,22 @@ struct Reply {
     /// Whether to include the local record, ahead of any other records.
     own: bool,
     /// Whether the reply is worth sending for its header alone, which carries the local view of the sender.
-    correct: bool,
+    needs_correction: bool,
 }
 
-impl Reply {
-    fn answers(&self) -> bool {
+impl PendingReply {
+    fn has_content(&self) -> bool {
         !(self.acks.is_empty() && self.nacks.is_empty() && self.records.is_empty() && self.want.is_empty())
     }
 
     fn record(&mut self, node: NodeId) {
-        if self.records.len() < RECORDS_A_REPLY && !self.records.contains(&node) {
+        if self.records.len() < RECORDS_PER_REPLY && !self.records.contains(&node) {
             self.records.push(node);
         }
     }
 
     fn want(&mut self, node: NodeId) {
-        if self.want.len() < RECORDS_A_REPLY && !self.want.contains(&node) {
+        if self.want.len() < RECORDS_PER_REPLY && !self.want.contains(&node) {
             self.want.push(node);
         }
     }
@@ -56,29 +56,29 @@ impl Reply {
 impl Swim {
     pub(super) fn on_datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
         if let Some(member) = self.table.at(from).and_then(|node| self.table.get_mut(node)) {
-            member.heard = Some(now);
+            member.last_heard = Some(now);
         }
-        if let Some(bytes) = self.take_datagram(now, bytes) {
+        if let Some(bytes) = self.process_datagram(now, bytes) {
             self.send_raw(from, bytes);
         }
     }
 
     /// Handles a peer's stream ping and returns the response. Returns `None` if the ping is invalid or needs no
     /// response.
-    pub fn answer_ping(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
+    pub fn handle_ping(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.yielded {
             return None;
         }
-        self.notice_pause(now);
-        let reply = self.take_datagram(now, bytes);
+        self.detect_pause(now);
+        let reply = self.process_datagram(now, bytes);
         self.run_timers(now);
         reply
     }
 
     /// Processes a datagram and returns the reply, if one is needed.
-    pub(super) fn take_datagram(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
-        let Datagram { header, parts } = self.admit(bytes)?;
-        let mut reply = Reply::default();
+    pub(super) fn process_datagram(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
+        let Datagram { header, parts } = self.validate(bytes)?;
+        let mut reply = PendingReply::default();
         for part in &parts {
             if let Part::Record(envelope) = part {
                 self.on_record(now, envelope, false);
@@ -93,11 +93,11 @@ impl Swim {
         if self.yielded {
             return None;
         }
-        let tell = (reply.own || reply.correct) && self.may_tell(now, header.from);
-        (reply.answers() || tell).then(|| self.compose(now, &header, &reply))
+        let send_correction = (reply.own || reply.needs_correction) && self.allow_correction(now, header.from);
+        (reply.has_content() || send_correction).then(|| self.compose(now, &header, &reply))
     }
 
-    fn admit<'a>(&mut self, bytes: &'a [u8]) -> Option<Datagram<'a>> {
+    fn validate<'a>(&mut self, bytes: &'a [u8]) -> Option<Datagram<'a>> {
         if bytes.len() > limits::GOSSIP_DATAGRAM_MAX {
             self.counters.oversized += 1;
             return None;
@@ -126,35 +126,35 @@ impl Swim {
     }
 
     /// Processes the sender's record version, its view of the local member and its view digest.
-    fn on_header(&mut self, now: Duration, header: &Header, reply: &mut Reply) {
-        let (own, proof) = self.heed(now, header.you);
-        reply.own |= own;
-        if proof {
+    fn on_header(&mut self, now: Duration, header: &Header, reply: &mut PendingReply) {
+        let (send_own, want_proof) = self.on_belief(now, header.you);
+        reply.own |= send_own;
+        if want_proof {
             reply.want(self.me);
         }
 
         let Some(member) = self.table.get(header.from) else {
-            reply.correct = true;
+            reply.needs_correction = true;
             return;
         };
 
-        if member.edition() != header.edition {
-            reply.correct = true;
-            if member.edition().process_id != header.edition.process_id {
+        if member.version() != header.record_version {
+            reply.needs_correction = true;
+            if member.version().process_id != header.record_version.process_id {
                 reply.record(header.from);
             }
             return;
         }
 
         match member.state {
-            State::Unverified => self.verified(now, header.from),
-            State::Suspect(_) | State::Down(_) | State::Left => reply.correct = true,
+            State::Unverified => self.mark_verified(now, header.from),
+            State::Suspect(_) | State::Down(_) | State::Left => reply.needs_correction = true,
             State::Up => {}
         }
         self.compare_views(now, header.from, header.view);
     }
 
-    fn on_part(&mut self, now: Duration, from: NodeId, part: Part<'_>, reply: &mut Reply) {
+    fn on_part(&mut self, now: Duration, from: NodeId, part: Part<'_>, reply: &mut PendingReply) {
         match part {
             Part::Record(_) => {}
             Part::Ping { seq, target } if target == self.me => reply.acks.push(seq),
@@ -163,22 +163,22 @@ impl Swim {
                 reply.own = true;
             }
             Part::Ack { seq } => self.on_ack(now, from, seq),
-            Part::Relay { seq, target, held } => {
-                if !self.relay(now, from, seq, target, held) {
+            Part::Relay { seq, target, held: known } => {
+                if !self.relay(now, from, seq, target, known) {
                     reply.nacks.push(seq);
                 }
             }
             Part::Nack { seq, refused } => self.on_nack(now, from, seq, refused),
-            Part::Hello => (reply.own, reply.correct) = (true, true),
+            Part::Hello => (reply.own, reply.needs_correction) = (true, true),
             Part::Suspect(accusation) => {
-                let (node, edition) = (accusation.node, accusation.edition);
+                let (node, version) = (accusation.node, accusation.record_version);
                 self.on_accusation(now, from, accusation, None);
-                self.correct(node, edition, reply);
+                self.reconcile_version(node, version, reply);
             }
             Part::Dead { accusation, age } => {
-                let (node, edition) = (accusation.node, accusation.edition);
+                let (node, version) = (accusation.node, accusation.record_version);
                 self.on_accusation(now, from, accusation, Some(age));
-                self.correct(node, edition, reply);
+                self.reconcile_version(node, version, reply);
             }
             Part::Want { node } => reply.record(node),
         }
@@ -186,39 +186,39 @@ impl Swim {
 
     /// If an accusation names a record version other than the local one, makes the reply send or request the newer
     /// record.
-    fn correct(&mut self, node: NodeId, edition: Edition, reply: &mut Reply) {
+    fn reconcile_version(&mut self, node: NodeId, version: RecordVersion, reply: &mut PendingReply) {
         if node == self.me {
-            reply.own |= edition != self.own.record().edition();
+            reply.own |= version != self.own.record().version();
             return;
         }
 
-        match self.table.get(node).map(|member| (member.edition(), &member.state)) {
+        match self.table.get(node).map(|member| (member.version(), &member.state)) {
             // Unknown members are discovered through their records or a sync, never through accusations.
             None | Some((_, State::Unverified)) => {}
-            Some((held, _)) if held > edition => reply.record(node),
-            Some((held, _)) if held < edition => reply.want(node),
+            Some((known, _)) if known > version => reply.record(node),
+            Some((known, _)) if known < version => reply.want(node),
             Some(_) => {}
         }
     }
 
     /// Applies the rate limit for unsolicited corrections, and returns whether one may be sent to `node`. The limit
     /// keeps two members that cannot agree from flooding each other.
-    fn may_tell(&mut self, now: Duration, node: NodeId) -> bool {
+    fn allow_correction(&mut self, now: Duration, node: NodeId) -> bool {
         // All unknown senders share one rate limit, so it is higher.
-        let (told, every) = match self.table.get_mut(node) {
-            Some(member) => (&mut member.told, TELL_EVERY),
-            None => (&mut self.told_stranger, TELL_EVERY / 50),
+        let (last_sent, interval) = match self.table.get_mut(node) {
+            Some(member) => (&mut member.last_correction, CORRECTION_INTERVAL),
+            None => (&mut self.last_unknown_correction, CORRECTION_INTERVAL / 50),
         };
 
-        if told.is_some_and(|at| now.saturating_sub(at) < every) {
+        if last_sent.is_some_and(|at| now.saturating_sub(at) < interval) {
             return false;
         }
-        *told = Some(now);
+        *last_sent = Some(now);
         true
     }
 
-    fn compose(&mut self, now: Duration, to: &Header, reply: &Reply) -> Vec<u8> {
-        let header = self.header(self.belief(to.from, Some(to.edition.process_id)));
+    fn compose(&mut self, now: Duration, to: &Header, reply: &PendingReply) -> Vec<u8> {
+        let header = self.header(self.belief(to.from, Some(to.record_version.process_id)));
         let mut writer = Writer::new(&header, self.config.datagram_max);
         for seq in &reply.acks {
             writer.push(&Part::Ack { seq: *seq });
@@ -243,30 +243,30 @@ impl Swim {
             }
         }
 
-        self.fill(now, &mut writer, to.from);
-        self.sent(writer)
+        self.piggyback(now, &mut writer, to.from);
+        self.finish_datagram(writer)
     }
 
     /// Returns the local view of `node` for a datagram header. `process_id` is the peer's current process ID, if known
     /// from the datagram being answered.
     pub(super) fn belief(&self, node: NodeId, process_id: Option<u64>) -> Belief {
         let Some(member) = self.table.get(node) else { return Belief::Unknown };
-        let edition = member.edition();
-        if process_id.is_some_and(|process_id| process_id != edition.process_id) {
-            return Belief::Other(edition.incarnation);
+        let version = member.version();
+        if process_id.is_some_and(|process_id| process_id != version.process_id) {
+            return Belief::Other(version.incarnation);
         }
 
         match member.state {
-            State::Up => Belief::Up(edition.incarnation),
-            State::Suspect(_) => Belief::Suspect(edition.incarnation),
-            State::Down(_) => Belief::Dead(edition.incarnation),
-            State::Left => Belief::Left(edition.incarnation),
+            State::Up => Belief::Up(version.incarnation),
+            State::Suspect(_) => Belief::Suspect(version.incarnation),
+            State::Down(_) => Belief::Dead(version.incarnation),
+            State::Left => Belief::Left(version.incarnation),
             State::Unverified => Belief::Unknown,
         }
     }
 
     /// Marks a restored member as up after the first datagram from it.
-    fn verified(&mut self, now: Duration, node: NodeId) {
+    fn mark_verified(&mut self, now: Duration, node: NodeId) {
         self.table.change(node, |member| {
             member.state = State::Up;
             member.since = now;
@@ -280,7 +280,7 @@ impl Swim {
     }
 
     /// Finishes a datagram and counts it as sent.
-    pub(super) fn sent(&mut self, writer: Writer) -> Vec<u8> {
+    pub(super) fn finish_datagram(&mut self, writer: Writer) -> Vec<u8> {
         let bytes = writer.finish();
         self.counters.sent += 1;
         self.counters.sent_bytes += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
@@ -297,7 +297,7 @@ impl Swim {
         }
 
         if now < until || !member.is_up() {
-            self.timers.at(until.max(now + self.config.probe_interval), Timer::Probation(node));
+            self.timers.schedule(until.max(now + self.config.probe_interval), Timer::Probation(node));
             return;
         }
 

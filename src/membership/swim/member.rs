@@ -9,16 +9,16 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crate::membership::swim::chance::mix;
-use crate::membership::swim::event::Standing;
+use crate::membership::swim::event::Liveness;
 use crate::membership::swim::message::Accuser;
-use crate::membership::swim::record::{Edition, Signed};
+use crate::membership::swim::record::{RecordVersion, Signed};
 use crate::model::types::NodeId;
 
 /// Window in which deaths are counted to detect flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(120);
 /// Number of deaths within the window at which a member is considered to be flapping.
 const FLAPS: usize = 3;
-/// Initial time for which a flapping member is still reported as failed after it returns. Doubles with each further
+/// Initial time for which a flapping member is still reported as dead after it returns. Doubles with each further
 /// death.
 const PROBATION: Duration = Duration::from_secs(5);
 /// Maximum probation. It is long enough for a starved process to fail again, and short enough not to keep a recovered
@@ -56,30 +56,30 @@ pub(super) enum State {
 pub(super) struct Member {
     pub(super) signed: Signed,
     pub(super) state: State,
-    /// Time of the last change in the member's reported status (`Standing`).
+    /// Time of the last change in the member's reported status (`Liveness`).
     pub(super) since: Duration,
     pub(super) rtt: Option<Duration>,
     /// Time at which a datagram last arrived from the member's address.
-    pub(super) heard: Option<Duration>,
+    pub(super) last_heard: Option<Duration>,
     /// Number of consecutive probes that were answered only through a relay or a stream.
-    pub(super) detours: u32,
+    pub(super) indirect_acks: u32,
     /// Time of the last failed local probe of the member, and whether it found a closed port.
     pub(super) failed_probe: Option<(Duration, bool)>,
     /// Sequence number and start time of a failed probe whose ack may still arrive.
-    pub(super) given_up: Option<(u32, Duration)>,
+    pub(super) timed_out_probe: Option<(u32, Duration)>,
     /// Time of the last port-unreachable error that was not suppressed by the rate limit.
     pub(super) refused_at: Option<Duration>,
     /// Number of consecutive stream pings answered although the gossip port was closed, which indicates that the member
     /// advertises the wrong address.
-    pub(super) elsewhere: u32,
+    pub(super) closed_port_acks: u32,
     /// Time of the last unsolicited correction sent to the member, for rate limiting.
-    pub(super) told: Option<Duration>,
+    pub(super) last_correction: Option<Duration>,
     /// Time of the next retry while the member is dead. `retry_wait` is the current backoff.
     pub(super) retry_at: Duration,
     pub(super) retry_wait: Duration,
     /// Times of recent deaths, for flap detection.
     deaths: VecDeque<Duration>,
-    /// End of the probation during which a flapping member is still reported as failed.
+    /// End of the probation during which a flapping member is still reported as dead.
     pub(super) probation: Option<Duration>,
 }
 
@@ -90,13 +90,13 @@ impl Member {
             state,
             since: now,
             rtt: None,
-            heard: None,
-            detours: 0,
+            last_heard: None,
+            indirect_acks: 0,
             failed_probe: None,
-            given_up: None,
+            timed_out_probe: None,
             refused_at: None,
-            elsewhere: 0,
-            told: None,
+            closed_port_acks: 0,
+            last_correction: None,
             retry_at: now,
             retry_wait: Duration::ZERO,
             deaths: VecDeque::new(),
@@ -104,25 +104,25 @@ impl Member {
         }
     }
 
-    pub(super) fn note_round_trip(&mut self, sample: Duration) {
+    pub(super) fn record_rtt(&mut self, sample: Duration) {
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (7 * rtt + sample) / 8));
     }
 
-    pub(super) fn edition(&self) -> Edition {
-        self.signed.record().edition()
+    pub(super) fn version(&self) -> RecordVersion {
+        self.signed.record().version()
     }
 
     pub(super) fn address(&self) -> SocketAddr {
         self.signed.record().gossip
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn liveness(&self) -> Liveness {
         match self.state {
-            State::Up | State::Suspect(_) if self.probation.is_some() => Standing::Failed,
-            State::Up => Standing::Alive,
-            State::Suspect(_) => Standing::Suspect,
-            State::Down(_) | State::Unverified => Standing::Failed,
-            State::Left => Standing::Left,
+            State::Up | State::Suspect(_) if self.probation.is_some() => Liveness::Dead,
+            State::Up => Liveness::Alive,
+            State::Suspect(_) => Liveness::Suspect,
+            State::Down(_) | State::Unverified => Liveness::Dead,
+            State::Left => Liveness::Left,
         }
     }
 
@@ -135,7 +135,7 @@ impl Member {
     }
 
     /// Records a death for flap detection.
-    pub(super) fn died(&mut self, now: Duration) {
+    pub(super) fn record_death(&mut self, now: Duration) {
         self.deaths.push_back(now);
         if self.deaths.len() > FLAPS + 8 {
             self.deaths.pop_front();
@@ -152,7 +152,7 @@ impl Member {
     }
 
     /// Clears the flapping history, because a new process is using the name.
-    pub(super) fn forgive(&mut self) {
+    pub(super) fn reset_flapping(&mut self) {
         self.deaths.clear();
         self.probation = None;
     }
@@ -164,14 +164,14 @@ impl Member {
             State::Left => 3,
             State::Unverified => return 0,
         };
-        digest(node, self.edition(), class)
+        digest(node, self.version(), class)
     }
 }
 
 /// Returns one member's contribution to the view digest. `class` is 1 for reachable, 2 for dead and 3 for left.
 /// Contributions are combined with XOR, so the digest can be updated incrementally.
-pub(super) fn digest(node: NodeId, edition: Edition, class: u64) -> u64 {
-    mix(mix(mix(node.0) ^ edition.process_id) ^ edition.incarnation) ^ mix(class)
+pub(super) fn digest(node: NodeId, version: RecordVersion, class: u64) -> u64 {
+    mix(mix(mix(node.0) ^ version.process_id) ^ version.incarnation) ^ mix(class)
 }
 
 /// The membership table. It excludes the local member.
@@ -227,11 +227,11 @@ impl Table {
         self.remove(node);
         self.addresses.insert(member.address(), node);
         self.members.insert(node, member);
-        self.enter(node);
+        self.index(node);
     }
 
     pub(super) fn remove(&mut self, node: NodeId) {
-        self.leave(node);
+        self.unindex(node);
         if let Some(member) = self.members.remove(&node)
             && self.at(member.address()) == Some(node)
         {
@@ -241,7 +241,7 @@ impl Table {
 
     /// Applies an arbitrary change to a member and updates the derived state.
     pub(super) fn change(&mut self, node: NodeId, change: impl FnOnce(&mut Member)) {
-        self.leave(node);
+        self.unindex(node);
         if let Some(member) = self.members.get_mut(&node) {
             let before = member.address();
             change(member);
@@ -254,11 +254,11 @@ impl Table {
                 self.addresses.insert(after, node);
             }
         }
-        self.enter(node);
+        self.index(node);
     }
 
     /// Removes a member's contribution to the digest, the reachable list and the dead count.
-    fn leave(&mut self, node: NodeId) {
+    fn unindex(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else { return };
         self.digest ^= member.digest(node);
         if member.is_reachable()
@@ -270,7 +270,7 @@ impl Table {
     }
 
     /// Adds a member's contribution to the digest, the reachable list and the dead count.
-    fn enter(&mut self, node: NodeId) {
+    fn index(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else { return };
         self.digest ^= member.digest(node);
         if member.is_reachable() {

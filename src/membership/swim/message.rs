@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
-use crate::membership::swim::record::{Edition, Envelope};
+use crate::membership::swim::record::{Envelope, RecordVersion};
 use crate::model::types::NodeId;
 
 /// The wire format version.
@@ -53,7 +53,7 @@ pub(super) struct Header {
     pub(super) cluster: u32,
     #[serde(with = "id")]
     pub(super) from: NodeId,
-    pub(super) edition: Edition,
+    pub(super) record_version: RecordVersion,
     /// The low 32 bits of the sender's view digest. Members whose digests keep differing start a sync.
     #[serde(with = "postcard::fixint::le")]
     pub(super) view: u32,
@@ -74,7 +74,7 @@ pub(super) struct Accuser {
 pub(super) struct Accusation {
     #[serde(with = "id")]
     pub(super) node: NodeId,
-    pub(super) edition: Edition,
+    pub(super) record_version: RecordVersion,
     pub(super) accusers: Vec<Accuser>,
 }
 
@@ -179,7 +179,7 @@ impl Writer {
     }
 
     /// Returns the remaining capacity in bytes.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn remaining(&self) -> usize {
         self.max - self.bytes.len()
     }
 
@@ -190,10 +190,10 @@ impl Writer {
 
 /// A summary of one member's state, as exchanged during a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Holding {
+pub(super) struct MemberDigest {
     #[serde(with = "id")]
     pub(super) node: NodeId,
-    pub(super) edition: Edition,
+    pub(super) record_version: RecordVersion,
     pub(super) dead: bool,
 }
 
@@ -208,7 +208,7 @@ pub(super) struct SyncRequest<'a> {
     pub(super) from: NodeId,
     #[serde(borrow)]
     pub(super) records: Vec<Envelope<'a>>,
-    pub(super) held: Vec<Holding>,
+    pub(super) held: Vec<MemberDigest>,
 }
 
 /// A sync response: the records and deaths that the requester is missing, and the records that the responder needs.
@@ -222,7 +222,7 @@ pub(super) struct SyncReply<'a> {
     #[serde(borrow)]
     pub(super) records: Vec<Envelope<'a>>,
     pub(super) dead: Vec<(Accusation, u32)>,
-    pub(super) wanted: Vec<Holding>,
+    pub(super) wanted: Vec<MemberDigest>,
     /// Whether records were omitted because of the size limit.
     pub(super) more: bool,
 }

@@ -6,7 +6,7 @@
 //!
 //! # Protocol
 //!
-//! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `Edition`: the
+//! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `RecordVersion`: the
 //!    incarnation number, then the process ID.
 //! 2. Each member periodically probes others: first with direct pings, then through relays (SWIM's `ping-req`) and over
 //!    a QUIC stream (`probe`).
@@ -14,7 +14,7 @@
 //!    Each additional accuser shortens the suspicion timeout (`claims`).
 //! 4. The suspect refutes the suspicion by publishing its record with a higher incarnation (`own`). Otherwise an
 //!    accuser declares the suspect dead when the timeout expires.
-//! 5. Updates are piggybacked on other datagrams and sent in gossip rounds (`spread`). A full state sync repairs any
+//! 5. Updates are piggybacked on other datagrams and sent in gossip rounds (`broadcast`). A full state sync repairs any
 //!    differences that remain (`sync`), and dead members and seeds are retried so that network partitions heal
 //!    (`heal`).
 //!
@@ -31,7 +31,7 @@
 //! - In a loop, wait for [`Swim::deadline`] or an input, call [`Swim::handle`], execute [`Swim::take_effects`] and
 //!   process [`Swim::take_events`]. The driver decrypts datagrams, rejects replays and detects closed ports
 //!   before it calls `handle`.
-//! - Pass a peer's stream ping to [`Swim::answer_ping`] and its sync request to [`Swim::answer_sync`]. Drain effects
+//! - Pass a peer's stream ping to [`Swim::handle_ping`] and its sync request to [`Swim::handle_sync`]. Drain effects
 //!   and events after these calls too.
 //! - Call [`Swim::update`] when local metadata changes (storage health, certificate, addresses).
 //! - Call [`Swim::leave`] on graceful shutdown, and keep driving the state machine until the time that it returns.
@@ -58,7 +58,7 @@
 //!   extended by the length of the pause.
 //! - *Dead members are retried indefinitely*, up to about twice per second by the cluster as a whole. When one
 //!   returns, the others are retried early, because a partition may have healed. A flapping member is reported as
-//!   failed for a while after it returns.
+//!   dead for a while after it returns.
 //!
 //! # Choice of parameters
 //!
@@ -85,8 +85,9 @@
 //! | 128 | 1.92 s, 2.74 s | 3.40 s, 4.26 s | 100 |
 //! | 1000 | 2.02 s, 2.76 s | 3.50 s, 4.20 s | 10 |
 //!
-//! Like Linux, simulated hosts rate-limit port-unreachable errors to about one per second per peer. `netem/README.md`
-//! has measurements of real processes. The other presets give these results over 200 runs each (`presets::figures`):
+//! Like Linux, simulated hosts rate-limit port-unreachable errors to about one per second per peer.
+//! `docs/performance.md` has measurements of real processes. The other presets give these results over 200 runs each
+//! (`presets::figures`):
 //!
 //! | preset, members, network | killed process (median, worst) | unresponsive host (median, worst) |
 //! |---|---|---|
@@ -127,23 +128,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::chance::Chance;
+use self::chance::SplitMix;
 pub use self::config::Config;
 pub use self::counters::Counters;
-pub use self::event::{Effect, Event, Input, Seen, Standing};
+pub use self::event::{Effect, Event, Input, Liveness, MemberSnapshot};
 use self::heal::Seeds;
 use self::health::LocalHealth;
 use self::member::{Member, State, Table};
 use self::probe::{Probe, Relayed};
-pub use self::record::{Certificate, ClusterState, Edition, Notary, Record, RecordError, Signed, StorageHealth};
-use self::spread::News;
+pub use self::record::{Certificate, ClusterState, Record, RecordError, RecordVersion, Signed, Signer, StorageHealth};
+use self::spread::BroadcastQueue;
 use self::sync::SyncState;
 use self::timers::{Timer, Timers};
 use crate::common::limits;
 use crate::model::types::NodeId;
 
 /// Maximum number of timers fired in one call. Any others remain due, so the driver calls again immediately.
-const TIMERS_AT_ONCE: usize = 4 * limits::MEMBERS_REMEMBERED_MAX;
+const TIMERS_PER_CALL: usize = 4 * limits::MEMBERS_REMEMBERED_MAX;
 
 /// A member restored from a persisted snapshot.
 #[derive(Debug, Clone)]
@@ -151,14 +152,14 @@ pub struct Restored {
     /// The member's signed record, as persisted.
     pub signed: Signed,
     /// Whether to treat the member as alive until a probe fails. Set this only if the member was alive in a snapshot
-    /// taken within the last 30 seconds. Otherwise the member is treated as failed until it responds.
+    /// taken within the last 30 seconds. Otherwise the member is treated as dead until it responds.
     pub alive: bool,
 }
 
 /// The SWIM state machine, which holds the local member's view of the cluster.
 pub struct Swim {
     config: Config,
-    notary: Arc<dyn Notary>,
+    signer: Arc<dyn Signer>,
     me: NodeId,
     own: Signed,
     left: bool,
@@ -166,7 +167,7 @@ pub struct Swim {
     yielded: bool,
     table: Table,
     health: LocalHealth,
-    chance: Chance,
+    rng: SplitMix,
     timers: Timers,
     probes: BTreeMap<u32, Probe>,
     relayed: BTreeMap<u32, Relayed>,
@@ -174,14 +175,14 @@ pub struct Swim {
     /// Members not yet probed in the current pass through the shuffled list.
     round: Vec<NodeId>,
     /// Number of protocol periods so far.
-    turns: u32,
-    news: News,
+    periods: u32,
+    broadcasts: BroadcastQueue,
     sync: SyncState,
     seeds: Seeds,
     /// Time of the next scan for dead members to retry.
     retries_due: Option<Duration>,
     /// Time of the last unsolicited correction sent to any unknown member, for rate limiting.
-    told_stranger: Option<Duration>,
+    last_unknown_correction: Option<Duration>,
     counters: Counters,
     effects: Vec<Effect>,
     events: Vec<Event>,
@@ -203,44 +204,44 @@ impl Swim {
         config: Config,
         record: Record,
         restored: Vec<Restored>,
-        notary: Arc<dyn Notary>,
+        signer: Arc<dyn Signer>,
         seed: u64,
         now: Duration,
     ) -> Result<Self, RecordError> {
         let me = record.node();
-        let own = Signed::new(record, &*notary)?;
-        let mut chance = Chance::new(seed ^ me.0);
-        let last_seq = u32::try_from(chance.next() >> 32).unwrap_or(0);
+        let own = Signed::new(record, &*signer)?;
+        let mut rng = SplitMix::new(seed ^ me.0);
+        let last_seq = u32::try_from(rng.next() >> 32).unwrap_or(0);
 
         let mut swim = Self {
             config,
-            notary,
+            signer,
             me,
             own,
             left: false,
             yielded: false,
             table: Table::default(),
             health: LocalHealth::default(),
-            chance,
+            rng,
             timers: Timers::default(),
             probes: BTreeMap::new(),
             relayed: BTreeMap::new(),
             last_seq,
             round: Vec::new(),
-            turns: 0,
-            news: News::default(),
+            periods: 0,
+            broadcasts: BroadcastQueue::default(),
             sync: SyncState::default(),
             seeds: Seeds::default(),
             retries_due: None,
-            told_stranger: None,
+            last_unknown_correction: None,
             counters: Counters::default(),
             effects: Vec::new(),
             events: Vec::new(),
         };
 
         swim.restore(now, restored);
-        let first = swim.chance.up_to(swim.config.probe_interval);
-        swim.timers.at(now + first, Timer::Tick);
+        let first = swim.rng.up_to(swim.config.probe_interval);
+        swim.timers.schedule(now + first, Timer::Tick);
         Ok(swim)
     }
 
@@ -258,7 +259,7 @@ impl Swim {
         if self.table.down() > 0 {
             self.retry_by(now);
         }
-        self.tell(now, self.me);
+        self.broadcast(now, self.me);
     }
 
     /// Processes an input and fires any due timers. The caller must drain effects and events afterwards.
@@ -266,13 +267,13 @@ impl Swim {
         if self.yielded {
             return;
         }
-        self.notice_pause(now);
+        self.detect_pause(now);
 
         match input {
             Input::Datagram { from, bytes } => self.on_datagram(now, from, bytes),
             Input::Unreachable { address } => {
                 if let Some(node) = self.table.at(address) {
-                    self.on_refusal(now, node);
+                    self.on_port_closed(now, node);
                 }
             }
             Input::StreamPong { token, reply } => self.on_stream_pong(now, token, reply),
@@ -285,8 +286,8 @@ impl Swim {
     }
 
     fn run_timers(&mut self, now: Duration) {
-        for _ in 0..TIMERS_AT_ONCE {
-            let Some(timer) = self.timers.due(now) else { return };
+        for _ in 0..TIMERS_PER_CALL {
+            let Some(timer) = self.timers.pop_due(now) else { return };
             match timer {
                 Timer::Tick => self.tick(now),
                 Timer::Probe(seq) => self.on_probe_timer(now, seq),
@@ -302,7 +303,7 @@ impl Swim {
 
     /// Detects that this process was paused, from a deadline that is overdue by more than the ping timeout. Peers are
     /// not to blame for responses missed during the pause, so every probe and suspicion is extended by its length.
-    fn notice_pause(&mut self, now: Duration) {
+    fn detect_pause(&mut self, now: Duration) {
         let Some(due) = self.timers.next() else { return };
         let late = now.saturating_sub(due);
         if late <= self.config.ping_timeout {
@@ -310,7 +311,7 @@ impl Swim {
         }
 
         self.counters.pauses += 1;
-        self.health.worse(1);
+        self.health.degrade(1);
         self.postpone_probes(late);
 
         let accused: Vec<NodeId> = self.table.reachable().to_vec();
@@ -320,7 +321,7 @@ impl Swim {
             };
             suspicion.began += late;
             suspicion.deadline = now.max(suspicion.deadline + late);
-            self.timers.at(suspicion.deadline, Timer::Suspicion(node));
+            self.timers.schedule(suspicion.deadline, Timer::Suspicion(node));
         }
     }
 
@@ -340,19 +341,19 @@ impl Swim {
     }
 
     /// Returns all known members except the local one, in ID order.
-    pub fn members(&self) -> impl Iterator<Item = Seen> {
-        self.table.iter().map(|(node, member)| seen(node, member))
+    pub fn members(&self) -> impl Iterator<Item = MemberSnapshot> {
+        self.table.iter().map(|(node, member)| member_snapshot(node, member))
     }
 
     /// Returns the state of a peer, or `None` if the peer is unknown.
-    pub fn member(&self, node: NodeId) -> Option<Seen> {
-        self.table.get(node).map(|member| seen(node, member))
+    pub fn member(&self, node: NodeId) -> Option<MemberSnapshot> {
+        self.table.get(node).map(|member| member_snapshot(node, member))
     }
 
     /// Returns the state to persist: every peer that has not left, and whether it is alive.
     pub fn snapshot(&self) -> Vec<Restored> {
-        let kept = self.table.iter().filter(|(_, member)| !matches!(member.state, State::Left));
-        kept.map(|(_, member)| Restored { signed: member.signed.clone(), alive: member.is_reachable() }).collect()
+        let members = self.table.iter().filter(|(_, member)| !matches!(member.state, State::Left));
+        members.map(|(_, member)| Restored { signed: member.signed.clone(), alive: member.is_reachable() }).collect()
     }
 
     /// Returns the local member's signed record, as it is gossiped.
@@ -387,8 +388,8 @@ impl Swim {
     }
 }
 
-fn seen(node: NodeId, member: &Member) -> Seen {
+fn member_snapshot(node: NodeId, member: &Member) -> MemberSnapshot {
     let record = member.signed.shared().clone();
-    let Member { since, rtt, heard, detours, .. } = *member;
-    Seen { node, record, standing: member.standing(), since, rtt, heard, detours }
+    let Member { since, rtt, last_heard: heard, indirect_acks: detours, .. } = *member;
+    MemberSnapshot { node, record, liveness: member.liveness(), since, rtt, last_heard: heard, indirect_acks: detours }
 }

@@ -10,13 +10,13 @@ use crate::membership::swim::message::Belief;
 use crate::membership::swim::record::{Envelope, Record, RecordError, Signed, StorageHealth};
 
 /// Time for which a leaving member keeps gossiping, so that peers learn of its departure.
-const FAREWELL: Duration = Duration::from_millis(1_500);
+const LEAVE_DURATION: Duration = Duration::from_millis(1_500);
 
 /// Returns whether the local process loses a name conflict. If exactly one process is catching up, it loses, because it
 /// lacks the member's data. Otherwise the higher process ID loses. Both processes reach the same decision.
 fn yields(own: &Record, other: &Record) -> bool {
-    let lacks = |record: &Record| record.storage == StorageHealth::CatchingUp;
-    match (lacks(own), lacks(other)) {
+    let is_catching_up = |record: &Record| record.storage == StorageHealth::CatchingUp;
+    match (is_catching_up(own), is_catching_up(other)) {
         (true, false) => true,
         (false, true) => false,
         _ => own.process_id > other.process_id,
@@ -45,8 +45,8 @@ impl Swim {
         }
 
         record.incarnation = (record.incarnation + 1).min(limits::INCARNATION_MAX);
-        self.own = Signed::new(record, &*self.notary)?;
-        self.tell(now, self.me);
+        self.own = Signed::new(record, &*self.signer)?;
+        self.broadcast(now, self.me);
         Ok(true)
     }
 
@@ -58,11 +58,11 @@ impl Swim {
             self.probes.clear();
             self.publish(now, |record| record.left = true);
         }
-        now + FAREWELL
+        now + LEAVE_DURATION
     }
 
     pub(super) fn own_digest(&self) -> u64 {
-        digest(self.me, self.own.record().edition(), if self.left { 3 } else { 1 })
+        digest(self.me, self.own.record().version(), if self.left { 3 } else { 1 })
     }
 
     /// Applies `change`, increments the incarnation and gossips the new record.
@@ -72,27 +72,27 @@ impl Swim {
         record.incarnation = (record.incarnation + 1).min(limits::INCARNATION_MAX);
 
         // Signing can fail if the signature has grown beyond the size limit. In that case, keep the old record.
-        if let Ok(signed) = Signed::new(record, &*self.notary) {
+        if let Ok(signed) = Signed::new(record, &*self.signer) {
             self.own = signed;
         }
-        self.tell(now, self.me);
+        self.broadcast(now, self.me);
     }
 
     /// Processes a peer's view of the local member, and refutes it if necessary. Returns whether to send the local
     /// record to the peer, and whether to request the peer's copy. The peer's claim of a higher incarnation is not
     /// signed, so only that copy can prove it.
-    pub(super) fn heed(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
-        let mine = self.own.record().incarnation;
+    pub(super) fn on_belief(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
+        let incarnation = self.own.record().incarnation;
         match belief {
             Belief::Unknown => (true, false),
-            Belief::Up(held) => (held < mine, held > mine),
-            Belief::Other(held) => (true, held >= mine),
-            Belief::Left(held) if self.left => (held < mine, false),
-            Belief::Suspect(held) | Belief::Dead(held) | Belief::Left(held) => {
-                if held == mine {
+            Belief::Up(known) => (known < incarnation, known > incarnation),
+            Belief::Other(known) => (true, known >= incarnation),
+            Belief::Left(known) if self.left => (known < incarnation, false),
+            Belief::Suspect(known) | Belief::Dead(known) | Belief::Left(known) => {
+                if known == incarnation {
                     self.refute(now);
                 }
-                (true, held > mine)
+                (true, known > incarnation)
             }
         }
     }
@@ -101,7 +101,7 @@ impl Swim {
     pub(super) fn refute(&mut self, now: Duration) {
         if !self.left {
             self.counters.refutations += 1;
-            self.health.worse(1);
+            self.health.degrade(1);
             self.publish(now, |_| {});
         }
     }
@@ -110,11 +110,11 @@ impl Swim {
     pub(super) fn on_own_record(&mut self, now: Duration, envelope: &Envelope<'_>, record: Record) {
         let own = self.own.record();
         let conflict = record.rival == Some(own.process_id) && record.process_id != own.process_id;
-        if record.edition() == own.edition() || (record.incarnation < own.incarnation && !conflict) {
+        if record.version() == own.version() || (record.incarnation < own.incarnation && !conflict) {
             return;
         }
 
-        let other = match envelope.take(record, &*self.notary) {
+        let other = match envelope.verify(record, &*self.signer) {
             Ok(signed) => signed,
             Err(_) => {
                 self.counters.records_forged += 1;
@@ -135,7 +135,7 @@ impl Swim {
             }
         }
 
-        if other.edition() >= own.edition() || other.incarnation == own.incarnation {
+        if other.version() >= own.version() || other.incarnation == own.incarnation {
             let (incarnation, process_id) = (other.incarnation, other.process_id);
             let rival = (process_id != own.process_id).then_some(process_id).or(own.rival);
             self.publish(now, |record| {
@@ -151,17 +151,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_processes_the_one_that_lacks_what_the_member_held_ends_whatever_its_clock_said() {
+    fn catching_up_process_loses_name_conflict() {
         let record =
             |process_id, storage| Record { process_id, storage, ..crate::membership::swim::tests::record("a") };
-        let both = |one: (u64, StorageHealth), other: (u64, StorageHealth)| {
+        let outcomes = |one: (u64, StorageHealth), other: (u64, StorageHealth)| {
             let (one, other) = (record(one.0, one.1), record(other.0, other.1));
             (yields(&one, &other), yields(&other, &one))
         };
         use StorageHealth::{CatchingUp, Ok, Slow};
-        assert_eq!(both((9, Ok), (1, CatchingUp)), (false, true));
-        assert_eq!(both((1, Slow), (9, CatchingUp)), (false, true));
-        assert_eq!(both((9, Ok), (1, Slow)), (true, false));
-        assert_eq!(both((1, CatchingUp), (9, CatchingUp)), (false, true));
+        assert_eq!(outcomes((9, Ok), (1, CatchingUp)), (false, true));
+        assert_eq!(outcomes((1, Slow), (9, CatchingUp)), (false, true));
+        assert_eq!(outcomes((9, Ok), (1, Slow)), (true, false));
+        assert_eq!(outcomes((1, CatchingUp), (9, CatchingUp)), (false, true));
     }
 }

@@ -8,8 +8,8 @@
 //! 4. Halfway through the relay timeout, send a last direct ping.
 //! 5. After the relay timeout, accuse the target and probe it again, starting from step 3.
 //!
-//! A port-unreachable error (a *refusal*) skips ahead to step 3. If all relays then send nacks and one of them was also
-//! refused, the probe fails early.
+//! A port-unreachable error skips ahead to step 3. If all relays then send nacks and one of them also found the port
+//! closed, the probe fails early.
 
 use std::time::Duration;
 
@@ -22,30 +22,30 @@ use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Minimum time between probes of one member that are triggered by port-unreachable errors.
-const REFUSAL_EVERY: Duration = Duration::from_millis(200);
+const CLOSED_PORT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which a locally observed port-unreachable error counts as evidence.
-pub(super) const REFUSAL_COUNTS: Duration = Duration::from_secs(2);
+pub(super) const CLOSED_PORT_TTL: Duration = Duration::from_secs(2);
 
 /// Number of consecutive stream acks despite a closed port after which the member's closed port is ignored.
-const ELSEWHERE: u32 = 3;
+const WRONG_ADDRESS_ACKS: u32 = 3;
 
 /// An ack is overdue after this many round-trip times, but no sooner than `OVERDUE_MIN`.
 const OVERDUE_TRIPS: u32 = 8;
 const OVERDUE_MIN: Duration = Duration::from_millis(30);
 
 /// Once in this many protocol periods, a member of the shuffled list is probed in addition to the successor.
-const DRAWN_EVERY: u32 = 3;
+const RANDOM_PROBE_PERIODS: u32 = 3;
 
 /// The next step of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum ProbeStep {
     /// Send a second direct ping.
-    Again,
+    SecondPing,
     /// Send another direct ping, and also try relays and a stream.
-    Widen,
+    Indirect,
     /// Send the last direct ping.
-    Last,
+    LastPing,
     /// Fail the probe.
     Fail,
 }
@@ -54,7 +54,7 @@ enum Step {
 #[derive(Debug)]
 pub(super) struct Probe {
     target: NodeId,
-    next: Step,
+    next: ProbeStep,
     /// Time at which the next step is due.
     at: Duration,
     began: Duration,
@@ -64,23 +64,23 @@ pub(super) struct Probe {
     direct: Duration,
     indirect: Duration,
     pings: u32,
-    asked: Vec<NodeId>,
+    relays: Vec<NodeId>,
     nacked: Vec<NodeId>,
     refused: bool,
     /// Whether a relay reported that the target's port is closed.
     relay_refused: bool,
     /// Whether this is a periodic probe. Only periodic probes affect the local health score.
-    in_turn: bool,
+    periodic: bool,
 }
 
 /// An indirect ping in flight on behalf of another member.
 #[derive(Debug)]
 pub(super) struct Relayed {
-    asker: NodeId,
+    requester: NodeId,
     seq: u32,
     target: NodeId,
     /// The target's incarnation as known to the requester.
-    held: u64,
+    known_incarnation: u64,
     /// The next step: 0 pings again, 1 sends a nack and 2 discards this entry.
     steps: u8,
     at: Duration,
@@ -90,23 +90,23 @@ impl Swim {
     /// Starts the probes of one protocol period and schedules the next period.
     pub(super) fn tick(&mut self, now: Duration) {
         // Some periods have two probes, so lengthen the period to average one probe per `probe_interval`.
-        let turn = self.config.probe_interval * (DRAWN_EVERY + 1) / DRAWN_EVERY;
-        let interval = self.chance.jitter(turn) * self.health.factor();
-        self.timers.at(now + interval, Timer::Tick);
+        let period = self.config.probe_interval * (RANDOM_PROBE_PERIODS + 1) / RANDOM_PROBE_PERIODS;
+        let interval = self.rng.jitter(period) * self.health.factor();
+        self.timers.schedule(now + interval, Timer::Tick);
 
         if self.left {
             return;
         }
 
-        self.turns = self.turns.wrapping_add(1);
+        self.periods = self.periods.wrapping_add(1);
         let next = self.next_in_order();
-        let drawn = if self.turns.is_multiple_of(DRAWN_EVERY) { self.next_in_round(next) } else { None };
+        let random = if self.periods.is_multiple_of(RANDOM_PROBE_PERIODS) { self.next_in_round(next) } else { None };
 
-        for target in next.into_iter().chain(drawn) {
-            let patience = self.config.patience(self.table.get(target).and_then(|member| member.rtt));
+        for target in next.into_iter().chain(random) {
+            let timeout = self.config.ping_timeout_for(self.table.get(target).and_then(|member| member.rtt));
             let factor = self.health.factor();
-            let indirect = self.config.relay_timeout.max(patience) * factor;
-            self.probe(now, target, patience * factor, indirect, true);
+            let indirect = self.config.relay_timeout.max(timeout) * factor;
+            self.probe(now, target, timeout * factor, indirect, true);
         }
     }
 
@@ -125,7 +125,7 @@ impl Swim {
             }
 
             self.round = self.table.reachable().to_vec();
-            self.chance.shuffle(&mut self.round);
+            self.rng.shuffle(&mut self.round);
         }
         None
     }
@@ -133,24 +133,24 @@ impl Swim {
     /// Inserts a member at a random position in the shuffled list.
     pub(super) fn enter_round(&mut self, node: NodeId) {
         if self.round.len() < limits::MEMBERS_REMEMBERED_MAX {
-            let at = self.chance.below(self.round.len() + 1);
+            let at = self.rng.below(self.round.len() + 1);
             self.round.insert(at, node);
         }
     }
 
     /// Probes a member over all paths at once, skipping the direct-only phase.
     pub(super) fn recheck(&mut self, now: Duration, node: NodeId) {
-        let patience = self.config.patience(self.table.get(node).and_then(|member| member.rtt));
-        let indirect = self.config.relay_timeout.max(patience) * self.health.factor();
+        let timeout = self.config.ping_timeout_for(self.table.get(node).and_then(|member| member.rtt));
+        let indirect = self.config.relay_timeout.max(timeout) * self.health.factor();
         self.probe(now, node, Duration::ZERO, indirect, false);
     }
 
-    fn probe(&mut self, now: Duration, target: NodeId, direct: Duration, indirect: Duration, in_turn: bool) {
+    fn probe(&mut self, now: Duration, target: NodeId, direct: Duration, indirect: Duration, periodic: bool) {
         if self.left || self.probes.values().any(|probe| probe.target == target) {
             return;
         }
         if self.probes.len() >= limits::PROBES_MAX {
-            self.counters.crowded += 1;
+            self.counters.overloaded += 1;
             return;
         }
 
@@ -161,21 +161,21 @@ impl Swim {
         let overdue = rtt.map_or(direct, |rtt| (OVERDUE_TRIPS * rtt).max(OVERDUE_MIN)).min(direct / 2);
         let probe = Probe {
             target,
-            next: if direct.is_zero() { Step::Widen } else { Step::Again },
+            next: if direct.is_zero() { ProbeStep::Indirect } else { ProbeStep::SecondPing },
             at: now + overdue,
             began: now,
             overdue,
             direct,
             indirect,
             pings: 0,
-            asked: Vec::new(),
+            relays: Vec::new(),
             nacked: Vec::new(),
             refused: false,
             relay_refused: false,
-            in_turn,
+            periodic,
         };
 
-        self.timers.at(probe.at, Timer::Probe(seq));
+        self.timers.schedule(probe.at, Timer::Probe(seq));
         let first = !direct.is_zero();
         self.probes.insert(seq, probe);
         if first {
@@ -198,46 +198,46 @@ impl Swim {
 
         let step = probe.next;
         (probe.next, probe.at) = match step {
-            Step::Again => (Step::Widen, probe.at + probe.direct - probe.overdue),
-            Step::Widen => (Step::Last, probe.at + probe.indirect / 2),
-            Step::Last | Step::Fail => (Step::Fail, probe.at + probe.indirect / 2),
+            ProbeStep::SecondPing => (ProbeStep::Indirect, probe.at + probe.direct - probe.overdue),
+            ProbeStep::Indirect => (ProbeStep::LastPing, probe.at + probe.indirect / 2),
+            ProbeStep::LastPing | ProbeStep::Fail => (ProbeStep::Fail, probe.at + probe.indirect / 2),
         };
-        self.timers.at(probe.at, Timer::Probe(seq));
+        self.timers.schedule(probe.at, Timer::Probe(seq));
 
         match step {
-            Step::Again => {
+            ProbeStep::SecondPing => {
                 self.ping(now, seq);
                 // Check early: the target's ICMP rate limit may suppress the error for up to a second.
                 self.probe_port(seq);
             }
-            Step::Last => self.ping(now, seq),
-            Step::Widen => {
+            ProbeStep::LastPing => self.ping(now, seq),
+            ProbeStep::Indirect => {
                 self.ping(now, seq);
-                self.widen(now, seq);
+                self.probe_indirectly(now, seq);
             }
-            Step::Fail => self.fail(now, seq),
+            ProbeStep::Fail => self.fail(now, seq),
         }
     }
 
     /// Escalates a probe to relays and a stream ping.
-    fn widen(&mut self, now: Duration, seq: u32) {
+    fn probe_indirectly(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
-        let Some(held) = self.table.get(target).map(|member| member.edition().incarnation) else { return };
+        let Some(known_incarnation) = self.table.get(target).map(|member| member.version().incarnation) else { return };
 
         let table = &self.table;
         let usable = |node: NodeId| node != target && table.get(node).is_some_and(|member| member.is_up());
-        let relays = self.chance.sample(table.reachable(), self.config.relays, usable);
+        let relays = self.rng.sample(table.reachable(), self.config.relays, usable);
 
         // Include any suspicion, so that the relay's ping informs the suspect and lets it refute.
         let accusation = self.accusation(target);
         for relay in &relays {
-            let mut parts = vec![Part::Relay { seq, target, held }];
+            let mut parts = vec![Part::Relay { seq, target, held: known_incarnation }];
             parts.extend(accusation.clone().map(Part::Suspect));
             self.send_parts(now, *relay, &parts);
         }
 
         if let Some(probe) = self.probes.get_mut(&seq) {
-            probe.asked = relays;
+            probe.relays = relays;
         }
         self.probe_port(seq);
         self.stream_ping(now, seq, target);
@@ -252,7 +252,7 @@ impl Swim {
         let mut writer = Writer::new(&self.header(self.belief(target, None)), self.config.datagram_max);
         writer.push(&Part::Ping { seq, target });
         writer.push(&Part::Record(self.own.envelope()));
-        self.fill(now, &mut writer, target);
+        self.piggyback(now, &mut writer, target);
         self.effects.push(Effect::StreamPing { peer: target, token: seq, bytes: writer.finish() });
     }
 
@@ -260,7 +260,7 @@ impl Swim {
     pub(super) fn accusation(&self, node: NodeId) -> Option<Accusation> {
         let member = self.table.get(node)?;
         let State::Suspect(suspicion) = &member.state else { return None };
-        Some(Accusation { node, edition: member.edition(), accusers: suspicion.accusers.clone() })
+        Some(Accusation { node, record_version: member.version(), accusers: suspicion.accusers.clone() })
     }
 
     pub(super) fn on_stream_pong(&mut self, now: Duration, token: u32, reply: Option<&[u8]>) {
@@ -268,91 +268,99 @@ impl Swim {
         self.counters.probes_streamed += u64::from(self.probes.contains_key(&token));
 
         let from = decode(bytes).map(|datagram| datagram.header.from);
-        let before = from.and_then(|from| self.table.get(from)).map_or((0, 0), |one| (one.elsewhere, one.detours));
+        let before = from
+            .and_then(|from| self.table.get(from))
+            .map_or((0, 0), |member| (member.closed_port_acks, member.indirect_acks));
         let in_time = self.probes.contains_key(&token);
 
         // The ack in the response completes the probe. Even a late ack shows that the member is alive. Any reply is
         // dropped because the stream is finished; the next datagram carries the same information.
-        drop(self.take_datagram(now, bytes));
+        drop(self.process_datagram(now, bytes));
         if let Some(from) = from {
-            self.answered_by_stream(now, from, before, in_time);
+            self.on_stream_ack(now, from, before, in_time);
         }
     }
 
     /// Updates a member's counters after a stream ack. `in_time` means that the probe was still in flight. `before`
-    /// holds the values of `elsewhere` and `detours` from before the ack, because processing an ack resets them.
-    fn answered_by_stream(&mut self, now: Duration, from: NodeId, before: (u32, u32), in_time: bool) {
+    /// holds the values of `closed_port_acks` and `indirect_acks` from before the ack, because processing an ack resets
+    /// them.
+    fn on_stream_ack(&mut self, now: Duration, from: NodeId, before: (u32, u32), in_time: bool) {
         let Some(member) = self.table.get_mut(from) else { return };
-        let (before, detours) = before;
-        member.detours = detours.saturating_add(u32::from(in_time));
+        let (before, indirect_acks) = before;
+        member.indirect_acks = indirect_acks.saturating_add(u32::from(in_time));
 
         // ICMP errors are rate-limited, so a stream ack without a recent error leaves the count unchanged.
-        let refused = member.refused_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_COUNTS);
-        member.elsewhere = before.saturating_add(u32::from(refused));
-        if refused && member.elsewhere == ELSEWHERE {
-            self.events.push(Event::Elsewhere(member.signed.shared().clone()));
+        let refused = member.refused_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_TTL);
+        member.closed_port_acks = before.saturating_add(u32::from(refused));
+        if refused && member.closed_port_acks == WRONG_ADDRESS_ACKS {
+            self.events.push(Event::WrongGossipAddress(member.signed.shared().clone()));
         }
     }
 
     pub(super) fn on_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
         if let Some(probe) = self.probes.get(&seq) {
-            if from == probe.target || probe.asked.contains(&from) {
+            if from == probe.target || probe.relays.contains(&from) {
                 self.succeed(now, from, seq);
             } else {
-                self.counters.unasked += 1;
+                self.counters.unsolicited += 1;
             }
         } else if self.relayed.get(&seq).is_some_and(|relayed| relayed.target == from) {
             self.forward(now, seq);
         } else if seq != 0 {
             // Most of these are duplicate acks for a ping that was sent more than once.
-            self.counters.unasked += 1;
-            self.learn_from_late_ack(now, from, seq);
-            self.answered(now, from);
+            self.counters.unsolicited += 1;
+            self.sample_late_ack(now, from, seq);
+            self.on_response(now, from);
         }
     }
 
     /// Takes a round-trip sample from the ack of a failed probe. Otherwise a member whose round-trip time exceeds the
     /// probe timeout would never be measured, and every probe would accuse it again.
-    fn learn_from_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
+    fn sample_late_ack(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(member) = self.table.get_mut(from) else { return };
-        let took =
-            member.given_up.take_if(|(given_up, _)| *given_up == seq).map(|(_, began)| now.saturating_sub(began));
+        let elapsed = member
+            .timed_out_probe
+            .take_if(|(timed_out, _)| *timed_out == seq)
+            .map(|(_, began)| now.saturating_sub(began));
         // A longer delay indicates a paused process, not network latency.
-        if let Some(took) = took.filter(|took| *took <= self.config.patience_max()) {
-            member.note_round_trip(took);
+        if let Some(elapsed) = elapsed.filter(|elapsed| *elapsed <= self.config.ping_timeout_max()) {
+            member.record_rtt(elapsed);
         }
     }
 
     fn succeed(&mut self, now: Duration, from: NodeId, seq: u32) {
         let Some(probe) = self.probes.remove(&seq) else { return };
         self.timers.cancel(probe.at, Timer::Probe(seq));
-        if probe.in_turn {
-            self.health.better();
+        if probe.periodic {
+            self.health.improve();
         }
 
         if let Some(member) = self.table.get_mut(probe.target) {
-            member.detours = if from == probe.target { 0 } else { member.detours.saturating_add(1) };
+            member.indirect_acks = if from == probe.target { 0 } else { member.indirect_acks.saturating_add(1) };
         }
 
         // After a second ping, it is unknown which ping the ack belongs to. The sample is still used if it is short
         // enough, because otherwise a member whose latency has risen would be pinged twice indefinitely.
-        let took = now.saturating_sub(probe.began);
-        let tells_round_trip = probe.pings == 1 || probe.pings == 2 && took < probe.direct / 2;
+        let elapsed = now.saturating_sub(probe.began);
+        let is_rtt_sample = probe.pings == 1 || probe.pings == 2 && elapsed < probe.direct / 2;
         if from != probe.target {
             self.counters.probes_relayed += 1;
-        } else if let Some(member) = self.table.get_mut(from).filter(|_| tells_round_trip) {
-            member.note_round_trip(took);
+        } else if let Some(member) = self.table.get_mut(from).filter(|_| is_rtt_sample) {
+            member.record_rtt(elapsed);
         }
-        self.answered(now, probe.target);
+        self.on_response(now, probe.target);
     }
 
     /// Records that a member responded, and withdraws any local accusation against it.
-    fn answered(&mut self, now: Duration, node: NodeId) {
+    fn on_response(&mut self, now: Duration, node: NodeId) {
         if let Some(member) = self.table.get_mut(node) {
             member.failed_probe = None;
-            member.elsewhere = 0;
+            member.closed_port_acks = 0;
         }
-        if self.accusation(node).is_some_and(|accusation| accusation.accusers.iter().any(|one| one.node == self.me)) {
+        if self
+            .accusation(node)
+            .is_some_and(|accusation| accusation.accusers.iter().any(|accuser| accuser.node == self.me))
+        {
             self.withdraw(now, node);
         }
     }
@@ -360,27 +368,27 @@ impl Swim {
     fn fail(&mut self, now: Duration, seq: u32) {
         let Some(probe) = self.probes.remove(&seq) else { return };
         self.counters.probes_failed += 1;
-        let missing = probe.asked.len().saturating_sub(probe.nacked.len());
-        if probe.in_turn && (missing > 0 || probe.asked.is_empty()) {
-            self.health.worse(1);
+        let missing = probe.relays.len().saturating_sub(probe.nacked.len());
+        if probe.periodic && (missing > 0 || probe.relays.is_empty()) {
+            self.health.degrade(1);
         }
 
         let node = probe.target;
         // ICMP errors are rate-limited, so recent errors and those seen by other accusers also count.
-        let seen = probe.refused || self.was_refused(now, node);
-        let witnessed = probe.asked.is_empty()
+        let port_closed = probe.refused || self.port_recently_closed(now, node);
+        let corroborated = probe.relays.is_empty()
             || probe.relay_refused
             || self.accusation(node).is_some_and(|accusation| {
                 accusation.accusers.iter().any(|accuser| accuser.refused && accuser.node != self.me)
             });
 
-        if !seen && let Some(member) = self.table.get_mut(node) {
+        if !port_closed && let Some(member) = self.table.get_mut(node) {
             member.failed_probe = Some((now, false));
             // Several probes can fail within one round trip, so keep the earlier one while its ack may still arrive.
-            let earlier = member.given_up.filter(|(_, began)| now < *began + self.config.patience_max());
-            member.given_up = earlier.or(Some((seq, probe.began)));
+            let earlier = member.timed_out_probe.filter(|(_, began)| now < *began + self.config.ping_timeout_max());
+            member.timed_out_probe = earlier.or(Some((seq, probe.began)));
         }
-        self.raise_suspicion(now, node, seen && witnessed);
+        self.raise_suspicion(now, node, port_closed && corroborated);
 
         // Accusers keep probing until the suspicion is resolved.
         if self.accusation(node).is_some() {
@@ -389,41 +397,41 @@ impl Swim {
     }
 
     /// Returns whether the member's port was recently found closed and the member has not responded since.
-    fn was_refused(&self, now: Duration, node: NodeId) -> bool {
+    fn port_recently_closed(&self, now: Duration, node: NodeId) -> bool {
         let failed = self.table.get(node).and_then(|member| member.failed_probe);
-        failed.is_some_and(|(at, refused)| refused && now.saturating_sub(at) < REFUSAL_COUNTS)
+        failed.is_some_and(|(at, refused)| refused && now.saturating_sub(at) < CLOSED_PORT_TTL)
     }
 
     pub(super) fn on_nack(&mut self, now: Duration, from: NodeId, seq: u32, refused: bool) {
         match self.probes.get_mut(&seq) {
-            Some(probe) if probe.asked.contains(&from) => {
+            Some(probe) if probe.relays.contains(&from) => {
                 if !probe.nacked.contains(&from) {
                     probe.nacked.push(from);
                 }
                 probe.relay_refused |= refused;
-                self.fail_if_refused(now, seq);
+                self.fail_if_port_closed(now, seq);
             }
-            _ => self.counters.unasked += 1,
+            _ => self.counters.unsolicited += 1,
         }
     }
 
     /// Handles a report that nothing is listening at the member's address.
-    pub(super) fn on_refusal(&mut self, now: Duration, node: NodeId) {
+    pub(super) fn on_port_closed(&mut self, now: Duration, node: NodeId) {
         let Some(member) = self.table.get_mut(node) else { return };
         if !member.is_reachable() {
             return;
         }
 
-        if member.elsewhere >= ELSEWHERE {
+        if member.closed_port_acks >= WRONG_ADDRESS_ACKS {
             // The member is alive but advertises the wrong port. If it does fail, timeouts will detect that.
             member.refused_at = Some(now);
             return;
         }
 
         // ICMP errors are easy to forge, so rate-limit the probes that they trigger.
-        let again = member.refused_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_EVERY);
+        let rate_limited = member.refused_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_PROBE_INTERVAL);
         member.failed_probe = Some((now, true));
-        if !again {
+        if !rate_limited {
             member.refused_at = Some(now);
         }
 
@@ -438,32 +446,32 @@ impl Swim {
         for seq in &running {
             let Some(probe) = self.probes.get_mut(seq) else { continue };
             probe.refused = true;
-            if probe.next == Step::Again || probe.next == Step::Widen {
-                probe.next = Step::Widen;
+            if probe.next == ProbeStep::SecondPing || probe.next == ProbeStep::Indirect {
+                probe.next = ProbeStep::Indirect;
                 probe.at = now;
-                self.timers.at(now, Timer::Probe(*seq));
+                self.timers.schedule(now, Timer::Probe(*seq));
             }
-            self.fail_if_refused(now, *seq);
+            self.fail_if_port_closed(now, *seq);
         }
 
-        if running.is_empty() && !again {
+        if running.is_empty() && !rate_limited {
             self.recheck(now, node);
         }
     }
 
     /// Fails a probe early if the port is closed and all relays have sent nacks, at least one for a closed port.
-    fn fail_if_refused(&mut self, now: Duration, seq: u32) {
+    fn fail_if_port_closed(&mut self, now: Duration, seq: u32) {
         let Some(target) = self.probes.get(&seq).map(|probe| probe.target) else { return };
         // An existing accuser waits for the full timeout. Otherwise its repeated probes would form a tight loop.
         let accused = self.accusation(target).is_some_and(|one| one.accusers.iter().any(|one| one.node == self.me));
         let Some(probe) = self.probes.get_mut(&seq) else { return };
 
-        let widened = probe.next == Step::Last || probe.next == Step::Fail;
-        let relays_done = probe.nacked.len() == probe.asked.len() && (probe.relay_refused || probe.asked.is_empty());
-        if probe.refused && widened && relays_done && probe.pings > 0 && !accused {
-            probe.next = Step::Fail;
+        let is_indirect = probe.next == ProbeStep::LastPing || probe.next == ProbeStep::Fail;
+        let relays_done = probe.nacked.len() == probe.relays.len() && (probe.relay_refused || probe.relays.is_empty());
+        if probe.refused && is_indirect && relays_done && probe.pings > 0 && !accused {
+            probe.next = ProbeStep::Fail;
             probe.at = now;
-            self.timers.at(now, Timer::Probe(seq));
+            self.timers.schedule(now, Timer::Probe(seq));
         }
     }
 
@@ -473,12 +481,12 @@ impl Swim {
             probe.at += late;
             // Count an extra ping, so that the pause is not taken as a round-trip sample.
             probe.pings += 1;
-            self.timers.at(probe.at, Timer::Probe(*seq));
+            self.timers.schedule(probe.at, Timer::Probe(*seq));
         }
 
         for (seq, relayed) in &mut self.relayed {
             relayed.at += late;
-            self.timers.at(relayed.at, Timer::Relay(*seq));
+            self.timers.schedule(relayed.at, Timer::Relay(*seq));
         }
     }
 
@@ -486,9 +494,16 @@ impl Swim {
         self.probes.retain(|_, probe| probe.target != node);
     }
 
-    /// Pings `target` on behalf of `asker`. Returns `false` if the request is rejected.
-    pub(super) fn relay(&mut self, now: Duration, asker: NodeId, seq: u32, target: NodeId, held: u64) -> bool {
-        if self.table.get(asker).is_none() {
+    /// Pings `target` on behalf of `requester`. Returns `false` if the request is rejected.
+    pub(super) fn relay(
+        &mut self,
+        now: Duration,
+        requester: NodeId,
+        seq: u32,
+        target: NodeId,
+        known_incarnation: u64,
+    ) -> bool {
+        if self.table.get(requester).is_none() {
             self.counters.unknown += 1;
             return false;
         }
@@ -497,23 +512,23 @@ impl Swim {
         }
 
         if self.relayed.len() >= limits::RELAYS_MAX {
-            self.counters.crowded += 1;
+            self.counters.overloaded += 1;
             return false;
         }
 
-        let own = self.next_seq();
+        let relay_seq = self.next_seq();
         let at = now + self.config.relay_timeout * 2 / 5;
-        self.relayed.insert(own, Relayed { asker, seq, target, held, steps: 0, at });
-        self.timers.at(at, Timer::Relay(own));
+        self.relayed.insert(relay_seq, Relayed { requester, seq, target, known_incarnation, steps: 0, at });
+        self.timers.schedule(at, Timer::Relay(relay_seq));
 
-        self.send_parts(now, target, &[Part::Ping { seq: own, target }]);
+        self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
         // The requester reports a closed port only if it is corroborated, so the relay checks the port too.
         self.effects.push(Effect::ProbePort { peer: target });
         true
     }
 
-    pub(super) fn on_relay_timer(&mut self, now: Duration, own: u32) {
-        let Some(relayed) = self.relayed.get_mut(&own) else { return };
+    pub(super) fn on_relay_timer(&mut self, now: Duration, relay_seq: u32) {
+        let Some(relayed) = self.relayed.get_mut(&relay_seq) else { return };
         if now < relayed.at {
             return;
         }
@@ -524,52 +539,53 @@ impl Swim {
             0 => {
                 relayed.steps = 1;
                 relayed.at += self.config.relay_timeout * 2 / 5;
-                self.timers.at(relayed.at, Timer::Relay(own));
-                self.send_parts(now, target, &[Part::Ping { seq: own, target }]);
+                self.timers.schedule(relayed.at, Timer::Relay(relay_seq));
+                self.send_parts(now, target, &[Part::Ping { seq: relay_seq, target }]);
             }
             // Four fifths of the relay timeout have passed, which leaves time for the nack to reach the requester.
             1 => {
-                let refused = self.was_refused(now, target);
-                self.nack(now, own, refused);
+                let refused = self.port_recently_closed(now, target);
+                self.nack(now, relay_seq, refused);
             }
             _ => {
-                self.relayed.remove(&own);
+                self.relayed.remove(&relay_seq);
             }
         }
     }
 
     /// Notifies the requester that the target has not responded yet. A later ack is still forwarded.
-    fn nack(&mut self, now: Duration, own: u32, refused: bool) {
-        let Some(relayed) = self.relayed.get_mut(&own) else { return };
+    fn nack(&mut self, now: Duration, relay_seq: u32, refused: bool) {
+        let Some(relayed) = self.relayed.get_mut(&relay_seq) else { return };
         if relayed.steps >= 2 {
             return;
         }
 
         relayed.steps = 2;
         relayed.at = now + 4 * self.config.relay_timeout;
-        let Relayed { asker, seq, target, .. } = *relayed;
-        self.timers.at(relayed.at, Timer::Relay(own));
+        let Relayed { requester, seq, target, .. } = *relayed;
+        self.timers.schedule(relayed.at, Timer::Relay(relay_seq));
 
         if let Some(member) = self.table.get_mut(target)
             && member.failed_probe.is_none_or(|(_, refused)| !refused)
         {
             member.failed_probe = Some((now, refused));
         }
-        self.send_parts(now, asker, &[Part::Nack { seq, refused }]);
+        self.send_parts(now, requester, &[Part::Nack { seq, refused }]);
     }
 
-    fn forward(&mut self, now: Duration, own: u32) {
-        let Some(relayed) = self.relayed.remove(&own) else { return };
-        self.timers.cancel(relayed.at, Timer::Relay(own));
+    fn forward(&mut self, now: Duration, relay_seq: u32) {
+        let Some(relayed) = self.relayed.remove(&relay_seq) else { return };
+        self.timers.cancel(relayed.at, Timer::Relay(relay_seq));
 
-        let newer = self.table.get(relayed.target).filter(|member| member.edition().incarnation > relayed.held);
+        let newer =
+            self.table.get(relayed.target).filter(|member| member.version().incarnation > relayed.known_incarnation);
         let record = newer.map(|member| member.signed.clone());
         let mut parts = vec![Part::Ack { seq: relayed.seq }];
         if let Some(record) = &record {
             parts.push(Part::Record(record.envelope()));
         }
 
-        self.send_parts(now, relayed.asker, &parts);
-        self.answered(now, relayed.target);
+        self.send_parts(now, relayed.requester, &parts);
+        self.on_response(now, relayed.target);
     }
 }

@@ -1,6 +1,6 @@
 //! Member records: the metadata that each member publishes about itself, and its signature.
 //!
-//! The [`Notary`] implements the signature scheme and binds keys to member names.
+//! The [`Signer`] implements the signature scheme and binds keys to member names.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -125,7 +125,7 @@ pub struct Record {
     pub clock_offset_ms: Option<i32>,
     /// The certificate that the member presents.
     pub certificate: Certificate,
-    /// The public key that verifies the record's signature, in an encoding defined by the `Notary`. May be empty.
+    /// The public key that verifies the record's signature, in an encoding defined by the `Signer`. May be empty.
     pub key: Vec<u8>,
     /// A hash of the settings that should be identical on all members.
     #[serde(with = "postcard::fixint::le")]
@@ -139,8 +139,8 @@ impl Record {
     }
 
     /// Returns the record's version. A higher version supersedes a lower one.
-    pub fn edition(&self) -> Edition {
-        Edition { incarnation: self.incarnation, process_id: self.process_id }
+    pub fn version(&self) -> RecordVersion {
+        RecordVersion { incarnation: self.incarnation, process_id: self.process_id }
     }
 
     /// Returns whether two records are equal apart from `incarnation` and `rival`.
@@ -163,7 +163,7 @@ impl Record {
 
 /// The version of a member's record, ordered by incarnation and then by process ID. Higher is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Edition {
+pub struct RecordVersion {
     /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
     /// Generated on every process start. Breaks ties between equal incarnations.
@@ -172,7 +172,7 @@ pub struct Edition {
 }
 
 /// Signs the local member's records and verifies the records of peers.
-pub trait Notary: Send + Sync {
+pub trait Signer: Send + Sync {
     /// Signs the encoded local record. The signature must not exceed [`limits::GOSSIP_SIGNATURE_MAX`] bytes.
     fn sign(&self, bytes: &[u8]) -> Vec<u8>;
     /// Returns whether the member named in `record` made `signature` over `bytes`, the encoding of `record`. Not called
@@ -184,13 +184,13 @@ pub trait Notary: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The bytes do not decode to a record, or have trailing data.
-    #[error("the bytes are no member's record")]
+    #[error("malformed member record")]
     Malformed,
     /// A field or the whole record exceeds its limit.
-    #[error("a field of the record, or the whole of it, is above its limit: shorten addresses and names")]
+    #[error("the member record or one of its fields is too large: shorten addresses and names")]
     TooLarge,
     /// The record belongs to another cluster.
-    #[error("the record is of another cluster")]
+    #[error("the record belongs to another cluster")]
     OtherCluster,
     /// The signature was not made by the member that the record names.
     #[error("the record is not signed by the member that it names")]
@@ -236,8 +236,8 @@ impl Envelope<'_> {
     }
 
     /// Verifies the signature and builds a `Signed` from `record`, which must be the result of `open`.
-    pub(super) fn take(&self, record: Record, notary: &dyn Notary) -> Result<Signed, RecordError> {
-        if !notary.verify(&record, self.bytes, self.signature) {
+    pub(super) fn verify(&self, record: Record, signer: &dyn Signer) -> Result<Signed, RecordError> {
+        if !signer.verify(&record, self.bytes, self.signature) {
             return Err(RecordError::Forged);
         }
         Ok(Signed { record: Arc::new(record), bytes: self.bytes.into(), signature: self.signature.into() })
@@ -249,13 +249,13 @@ impl Signed {
     ///
     /// # Errors
     /// [`RecordError::TooLarge`] if the record exceeds a limit.
-    pub fn new(record: Record, notary: &dyn Notary) -> Result<Self, RecordError> {
+    pub fn new(record: Record, signer: &dyn Signer) -> Result<Self, RecordError> {
         if !record.is_within_limits() {
             return Err(RecordError::TooLarge);
         }
 
         let bytes = postcard::to_stdvec(&record).map_err(|_| RecordError::TooLarge)?;
-        let signature = notary.sign(&bytes);
+        let signature = signer.sign(&bytes);
         if signature.len() > limits::GOSSIP_SIGNATURE_MAX || bytes.len() + signature.len() > limits::GOSSIP_RECORD_MAX {
             return Err(RecordError::TooLarge);
         }
@@ -266,13 +266,13 @@ impl Signed {
     ///
     /// # Errors
     /// A [`RecordError`] that identifies the failed check.
-    pub fn from_bytes(bytes: &[u8], cluster: u64, notary: &dyn Notary) -> Result<Self, RecordError> {
+    pub fn from_bytes(bytes: &[u8], cluster: u64, signer: &dyn Signer) -> Result<Self, RecordError> {
         let (envelope, rest) = postcard::take_from_bytes::<Envelope<'_>>(bytes).map_err(|_| RecordError::Malformed)?;
         if !rest.is_empty() {
             return Err(RecordError::Malformed);
         }
         let record = envelope.open(cluster)?;
-        envelope.take(record, notary)
+        envelope.verify(record, signer)
     }
 
     /// Encodes the record and its signature for persistence.

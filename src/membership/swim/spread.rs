@@ -11,15 +11,15 @@ use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
 /// Delay before a new update is gossiped, so that simultaneous updates share a datagram.
-const AT_ONCE: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// Burst limit for gossip rounds that run ahead of the regular interval.
-const HASTE: u32 = 10;
+const BURST_ROUNDS: u32 = 10;
 /// Minimum free space, in bytes, at which another update is tried.
-const SMALLEST: usize = 32;
+const UPDATE_SIZE_MIN: usize = 32;
 
 /// The broadcast queue: members with a pending update, and how many times each update has been sent.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct BroadcastQueue {
     sends: BTreeMap<NodeId, u32>,
     /// Time of the next gossip round.
     next: Option<Duration>,
@@ -27,7 +27,7 @@ pub(super) struct News {
     used: Duration,
 }
 
-impl News {
+impl BroadcastQueue {
     pub(super) fn forget(&mut self, node: NodeId) {
         self.sends.remove(&node);
     }
@@ -36,40 +36,40 @@ impl News {
 impl Swim {
     /// Queues the current state of `node` for dissemination. The update is sent almost immediately if the burst limit
     /// allows, and then repeated up to the retransmit limit.
-    pub(super) fn tell(&mut self, now: Duration, node: NodeId) {
-        self.news.sends.insert(node, 0);
+    pub(super) fn broadcast(&mut self, now: Duration, node: NodeId) {
+        self.broadcasts.sends.insert(node, 0);
         let interval = self.config.gossip_interval;
         let pace = interval / 2;
 
-        let soon = if self.news.used <= now + pace * HASTE {
-            self.news.used = self.news.used.max(now) + pace;
-            now + AT_ONCE
+        let soon = if self.broadcasts.used <= now + pace * BURST_ROUNDS {
+            self.broadcasts.used = self.broadcasts.used.max(now) + pace;
+            now + BATCH_DELAY
         } else {
             now + interval
         };
 
-        if self.news.next.is_none_or(|next| soon < next) {
-            self.news.next = Some(soon);
-            self.timers.at(soon, Timer::Gossip);
+        if self.broadcasts.next.is_none_or(|next| soon < next) {
+            self.broadcasts.next = Some(soon);
+            self.timers.schedule(soon, Timer::Gossip);
         }
     }
 
     /// Runs one gossip round, if one is due.
     pub(super) fn gossip(&mut self, now: Duration) {
-        if self.news.next.is_none_or(|next| now < next) {
+        if self.broadcasts.next.is_none_or(|next| now < next) {
             return;
         }
-        self.news.next = None;
+        self.broadcasts.next = None;
 
-        let targets = self.chance.sample(self.table.reachable(), self.config.fanout, |_| true);
+        let targets = self.rng.sample(self.table.reachable(), self.config.fanout, |_| true);
         for target in &targets {
             self.send_parts(now, *target, &[]);
         }
 
-        if !self.news.sends.is_empty() && !targets.is_empty() {
-            let next = now + self.chance.jitter(self.config.gossip_interval);
-            self.news.next = Some(next);
-            self.timers.at(next, Timer::Gossip);
+        if !self.broadcasts.sends.is_empty() && !targets.is_empty() {
+            let next = now + self.rng.jitter(self.config.gossip_interval);
+            self.broadcasts.next = Some(next);
+            self.timers.schedule(next, Timer::Gossip);
         }
     }
 
@@ -79,7 +79,7 @@ impl Swim {
             version: VERSION,
             cluster: self.short_cluster(),
             from: self.me,
-            edition: self.own.record().edition(),
+            record_version: self.own.record().version(),
             view: u32::from_le_bytes([a, b, c, d]),
             you,
         }
@@ -93,24 +93,24 @@ impl Swim {
             writer.push(part);
         }
 
-        self.fill(now, &mut writer, to);
-        let bytes = self.sent(writer);
+        self.piggyback(now, &mut writer, to);
+        let bytes = self.finish_datagram(writer);
         self.send_raw(address, bytes);
     }
 
     /// Appends pending updates that fit, ordered by fewest transmissions and then by largest size.
-    pub(super) fn fill(&mut self, now: Duration, writer: &mut Writer, to: NodeId) {
-        if self.news.sends.is_empty() {
+    pub(super) fn piggyback(&mut self, now: Duration, writer: &mut Writer, to: NodeId) {
+        if self.broadcasts.sends.is_empty() {
             return;
         }
 
-        let most = self.config.sends(self.table.reachable().len() + 1);
+        let limit = self.config.retransmit_limit(self.table.reachable().len() + 1);
         let mut order: Vec<(u32, Reverse<usize>, NodeId)> =
-            self.news.sends.iter().map(|(node, sends)| (*sends, Reverse(self.size_of(*node)), *node)).collect();
+            self.broadcasts.sends.iter().map(|(node, sends)| (*sends, Reverse(self.size_of(*node)), *node)).collect();
         order.sort_unstable();
 
         for (sends, _, node) in order {
-            if writer.room() < SMALLEST {
+            if writer.remaining() < UPDATE_SIZE_MIN {
                 return;
             }
             // The header already tells the receiver its own state.
@@ -118,12 +118,12 @@ impl Swim {
                 continue;
             }
 
-            let pushed = self.claim(now, node).map(|part| writer.push(&part));
+            let pushed = self.update_for(now, node).map(|part| writer.push(&part));
             match pushed {
-                Some(true) if sends + 1 < most => {
-                    self.news.sends.insert(node, sends + 1);
+                Some(true) if sends + 1 < limit => {
+                    self.broadcasts.sends.insert(node, sends + 1);
                 }
-                Some(true) | None => self.news.forget(node),
+                Some(true) | None => self.broadcasts.forget(node),
                 Some(false) => {}
             }
         }
@@ -136,12 +136,12 @@ impl Swim {
         }
         self.table.get(node).map_or(0, |member| match member.state {
             State::Up | State::Left => member.signed.size(),
-            _ => SMALLEST,
+            _ => UPDATE_SIZE_MIN,
         })
     }
 
     /// Builds the update about `node`: its record, a suspicion or a death claim.
-    fn claim(&self, now: Duration, node: NodeId) -> Option<Part<'_>> {
+    fn update_for(&self, now: Duration, node: NodeId) -> Option<Part<'_>> {
         if node == self.me {
             return Some(Part::Record(self.own.envelope()));
         }
@@ -165,7 +165,7 @@ impl Swim {
         if accusers.is_empty() {
             accusers.push(Accuser { node: self.me, refused: false });
         }
-        let accusation = Accusation { node, edition: member.edition(), accusers };
+        let accusation = Accusation { node, record_version: member.version(), accusers };
         Some((accusation, u32::try_from(age).unwrap_or(u32::MAX)))
     }
 }

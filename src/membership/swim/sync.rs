@@ -13,28 +13,28 @@ use crate::common::limits;
 use crate::membership::swim::Swim;
 use crate::membership::swim::event::Effect;
 use crate::membership::swim::member::State;
-use crate::membership::swim::message::{Accusation, Belief, Holding, SyncReply, SyncRequest, VERSION};
-use crate::membership::swim::record::{Edition, Signed};
+use crate::membership::swim::message::{Accusation, Belief, MemberDigest, SyncReply, SyncRequest, VERSION};
+use crate::membership::swim::record::{RecordVersion, Signed};
 use crate::model::types::NodeId;
 
 /// Time for which views may differ before a sync starts. Updates that are being gossiped arrive sooner than this.
-const TOLERATED: Duration = Duration::from_millis(700);
+const MISMATCH_GRACE_PERIOD: Duration = Duration::from_millis(700);
 /// Timeout for a sync response.
-const PATIENCE: Duration = Duration::from_secs(6);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum backoff multiplier for the sync interval while syncs yield no updates.
-const USELESS_MAX: u32 = 8;
+const BACKOFF_FACTOR_MAX: u32 = 8;
 
 /// Scheduling state for syncs.
 #[derive(Debug, Default)]
 pub(super) struct SyncState {
     /// Time of the first digest mismatch since the last match.
-    differs: Option<Duration>,
+    mismatch_since: Option<Duration>,
     next: Duration,
     /// The peer, deadline and round number of the sync in progress.
     running: Option<(NodeId, Duration, u32)>,
     /// Number of consecutive syncs that yielded no updates, used as the backoff multiplier.
-    useless: u32,
-    ever: bool,
+    empty_syncs: u32,
+    has_synced: bool,
 }
 
 impl Swim {
@@ -42,30 +42,30 @@ impl Swim {
     /// a mismatch triggers a sync without the usual delay, so that a new member learns the membership quickly.
     pub(super) fn compare_views(&mut self, now: Duration, from: NodeId, view: u32) {
         if self.header(Belief::Unknown).view == view {
-            self.sync.differs = None;
-            self.sync.useless = 0;
+            self.sync.mismatch_since = None;
+            self.sync.empty_syncs = 0;
             return;
         }
 
-        let since = *self.sync.differs.get_or_insert(now);
-        let long = now.saturating_sub(since) >= TOLERATED || !self.sync.ever;
+        let since = *self.sync.mismatch_since.get_or_insert(now);
+        let is_overdue = now.saturating_sub(since) >= MISMATCH_GRACE_PERIOD || !self.sync.has_synced;
         let running = self.sync.running.is_some_and(|(_, until, _)| now < until);
 
-        if long && !running && now >= self.sync.next && !self.left {
-            self.sync.running = Some((from, now + PATIENCE, 1));
+        if is_overdue && !running && now >= self.sync.next && !self.left {
+            self.sync.running = Some((from, now + SYNC_TIMEOUT, 1));
             self.counters.syncs += 1;
-            self.request(from, &BTreeMap::new());
+            self.send_sync_request(from, &BTreeMap::new());
         }
     }
 
-    fn request(&mut self, peer: NodeId, records: &BTreeMap<NodeId, Signed>) {
+    fn send_sync_request(&mut self, peer: NodeId, records: &BTreeMap<NodeId, Signed>) {
         let mut all: Vec<&Signed> = vec![&self.own];
-        let mut room = limits::GOSSIP_SYNC_RECORDS;
+        let mut budget = limits::GOSSIP_SYNC_RECORDS;
         for signed in records.values().filter(|signed| signed.record().node() != self.me) {
-            if signed.size() > room {
+            if signed.size() > budget {
                 break;
             }
-            room -= signed.size();
+            budget -= signed.size();
             all.push(signed);
         }
 
@@ -74,30 +74,30 @@ impl Swim {
             cluster: self.own.record().cluster,
             from: self.me,
             records: all.into_iter().map(Signed::envelope).collect(),
-            held: self.holdings(),
+            held: self.member_digests(),
         };
         let bytes = postcard::to_stdvec(&request).expect("numbers and byte strings always encode");
         self.effects.push(Effect::Sync { peer, bytes });
     }
 
-    fn holdings(&self) -> Vec<Holding> {
+    fn member_digests(&self) -> Vec<MemberDigest> {
         let claimed = self.table.iter().filter(|(_, member)| member.state != State::Unverified);
-        let others = claimed.map(|(node, member)| Holding {
+        let others = claimed.map(|(node, member)| MemberDigest {
             node,
-            edition: member.edition(),
+            record_version: member.version(),
             dead: matches!(member.state, State::Down(_)),
         });
-        let own = Holding { node: self.me, edition: self.own.record().edition(), dead: false };
+        let own = MemberDigest { node: self.me, record_version: self.own.record().version(), dead: false };
         others.chain([own]).collect()
     }
 
     /// Handles a peer's sync request and returns the response. Returns `None` if the request is malformed or comes from
     /// another cluster.
-    pub fn answer_sync(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
+    pub fn handle_sync(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
         if self.yielded {
             return None;
         }
-        self.notice_pause(now);
+        self.detect_pause(now);
         let reply = self.on_sync_request(now, bytes);
         self.run_timers(now);
         reply
@@ -122,24 +122,24 @@ impl Swim {
             return None;
         }
 
-        let held: BTreeMap<NodeId, Holding> = request.held.iter().map(|one| (one.node, *one)).collect();
+        let held: BTreeMap<NodeId, MemberDigest> = request.held.iter().map(|entry| (entry.node, *entry)).collect();
         for envelope in &request.records {
             let dead = envelope.open(request.cluster).is_ok_and(|record| {
-                held.get(&record.node()).is_some_and(|one| one.dead && one.edition == record.edition())
+                held.get(&record.node()).is_some_and(|entry| entry.dead && entry.record_version == record.version())
             });
             self.on_record(now, envelope, dead);
         }
-        Some(self.reply(now, request.from, &held))
+        Some(self.build_sync_reply(now, request.from, &held))
     }
 
-    fn reply(&mut self, now: Duration, from: NodeId, held: &BTreeMap<NodeId, Holding>) -> Vec<u8> {
+    fn build_sync_reply(&mut self, now: Duration, from: NodeId, held: &BTreeMap<NodeId, MemberDigest>) -> Vec<u8> {
         let mut wanted = Vec::new();
         let mut accused = Vec::new();
         for (node, theirs) in held {
             if *node == self.me {
-                if theirs.dead && theirs.edition == self.own.record().edition() {
+                if theirs.dead && theirs.record_version == self.own.record().version() {
                     self.refute(now);
-                } else if theirs.edition > self.own.record().edition() {
+                } else if theirs.record_version > self.own.record().version() {
                     wanted.push(*theirs);
                 }
                 continue;
@@ -147,8 +147,8 @@ impl Swim {
 
             match self.table.get(*node) {
                 None => wanted.push(*theirs),
-                Some(mine) if mine.edition() < theirs.edition => wanted.push(*theirs),
-                Some(mine) if mine.edition() == theirs.edition && theirs.dead && mine.is_reachable() => {
+                Some(ours) if ours.version() < theirs.record_version => wanted.push(*theirs),
+                Some(ours) if ours.version() == theirs.record_version && theirs.dead && ours.is_reachable() => {
                     accused.push(*node);
                 }
                 Some(_) => {}
@@ -156,32 +156,35 @@ impl Swim {
         }
 
         for node in accused {
-            self.tell_accused(now, node, from);
+            self.notify_accused(now, node, from);
         }
 
-        let better = |node: NodeId, edition: Edition| held.get(&node).is_none_or(|theirs| theirs.edition < edition);
+        let is_newer =
+            |node: NodeId, version: RecordVersion| held.get(&node).is_none_or(|theirs| theirs.record_version < version);
         let others = self
             .table
             .iter()
-            .filter(|(node, member)| member.state != State::Unverified && better(*node, member.edition()));
-        let own = better(self.me, self.own.record().edition()).then_some(&self.own);
+            .filter(|(node, member)| member.state != State::Unverified && is_newer(*node, member.version()));
+        let own = is_newer(self.me, self.own.record().version()).then_some(&self.own);
 
         let mut records: Vec<&Signed> = Vec::new();
-        let mut room = limits::GOSSIP_SYNC_RECORDS;
+        let mut budget = limits::GOSSIP_SYNC_RECORDS;
         let mut more = false;
-        for signed in own.into_iter().chain(others.map(|(_, one)| &one.signed)) {
-            if signed.size() > room {
+        for signed in own.into_iter().chain(others.map(|(_, entry)| &entry.signed)) {
+            if signed.size() > budget {
                 more = true;
                 break;
             }
-            room -= signed.size();
+            budget -= signed.size();
             records.push(signed);
         }
 
         let dead: Vec<(Accusation, u32)> = self
             .table
             .iter()
-            .filter(|(node, mine)| !held.get(node).is_some_and(|one| one.dead && one.edition == mine.edition()))
+            .filter(|(node, ours)| {
+                !held.get(node).is_some_and(|entry| entry.dead && entry.record_version == ours.version())
+            })
             .filter_map(|(node, _)| self.death(now, node))
             .collect();
 
@@ -199,33 +202,33 @@ impl Swim {
 
     pub(super) fn on_sync_reply(&mut self, now: Duration, peer: NodeId, reply: Option<&[u8]>) {
         let Some((_, _, rounds)) = self.sync.running.take_if(|(running, _, _)| *running == peer) else {
-            self.counters.unasked += u64::from(reply.is_some());
+            self.counters.unsolicited += u64::from(reply.is_some());
             return;
         };
 
-        let news = reply.and_then(|bytes| self.take_sync_reply(now, peer, bytes));
-        let Some((useful, wanted, more)) = news else {
-            self.pace_syncs(now, false);
+        let outcome = reply.and_then(|bytes| self.apply_sync_reply(now, peer, bytes));
+        let Some((useful, wanted, more)) = outcome else {
+            self.schedule_next_sync(now, false);
             return;
         };
 
-        self.sync.ever = true;
+        self.sync.has_synced = true;
         if (more || !wanted.is_empty()) && rounds < limits::GOSSIP_SYNC_ROUNDS {
-            self.sync.running = Some((peer, now + PATIENCE, rounds + 1));
-            self.request(peer, &wanted);
+            self.sync.running = Some((peer, now + SYNC_TIMEOUT, rounds + 1));
+            self.send_sync_request(peer, &wanted);
         } else {
-            self.pace_syncs(now, useful || rounds > 1);
+            self.schedule_next_sync(now, useful || rounds > 1);
         }
     }
 
-    fn pace_syncs(&mut self, now: Duration, useful: bool) {
-        self.sync.useless = if useful { 0 } else { (self.sync.useless + 1).min(USELESS_MAX) };
-        self.sync.next = now + self.chance.jitter(self.config.sync_interval) * self.sync.useless.max(1);
+    fn schedule_next_sync(&mut self, now: Duration, useful: bool) {
+        self.sync.empty_syncs = if useful { 0 } else { (self.sync.empty_syncs + 1).min(BACKOFF_FACTOR_MAX) };
+        self.sync.next = now + self.rng.jitter(self.config.sync_interval) * self.sync.empty_syncs.max(1);
     }
 
     /// Applies a sync response. Returns whether it contained new records, the records that the peer requested, and
     /// whether the peer has more to send. Returns `None` if the response is invalid.
-    fn take_sync_reply(
+    fn apply_sync_reply(
         &mut self,
         now: Duration,
         peer: NodeId,
@@ -249,12 +252,13 @@ impl Swim {
             }
         };
 
-        let dead: BTreeMap<NodeId, Edition> = reply.dead.iter().map(|(one, _)| (one.node, one.edition)).collect();
+        let dead: BTreeMap<NodeId, RecordVersion> =
+            reply.dead.iter().map(|(entry, _)| (entry.node, entry.record_version)).collect();
         let mut useful = false;
         for envelope in &reply.records {
             let is_dead = envelope
                 .open(reply.cluster)
-                .is_ok_and(|record| dead.get(&record.node()).is_some_and(|edition| *edition == record.edition()));
+                .is_ok_and(|record| dead.get(&record.node()).is_some_and(|version| *version == record.version()));
             useful |= self.on_record(now, envelope, is_dead);
         }
 
@@ -265,9 +269,9 @@ impl Swim {
         }
 
         let mut wanted = BTreeMap::new();
-        for one in reply.wanted {
-            if let Some(member) = self.table.get(one.node) {
-                wanted.insert(one.node, member.signed.clone());
+        for entry in reply.wanted {
+            if let Some(member) = self.table.get(entry.node) {
+                wanted.insert(entry.node, member.signed.clone());
             }
         }
         Some((useful, wanted, reply.more))

@@ -7,9 +7,9 @@ use super::message::{Accusation, Accuser, Belief, Header, Part, VERSION, Writer,
 use super::*;
 use crate::model::types::{NodeName, Zone};
 
-struct Plain;
+struct FakeSigner;
 
-impl Notary for Plain {
+impl Signer for FakeSigner {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         vec![u8::try_from(bytes.len() % 251).unwrap(); 64]
     }
@@ -44,22 +44,28 @@ pub(super) fn record(name: &str) -> Record {
 }
 
 fn signed(name: &str) -> Signed {
-    Signed::new(record(name), &Plain).unwrap()
+    Signed::new(record(name), &FakeSigner).unwrap()
 }
 
 /// Creates a member named `a` that considers `others` alive.
 fn swim(others: &[&str]) -> Swim {
     let restored = others.iter().map(|name| Restored { signed: signed(name), alive: true }).collect();
-    let mut swim = Swim::new(Config::lan(), record("a"), restored, Arc::new(Plain), 1, Duration::ZERO).unwrap();
+    let mut swim = Swim::new(Config::lan(), record("a"), restored, Arc::new(FakeSigner), 1, Duration::ZERO).unwrap();
     // Discard the initial broadcast of the local record, which would be piggybacked on replies.
-    swim.news.forget(swim.me);
+    swim.broadcasts.forget(swim.me);
     swim
 }
 
 fn datagram(from: &str, you: Belief, parts: &[Part<'_>]) -> Vec<u8> {
     let record = record(from);
-    let header =
-        Header { version: VERSION, cluster: 0x0506_0708, from: record.node(), edition: record.edition(), view: 0, you };
+    let header = Header {
+        version: VERSION,
+        cluster: 0x0506_0708,
+        from: record.node(),
+        record_version: record.version(),
+        view: 0,
+        you,
+    };
     let mut writer = Writer::new(&header, 1_336);
     parts.iter().for_each(|part| assert!(writer.push(part)));
     writer.finish()
@@ -71,15 +77,15 @@ fn node(name: &str) -> NodeId {
 
 fn accused(of: &str, by: &[&str]) -> Accusation {
     let accusers = by.iter().map(|name| Accuser { node: node(name), refused: false }).collect();
-    Accusation { node: node(of), edition: record(of).edition(), accusers }
+    Accusation { node: node(of), record_version: record(of).version(), accusers }
 }
 
-fn standing(swim: &Swim, name: &str) -> Standing {
-    swim.member(node(name)).unwrap().standing
+fn liveness(swim: &Swim, name: &str) -> Liveness {
+    swim.member(node(name)).unwrap().liveness
 }
 
 #[test]
-fn the_encoding_is_pinned_because_members_of_two_versions_speak_it() {
+fn wire_encoding_is_stable() {
     let bytes = datagram(
         "bb",
         Belief::Suspect(300),
@@ -88,7 +94,7 @@ fn the_encoding_is_pinned_because_members_of_two_versions_speak_it() {
             Part::Nack { seq: 7, refused: true },
             Part::Suspect(Accusation {
                 node: NodeId(2),
-                edition: Edition { incarnation: 1, process_id: 2 },
+                record_version: RecordVersion { incarnation: 1, process_id: 2 },
                 accusers: vec![Accuser { node: NodeId(3), refused: true }],
             }),
         ],
@@ -96,87 +102,91 @@ fn the_encoding_is_pinned_because_members_of_two_versions_speak_it() {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, PINNED);
     let size = signed("bb").size();
-    assert!((150..=300).contains(&size), "a usual record takes {size} bytes");
+    assert!((150..=300).contains(&size), "a typical record takes {size} bytes");
 }
 
 const PINNED: &str = "01080706057e2ff3701cff714b0305000000000000000000000003ac0200070100000000000000\
     03070106020000000000000001020000000000000001030000000000000001";
 
 #[test]
-fn a_ping_is_answered_and_one_for_somebody_else_is_not() {
+fn only_the_target_acks_a_ping() {
     let mut swim = swim(&["bb", "ccc"]);
     let ping = |target: &str| datagram("bb", Belief::Up(3), &[Part::Ping { seq: 7, target: node(target) }]);
-    let reply = swim.answer_ping(Duration::ZERO, &ping("a")).unwrap();
+    let reply = swim.handle_ping(Duration::ZERO, &ping("a")).unwrap();
     assert_eq!(decode(&reply).unwrap().parts, [Part::Ack { seq: 7 }]);
-    let reply = swim.answer_ping(Duration::ZERO, &ping("ccc")).unwrap();
+    let reply = swim.handle_ping(Duration::ZERO, &ping("ccc")).unwrap();
     assert_eq!(decode(&reply).unwrap().parts, [Part::Record(swim.own.envelope())]);
     assert_eq!(swim.counters.misdirected, 1);
 }
 
 #[test]
-fn who_is_held_dead_refutes_at_once_and_only_once() {
+fn death_claim_is_refuted_exactly_once() {
     let mut swim = swim(&["bb", "ccc"]);
     for (at, refutations) in [(0, 1), (200, 1)] {
-        let reply = swim.answer_ping(Duration::from_millis(at), &datagram("bb", Belief::Dead(3), &[])).unwrap();
+        let reply = swim.handle_ping(Duration::from_millis(at), &datagram("bb", Belief::Dead(3), &[])).unwrap();
         assert_eq!(decode(&reply).unwrap().parts[0], Part::Record(swim.own.envelope()));
         assert_eq!((swim.own.record().incarnation, swim.counters.refutations), (4, refutations));
     }
 }
 
 #[test]
-fn an_incarnation_is_raised_by_proof_only() {
+fn only_a_signed_record_raises_the_incarnation() {
     let mut swim = swim(&["bb"]);
-    let reply = swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Dead(u64::MAX), &[])).unwrap();
+    let reply = swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Dead(u64::MAX), &[])).unwrap();
     assert!(decode(&reply).unwrap().parts.contains(&Part::Want { node: swim.me }));
     assert_eq!(swim.own.record().incarnation, 3);
-    let old = Signed::new(Record { incarnation: 900, process_id: 1, ..record("a") }, &Plain).unwrap();
-    swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(old.envelope())]));
+    let old = Signed::new(Record { incarnation: 900, process_id: 1, ..record("a") }, &FakeSigner).unwrap();
+    swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(old.envelope())]));
     assert_eq!((swim.own.record().incarnation, swim.own.record().rival), (901, Some(1)));
 }
 
 #[test]
-fn a_forged_record_and_one_beyond_all_incarnations_are_refused() {
+fn forged_and_out_of_range_records_are_rejected() {
     let mut swim = swim(&["bb"]);
-    let newer = Signed::new(Record { incarnation: 9, ..record("bb") }, &Plain).unwrap();
+    let newer = Signed::new(Record { incarnation: 9, ..record("bb") }, &FakeSigner).unwrap();
     let forged = super::record::Envelope { signature: &[0; 64], ..newer.envelope() };
-    swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(forged)]));
+    swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(forged)]));
     assert_eq!((swim.counters.records_forged, swim.member(node("bb")).unwrap().record.incarnation), (1, 3));
     let beyond = Record { incarnation: u64::MAX, ..record("bb") };
-    assert_eq!(Signed::new(beyond.clone(), &Plain), Err(RecordError::TooLarge));
+    assert_eq!(Signed::new(beyond.clone(), &FakeSigner), Err(RecordError::TooLarge));
     let bytes = postcard::to_stdvec(&beyond).unwrap();
-    let signature = Plain.sign(&bytes);
+    let signature = FakeSigner.sign(&bytes);
     let envelope = super::record::Envelope { bytes: &bytes, signature: &signature };
-    swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(envelope)]));
+    swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(envelope)]));
     assert_eq!(swim.counters.records_malformed, 1);
 }
 
 #[test]
-fn a_death_counts_with_enough_accusers_and_only_while_it_is_fresh() {
+fn death_claim_must_be_recent_and_confirmed() {
     let others = ["bb", "ccc", "dddd", "eeeee"];
     for (by, age, expected) in [
-        (&["bb"][..], 0, Standing::Suspect),
-        (&["bb", "ccc", "dddd"][..], 0, Standing::Failed),
-        (&["bb", "ccc", "dddd"][..], 5_000, Standing::Alive),
+        (&["bb"][..], 0, Liveness::Suspect),
+        (&["bb", "ccc", "dddd"][..], 0, Liveness::Dead),
+        (&["bb", "ccc", "dddd"][..], 5_000, Liveness::Alive),
     ] {
         let mut swim = swim(&others);
         let dead = Part::Dead { accusation: accused("eeeee", by), age };
-        swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[dead]));
-        assert_eq!(standing(&swim, "eeeee"), expected, "{by:?} {age}");
+        swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[dead]));
+        assert_eq!(liveness(&swim, "eeeee"), expected, "{by:?} {age}");
     }
 }
 
 #[test]
-fn an_accusation_counts_only_against_the_edition_it_names() {
+fn accusation_of_old_record_version_is_ignored() {
     let mut swim = swim(&["bb", "ccc"]);
     let mut old = accused("ccc", &["bb"]);
-    old.edition.incarnation = 2;
-    let reply = swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Suspect(old)])).unwrap();
-    assert_eq!((standing(&swim, "ccc"), swim.counters.stale), (Standing::Alive, 1));
-    assert_eq!(decode(&reply).unwrap().parts, [Part::Record(signed("ccc").envelope())], "the newer one is told");
+    old.record_version.incarnation = 2;
+    let reply = swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Suspect(old)])).unwrap();
+    assert_eq!((liveness(&swim, "ccc"), swim.counters.stale), (Liveness::Alive, 1));
+    assert_eq!(
+        decode(&reply).unwrap().parts,
+        [Part::Record(signed("the reply carries the newer record").envelope())],
+        "the newer one is told"
+    );
 }
 
 #[test]
-fn a_relay_says_in_time_that_there_was_no_answer() {
+fn relay_nacks_before_requester_times_out() {
     let mut swim = swim(&["bb", "ccc"]);
     let relay = Part::Relay { seq: 42, target: node("ccc"), held: 3 };
     swim.handle(
@@ -187,7 +197,7 @@ fn a_relay_says_in_time_that_there_was_no_answer() {
     let mut nacked = None;
     while nacked.is_none() {
         let now = swim.deadline().unwrap();
-        assert!(now < timeout, "no answer within the time that the asker waits");
+        assert!(now < timeout, "no nack within the requester's timeout");
         swim.handle(now, Input::Timer);
         for effect in swim.take_effects() {
             if let Effect::Send { to, bytes } = effect
@@ -202,37 +212,37 @@ fn a_relay_says_in_time_that_there_was_no_answer() {
 }
 
 #[test]
-fn another_cluster_is_not_spoken_to() {
+fn other_clusters_are_ignored() {
     let mut swim = swim(&["bb"]);
     let mut bytes = datagram("bb", Belief::Unknown, &[Part::Hello]);
     bytes[1] ^= 1;
-    assert_eq!(swim.answer_ping(Duration::ZERO, &bytes), None);
-    let stranger = Signed::new(Record { cluster: 1, ..record("ccc") }, &Plain).unwrap();
-    swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(stranger.envelope())]));
+    assert_eq!(swim.handle_ping(Duration::ZERO, &bytes), None);
+    let foreign = Signed::new(Record { cluster: 1, ..record("ccc") }, &FakeSigner).unwrap();
+    swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(foreign.envelope())]));
     assert_eq!((swim.counters.other_cluster, swim.counters.records_other_cluster), (1, 1));
     assert!(swim.member(node("ccc")).is_none());
 }
 
 #[test]
-fn a_record_survives_the_disk_and_a_changed_byte_is_noticed() {
+fn signed_record_round_trips_and_is_validated() {
     let signed = signed("bb");
     let mut bytes = signed.to_bytes();
     let cluster = signed.record().cluster;
-    assert_eq!(Signed::from_bytes(&bytes, cluster, &Plain).unwrap(), signed);
-    assert_eq!(Signed::from_bytes(&bytes, cluster + 1, &Plain), Err(RecordError::OtherCluster));
+    assert_eq!(Signed::from_bytes(&bytes, cluster, &FakeSigner).unwrap(), signed);
+    assert_eq!(Signed::from_bytes(&bytes, cluster + 1, &FakeSigner), Err(RecordError::OtherCluster));
     bytes.push(0);
-    assert_eq!(Signed::from_bytes(&bytes, cluster, &Plain), Err(RecordError::Malformed));
+    assert_eq!(Signed::from_bytes(&bytes, cluster, &FakeSigner), Err(RecordError::Malformed));
 }
 
 #[test]
-fn who_is_forgotten_to_make_room_is_said_to_be() {
+fn eviction_emits_forgotten_event() {
     let mut swim = swim(&["bb"]);
     let gone: Vec<Record> = (0..limits::MEMBERS_REMEMBERED_MAX + 5)
         .map(|number| Record { name: NodeName::new(format!("g{number}")).unwrap(), left: true, ..record("ccc") })
         .collect();
     for record in &gone {
-        let signed = Signed::new(record.clone(), &Plain).unwrap();
-        swim.answer_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(signed.envelope())]));
+        let signed = Signed::new(record.clone(), &FakeSigner).unwrap();
+        swim.handle_ping(Duration::ZERO, &datagram("bb", Belief::Up(3), &[Part::Record(signed.envelope())]));
     }
     let missing = gone.iter().map(Record::node).filter(|node| swim.member(*node).is_none());
     let missing: std::collections::BTreeSet<NodeId> = missing.collect();
@@ -241,5 +251,5 @@ fn who_is_forgotten_to_make_room_is_said_to_be() {
         _ => None,
     });
     assert_eq!(forgotten.collect::<std::collections::BTreeSet<_>>(), missing);
-    assert_eq!(missing.len(), 6, "the member that is up, and those that are gone, fill the table");
+    assert_eq!(missing.len(), 6, "one live member and the departed members fill the table");
 }

@@ -32,7 +32,7 @@ pub(super) struct Timers(BTreeSet<(Duration, Timer)>);
 
 impl Timers {
     /// Schedules a timer.
-    pub(super) fn at(&mut self, when: Duration, timer: Timer) {
+    pub(super) fn schedule(&mut self, when: Duration, timer: Timer) {
         self.0.insert((when, timer));
     }
 
@@ -47,7 +47,7 @@ impl Timers {
     }
 
     /// Removes and returns the earliest timer if it is due.
-    pub(super) fn due(&mut self, now: Duration) -> Option<Timer> {
+    pub(super) fn pop_due(&mut self, now: Duration) -> Option<Timer> {
         let (when, timer) = *self.0.first()?;
         if when > now {
             return None;

@@ -72,8 +72,8 @@ async fn examine(core: &Core) -> Examination {
 async fn ask_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<ExamineReply, String> {
     match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + PATIENCE).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
-        Ok((other, _)) => Err(unexpected(other).why),
-        Err(error) => Err(error.why),
+        Ok((other, _)) => Err(unexpected(other).reason),
+        Err(error) => Err(error.reason),
     }
 }
 

@@ -4,7 +4,7 @@
 use tokio::time::Instant;
 
 use crate::common::meter::micros;
-use crate::membership::members::Note;
+use crate::membership::members::PeerCall;
 use crate::model::types::TraceId;
 use crate::net::Identity;
 use crate::node::core::Core;
@@ -35,7 +35,7 @@ pub(crate) fn unwrapped<E>(from: &Identity, decoded: Result<Traced, E>) -> (Resu
 impl<'a> Explaining<'a> {
     /// From now on it is noted who is asked for this request.
     pub(crate) fn begin(core: &'a Core, trace: TraceId, arrived: Instant) -> Self {
-        core.peers.explains().begin(trace);
+        core.peers.call_recorder().begin(trace);
         Explaining { core, trace, arrived }
     }
 }
@@ -44,15 +44,15 @@ impl Explaining<'_> {
     /// The answer, with how it came about.
     pub(crate) fn end(self, reply: Reply, stages: &Stages) -> Reply {
         let since = |moment: Instant| micros(moment.saturating_duration_since(self.arrived));
-        let told = |note: Note| PeerCall {
+        let told = |note: PeerCall| PeerCall {
             node: self.core.views.name_of(note.node),
             verb: note.verb.to_owned(),
-            asked_us: since(note.asked),
-            answered_us: note.answered.as_ref().map(|(at, _)| since(*at)),
-            error: note.answered.and_then(|(_, error)| error),
+            asked_us: since(note.started),
+            answered_us: note.completed.as_ref().map(|(at, _)| since(*at)),
+            error: note.completed.and_then(|(_, error)| error),
         };
 
-        let notes = self.core.peers.explains().end(self.trace);
+        let notes = self.core.peers.call_recorder().end(self.trace);
         Reply::Examined(ExamineReply::Explained(Box::new(Explained {
             outcome: reply.into(),
             coordinator: self.core.own_name(),
@@ -65,7 +65,7 @@ impl Explaining<'_> {
 
 impl Drop for Explaining<'_> {
     fn drop(&mut self) {
-        self.core.peers.explains().end(self.trace);
+        self.core.peers.call_recorder().end(self.trace);
     }
 }
 

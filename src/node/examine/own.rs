@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::common::limits;
 use crate::common::meter::quantity;
 use crate::doctor::renewal_deadline;
-use crate::membership::members::gossip::{Sight, Sights};
+use crate::membership::members::gossip::{GossipSummary, PeerSummary};
 use crate::membership::members::views;
 use crate::model::types::NodeId;
 use crate::net::ChainLink;
@@ -25,7 +25,7 @@ const DETOURS: u32 = 3;
 pub(super) async fn checkup(core: &Core) -> NodeReport {
     let usage = core.process.host.usage();
     let working = |task: &Task| !task.state.has_ended();
-    let Sights { quic, gossip, others } = core.gossip.sights().await.unwrap_or_default();
+    let GossipSummary { quic, gossip, others } = core.gossip.peer_summaries().await.unwrap_or_default();
     let view = core.view();
 
     NodeReport {
@@ -40,7 +40,7 @@ pub(super) async fn checkup(core: &Core) -> NodeReport {
         disk: core.process.host.disk(),
         files: usage.map(|usage| OpenFiles { open: usage.open_files, most: usage.open_files_max }),
         settings: settings(core),
-        overruled: views::overruled(&view),
+        overruled: views::override_warnings(&view),
         certificates: certificates(&core.peers.endpoint().chain(), core.env.wall_ms()),
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
@@ -83,7 +83,7 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
 fn settings(base: &Base) -> Vec<(String, String)> {
     let view = base.view();
     let mut settings = vec![("cluster.partitions".to_owned(), view.info().partitions.count().to_string())];
-    for (name, policy) in views::agreed(&view).into_iter().take(limits::REPORTED_NAMESPACES_MAX) {
+    for (name, policy) in views::shared_policies(&view).into_iter().take(limits::REPORTED_NAMESPACES_MAX) {
         let told = [
             ("r", policy.r.to_string()),
             ("w", policy.w.to_string()),
@@ -97,12 +97,12 @@ fn settings(base: &Base) -> Vec<(String, String)> {
 }
 
 /// The others that are not simply well. Without gossip, connections say how they are.
-fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerReport> {
+fn peers(base: &Base, sights: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
-    let sights: BTreeMap<NodeId, Sight> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
+    let sights: BTreeMap<NodeId, PeerSummary> = sights.into_iter().map(|sight| (sight.node, sight)).collect();
     let sight = |node: NodeId| {
-        let unreached = base.peers.unreached(node);
-        let by_connection = || Sight {
+        let unreached = base.peers.disconnection(node);
+        let by_connection = || PeerSummary {
             node,
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
             since_ms: unreached.as_ref().map_or(0, |unreached| unreached.for_ms),
@@ -110,9 +110,9 @@ fn peers(base: &Base, sights: Vec<Sight>) -> Vec<PeerReport> {
             silent_ms: 0,
         };
 
-        let Sight { state, since_ms, detours, silent_ms, .. } =
+        let PeerSummary { state, since_ms, detours, silent_ms, .. } =
             sights.get(&node).cloned().unwrap_or_else(by_connection);
-        let losses = base.peers.losses(node);
+        let losses = base.peers.recent_failures(node);
         let well = state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < DETOURS;
         let name = view.name_of(node);
         (!well).then_some(PeerReport { name, state, since_ms, unreached, losses, detours, silent_ms })

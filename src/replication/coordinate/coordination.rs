@@ -167,7 +167,7 @@ impl Coordination {
         coordinator.meters.puts.count(items.len());
         let is_repeated = put.request.retry;
         // Its client may have sent it again, to another node.
-        put.request.retry |= coordinator.gossip.stood_still.holds();
+        put.request.retry |= coordinator.gossip.recently_paused.is_set();
         put.request.sloppy = Some(terms.sloppy);
 
         let request = Arc::new(Self {
@@ -221,9 +221,9 @@ impl Coordination {
             let ttl = item.ttl.or(self.terms.policy.ttl)?;
             let scope = self.scope();
             let patience = scope.deadline.saturating_duration_since(scope.arrived);
-            let stood_still = &self.coordinator.gossip.stood_still;
+            let stood_still = &self.coordinator.gossip.recently_paused;
             let waited = scope.sent.map(|sent| sent.elapsed());
-            let waited = waited.filter(|waited| *waited <= patience || stood_still.holds());
+            let waited = waited.filter(|waited| *waited <= patience || stood_still.is_set());
             let asked_ms = self.coordinator.env.wall_ms().saturating_sub(millis(waited.unwrap_or_default()));
             Some(asked_ms.saturating_add(millis(ttl)))
         })

@@ -126,7 +126,7 @@ impl Coordinator {
             return self.replica.gate().catching_up().is_none().then_some(rank);
         }
         let state = self.peer(node);
-        state.takes_reads().then(|| (state.storage().read_rank(), true, !state.is_prompt(), state.rtt()))
+        state.accepts_reads().then(|| (state.storage().read_rank(), true, !state.is_responsive(), state.rtt()))
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::outbox::{Outbox, Parcel, ask_for_all};
 use crate::wire::rpc::{Fetched, Reply, Request, StorageKeyRef};
@@ -21,7 +21,7 @@ pub(super) enum Answering {
 
 impl Answering {
     pub(super) async fn answer(self) -> Answer {
-        let stopped = |_| Err(PeerError { why: "this node is shutting down".to_owned(), maybe: false });
+        let stopped = |_| Err(PeerError { reason: "this node is shutting down".to_owned(), maybe_executed: false });
         match self {
             Self::Now(answer) => answer,
             Self::Later(answer) => answer.await.unwrap_or_else(stopped),
@@ -142,7 +142,8 @@ impl Parcel for Question {
 async fn ask(peers: &Peers, node: NodeId, message: &[Question]) -> Vec<Answer> {
     if let [Question { storage_key, confirmed: false, options, span, .. }] = message {
         let answer = async {
-            let answer = peers.fetch(node, vec![storage_key.clone()], true, *options).await?.pop().ok_or_else(empty)?;
+            let answer =
+                peers.fetch(node, vec![storage_key.clone()], true, *options).await?.pop().ok_or_else(empty_response)?;
             answer.map_err(PeerError::from)
         };
         return vec![answer.instrument(span.clone()).await];

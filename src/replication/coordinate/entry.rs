@@ -103,7 +103,7 @@ impl Entry {
 
     fn has_sloppy_quorum(&self) -> bool {
         let coordinator = &self.request.coordinator;
-        let owners = self.owners().read.iter().filter(|owner| coordinator.peer(**owner).takes_writes());
+        let owners = self.owners().read.iter().filter(|owner| coordinator.peer(**owner).accepts_writes());
         owners.count() + self.stand_ins().reachable(coordinator).len() >= usize::from(self.needed()[0])
     }
 
@@ -169,7 +169,7 @@ impl Entry {
     /// Others may have what this node lacks: an earlier attempt, which is not to be written a second time, or what an
     /// overwrite is to replace, under a later stamp.
     fn must_ask_first(&self) -> bool {
-        self.request.head.retry || self.replaces && self.request.coordinator.gossip.late_clock.holds()
+        self.request.head.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
     }
 
     /// The version to be named, with hints for those that this node stands in for.
@@ -224,7 +224,7 @@ impl Entry {
         let stand_ins = self.stand_ins();
         let takes = |node: NodeId| {
             let peer = coordinator.peer(node);
-            if self.is_delete { peer.takes_deletes() } else { peer.takes_writes() }
+            if self.is_delete { peer.accepts_deletes() } else { peer.accepts_writes() }
         };
         let reachable = || stand_ins.reachable(coordinator);
         let begun = PutQuorum::start_in_both(self.needed(), owners.read, owners.other, takes, reachable);

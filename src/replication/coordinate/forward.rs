@@ -50,7 +50,9 @@ impl Coordination {
         let sick =
             !matches!(self.coordinator.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
         sick && !self.is_forwarded
-            && owners.iter().any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).takes_writes())
+            && owners
+                .iter()
+                .any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).accepts_writes())
     }
 
     /// Hands the write to another owner, and to the next where it certainly was not executed. Where it may have been,
@@ -74,7 +76,7 @@ impl Coordination {
         };
 
         let ask = |owner, mut put: PutRequest| {
-            let is_old = coordinator.peer(owner).is_old();
+            let is_old = coordinator.peer(owner).uses_first_protocol();
             let until = until.filter(|_| !is_old);
             if is_old {
                 put.items
@@ -88,7 +90,7 @@ impl Coordination {
         let others = owners.iter().filter(|owner| **owner != coordinator.id);
         let well = |owner: &&NodeId| {
             let state = coordinator.peer(**owner);
-            state.is_prompt() && state.takes_writes() && !state.is_catching_up()
+            state.is_responsive() && state.accepts_writes() && !state.is_catching_up()
         };
         let (well, rest): (Vec<NodeId>, Vec<NodeId>) = others.partition(well);
 
@@ -99,16 +101,18 @@ impl Coordination {
             let answer = coordinator.peers.request(owner, ask(owner, request.clone()), options).await;
             coordinator.passed(scope.stages, Stage::PutForward, began);
 
-            let PeerError { why, maybe } = match answer {
+            let PeerError { reason: why, maybe_executed: maybe } = match answer {
                 Ok(Reply::Put(mut outcomes)) if outcomes.len() == 1 => match outcomes.remove(0) {
-                    Err(ServeError::Unavailable(why) | ServeError::Overloaded(why)) => PeerError { why, maybe: false },
+                    Err(ServeError::Unavailable(why) | ServeError::Overloaded(why)) => {
+                        PeerError { reason: why, maybe_executed: false }
+                    }
                     outcome => return outcome,
                 },
                 Ok(Reply::Error(ServeError::Unavailable(why) | ServeError::Overloaded(why))) => {
-                    PeerError { why, maybe: false }
+                    PeerError { reason: why, maybe_executed: false }
                 }
                 Ok(Reply::Error(error)) => return Err(error),
-                Ok(_) => PeerError { why: "sent a reply of the wrong kind".to_owned(), maybe: true },
+                Ok(_) => PeerError { reason: "sent a reply of the wrong kind".to_owned(), maybe_executed: true },
                 Err(error) => error,
             };
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::Span;
 
 use crate::common::limits;
-use crate::membership::members::peers::{CallOptions, PeerError, empty};
+use crate::membership::members::peers::{CallOptions, PeerError, empty_response};
 use crate::model::record;
 use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, TraceId};
 use crate::model::version::{Siblings, Version, request_ids};
@@ -362,7 +362,7 @@ pub(super) fn candidates(
         // For one that catches up nobody stands in: it takes its writes itself.
         let lost =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
-        let stand_ins = ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_prompt());
+        let stand_ins = ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_responsive());
         candidates.extend(stand_ins.take(lost).map(|node| (node, Role::StandIn)));
     }
 
@@ -576,7 +576,7 @@ impl<'a> Asking<'a> {
                     }
                 }
             }
-            Err(error) => return self.fail(node, error.why),
+            Err(error) => return self.fail(node, error.reason),
         };
 
         self.quorum.reply(node, digest)
@@ -639,7 +639,7 @@ impl<'a> Asking<'a> {
         let options = scope.until(Instant::now() + coordinator.patience.replica);
         let one = async |node: &NodeId| {
             let outcome = repair_one(coordinator, *node, storage_key, &merged, options).await;
-            let why = format!("could not be repaired: {}", outcome.err()?.why);
+            let why = format!("could not be repaired: {}", outcome.err()?.reason);
             Some(Miss { node: *node, why, maybe: false })
         };
         let failed: Vec<Miss> = join_all(behind.iter().map(one)).await.into_iter().flatten().collect();
@@ -694,7 +694,7 @@ fn timed(coordinator: &Coordinator, began: Instant, answer: Result<Found, PeerEr
 
 /// The answer for the only key that was asked for.
 fn one(mut answers: Vec<Result<Fetched, ServeError>>) -> Result<Fetched, PeerError> {
-    answers.pop().ok_or_else(empty)?.map_err(PeerError::from)
+    answers.pop().ok_or_else(empty_response)?.map_err(PeerError::from)
 }
 
 /// Asks this node's own replica, if it answers reads. A record that may have changed since it was checked is checked
@@ -753,10 +753,10 @@ async fn repair(
     merged: Bytes,
     behind: Vec<NodeId>,
 ) {
-    let options = CallOptions { trace, ..CallOptions::itself(coordinator.patience.replica) };
+    let options = CallOptions { trace, ..CallOptions::internal(coordinator.patience.replica) };
     for node in behind {
         if let Err(error) = repair_one(&coordinator, node, &storage_key, &merged, options).await {
-            tracing::debug!(request = %trace, %node, error = error.why, "read repair failed; the next read tries again");
+            tracing::debug!(request = %trace, %node, error = error.reason, "read repair failed; the next read tries again");
         }
     }
 }

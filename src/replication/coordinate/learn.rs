@@ -65,7 +65,7 @@ pub(super) async fn learn(
                 }
             }
             Ok(_) => None,
-            Err(error) => Some(error.why),
+            Err(error) => Some(error.reason),
         };
         if let Some(error) = &why {
             tracing::debug!(request = %scope.trace, %node, error, "could not learn what an owner holds before a write");
@@ -95,7 +95,7 @@ async fn was_replaced(
     request: Option<RequestId>,
     options: CallOptions,
 ) -> Option<bool> {
-    let Some(request) = request.filter(|_| !peers.state(node).is_old()) else { return Some(false) };
+    let Some(request) = request.filter(|_| !peers.state(node).uses_first_protocol()) else { return Some(false) };
     let asked = Request::WasReplaced { slot: key_ref(storage_key), request };
     match peers.request(node, asked, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),

@@ -17,7 +17,7 @@ use tracing::Id;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty};
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response};
 use crate::model::types::{NodeId, TraceId};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
@@ -88,7 +88,7 @@ impl<P: Parcel> Delivery<P> {
         let Some((parcels, outbox)) = self.take() else { return };
         let (peers, node) = (&outbox.peers, self.1);
 
-        let most = if peers.state(node).takes_together() { PARCELS_MAX } else { 1 };
+        let most = if peers.state(node).accepts_batches() { PARCELS_MAX } else { 1 };
         let mut messages = messages(parcels, most);
         match messages.len() {
             1 => P::send(messages.remove(0), peers, node).await,
@@ -162,7 +162,7 @@ pub(super) async fn ask_for_all<T>(
     for asker in askers {
         let trace = asker.options().trace;
         let span = tracing::debug_span!(parent: asker.span(), "peer_call", %node, verb);
-        calls.push((span, trace, peers.explains().asked(trace, node, verb)));
+        calls.push((span, trace, peers.call_recorder().call_started(trace, node, verb)));
     }
 
     let answer = peers.request(node, question, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(parts);
@@ -170,10 +170,12 @@ pub(super) async fn ask_for_all<T>(
     let mut outcomes = answer.map(Vec::into_iter);
     let end = |(_span, trace, note)| {
         let answer = match &mut outcomes {
-            Ok(outcomes) => outcomes.next().ok_or_else(empty).and_then(|outcome| outcome.map_err(PeerError::from)),
+            Ok(outcomes) => {
+                outcomes.next().ok_or_else(empty_response).and_then(|outcome| outcome.map_err(PeerError::from))
+            }
             Err(error) => Err(error.clone()),
         };
-        peers.explains().answered(trace, note, || answer.as_ref().err().map(|error| error.why.clone()));
+        peers.call_recorder().call_completed(trace, note, || answer.as_ref().err().map(|error| error.reason.clone()));
         answer
     };
     calls.into_iter().map(end).collect()

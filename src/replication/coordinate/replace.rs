@@ -53,7 +53,7 @@ pub(super) async fn supersede(
 
 /// Whether some owner speaks the first protocol only, and so cannot say what it holds.
 pub(super) fn is_among_old_nodes(base: &Base, owners: &[NodeId]) -> bool {
-    owners.iter().any(|owner| base.peer(*owner).is_old())
+    owners.iter().any(|owner| base.peer(*owner).uses_first_protocol())
 }
 
 /// Reads the key first, so that owners which speak the first protocol only can take part: the write then names what it

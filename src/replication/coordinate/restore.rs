@@ -131,13 +131,13 @@ async fn send(
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
     let asked = writes.len();
 
-    if !base.peer(node).takes_writes() {
+    if !base.peer(node).accepts_writes() {
         return vec![Err(ServeError::Unavailable("takes no writes now".to_owned())); asked];
     }
     match base.peers.apply(node, writes, options).await {
         Ok(outcomes) if outcomes.len() == asked => outcomes,
         Ok(_) => vec![Err(ServeError::Unavailable("answered for other records".to_owned())); asked],
-        Err(error) => vec![Err(ServeError::Unavailable(error.why)); asked],
+        Err(error) => vec![Err(ServeError::Unavailable(error.reason)); asked],
     }
 }
 
@@ -217,7 +217,7 @@ async fn dropped(
                 all.frontier = all.frontier.max(answer.frontier);
                 all.dropped.iter_mut().zip(answer.dropped).for_each(|(all, dots)| all.extend(dots));
             }
-            Err(PeerError { why, .. }) => misses.push(Miss { node: *owner, why, maybe: false }),
+            Err(PeerError { reason: why, .. }) => misses.push(Miss { node: *owner, why, maybe: false }),
         }
     }
 

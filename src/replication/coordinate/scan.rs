@@ -177,7 +177,7 @@ impl Scan<'_> {
                         got.push(node);
                         replies.push(page);
                     }
-                    Err(error) => misses.push(Miss { node, why: error.why, maybe: false }),
+                    Err(error) => misses.push(Miss { node, why: error.reason, maybe: false }),
                 }
             }
         }
@@ -203,8 +203,10 @@ impl Scan<'_> {
 
         let states = records.into_iter().map(|(key, record)| {
             let state = record::decode(self.coordinator.places.hash(), &key, &record);
-            let broken =
-                |error| PeerError { why: format!("holds a record that cannot be read: {error}"), maybe: false };
+            let broken = |error| PeerError {
+                reason: format!("holds a record that cannot be read: {error}"),
+                maybe_executed: false,
+            };
             Ok((key, state.map_err(broken)?))
         });
         Ok((states.collect::<Result<_, PeerError>>()?, more))

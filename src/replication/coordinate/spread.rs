@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty, unexpected};
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use crate::model::types::{Copies, NodeId, PartitionId};
 use crate::model::version::Context;
 use crate::placement::view::ClusterView;
@@ -65,7 +65,7 @@ impl StandIns {
         let Some(copies) = self.copies else { return self.coordinates.then_some(base.id).into_iter().collect() };
         let all = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
-        let free = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).takes_writes();
+        let free = |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
         let others = all.into_iter().filter(free);
         self.coordinates.then_some(base.id).into_iter().chain(others).collect()
     }
@@ -273,7 +273,7 @@ impl Spread {
             }
             Err(error) => {
                 let stand_ins = || self.stand_ins.reachable(base);
-                let (step, next) = state.quorum.fail(node, error.why, error.maybe, stand_ins);
+                let (step, next) = state.quorum.fail(node, error.reason, error.maybe_executed, stand_ins);
                 if let Some(send) = next {
                     self.send(&mut state, send);
                 }
@@ -316,7 +316,7 @@ impl Outgoing {
 
     async fn send_alone(&self, peers: &Peers, node: NodeId) -> Answer {
         // A peer that cannot tell what it holds beside the record only merges it.
-        let compares = self.spread.terms.replaces && !peers.state(node).is_old();
+        let compares = self.spread.terms.replaces && !peers.state(node).uses_first_protocol();
         let request = if compares { Request::Replace } else { Request::Apply };
 
         let outcome = match peers.request(node, request(vec![self.write()]), self.options()).await? {
@@ -324,7 +324,7 @@ impl Outgoing {
             Reply::Apply(mut outcomes) if !compares => outcomes.pop().map(|outcome| outcome.map(|()| None)),
             other => return Err(unexpected(other)),
         };
-        Ok(outcome.ok_or_else(empty)??)
+        Ok(outcome.ok_or_else(empty_response)??)
     }
 }
 

@@ -32,13 +32,14 @@ async fn tell_all(coordinator: Arc<Coordinator>, storage_key: StorageKey) {
         return;
     }
 
-    let options = CallOptions::itself(coordinator.patience.replica);
-    for owner in owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).takes_writes())
+    let options = CallOptions::internal(coordinator.patience.replica);
+    for owner in
+        owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).accepts_writes())
     {
         let record = Blob(record.clone());
         let write = ReplicaWrite { slot: key_ref(&storage_key), record, hints: Vec::new(), reservation: None };
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
-            tracing::debug!(node = %owner, error = error.why, "an owner was not told of a late write");
+            tracing::debug!(node = %owner, error = error.reason, "an owner was not told of a late write");
         }
     }
 }

@@ -93,12 +93,13 @@ async fn all_have_delivered(base: &Base) -> Result<(), String> {
 }
 
 async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
-    let ask =
-        async |request| peers.request(member, request, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why);
+    let ask = async |request| {
+        peers.request(member, request, CallOptions::internal(PATIENCE)).await.map_err(|error| error.reason)
+    };
 
     let status = match ask(Request::Status).await? {
         Reply::Status(status) => status,
-        other => return Err(unexpected(other).why),
+        other => return Err(unexpected(other).reason),
     };
     if !status.hints_counted || status.hints_for.iter().any(|hints| hints.oldest_ms >= millis(HINT_AGE)) {
         return Err("still keeps hints".to_owned());
@@ -106,7 +107,7 @@ async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
 
     let report = match ask(Request::Tasks(TasksRequest { order: TaskOrder::List, everywhere: false })).await? {
         Reply::Tasks(report) => report,
-        other => return Err(unexpected(other).why),
+        other => return Err(unexpected(other).reason),
     };
     if report.tasks.iter().any(|task| task.kind == TaskKind::Shed && !task.state.has_ended()) {
         return Err("has not cleaned up after a change of owners".to_owned());

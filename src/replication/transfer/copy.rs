@@ -192,7 +192,7 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) ->
                 ready.insert(owner);
             }
             Ok(_) => tracing::debug!(%name, "an owner does not work by the layout yet"),
-            Err(error) => tracing::debug!(%name, error = error.why, "an owner cannot be copied from now"),
+            Err(error) => tracing::debug!(%name, error = error.reason, "an owner cannot be copied from now"),
         }
     }
     ready
@@ -203,10 +203,10 @@ async fn confirmed_owners(base: &Base, view: &ClusterView, gained: &[Gained]) ->
 async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {
-        match base.peers.fence(owner, Ballot::NONE, CallOptions::itself(limits::FENCE_TIMEOUT)).await {
+        match base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await {
             Ok(fenced) => promises.push(fenced),
             Err(error) => {
-                tracing::debug!(node = %owner, error = error.why, "an owner did not report its promises");
+                tracing::debug!(node = %owner, error = error.reason, "an owner did not report its promises");
                 owners.remove(&owner);
             }
         }

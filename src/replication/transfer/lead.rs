@@ -129,7 +129,7 @@ impl Leader {
         let failed: Vec<NodeName> = view
             .members()
             .iter()
-            .filter(|(node, _)| mover.peer(**node).is_failed())
+            .filter(|(node, _)| mover.peer(**node).is_down())
             .map(|(_, member)| member.name.clone())
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
@@ -171,7 +171,7 @@ impl Leader {
                 mover.confirm(version).await.map(drop).map_err(|error| error.to_string())
             } else {
                 let answer = ask_by_name(mover, name, LayoutRequest::Confirm(version), CONFIRM_PATIENCE).await;
-                answer.map(drop).map_err(|error| error.why)
+                answer.map(drop).map_err(|error| error.reason)
             };
 
             if let Err(error) = outcome {

@@ -37,7 +37,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::membership::members::gossip::part;
+use crate::membership::members::gossip::ownership_phase;
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
 use crate::membership::swim::ClusterState;
 use crate::model::hash::ClusterHash;
@@ -100,7 +100,7 @@ impl Mover {
             (true, false) => ClusterState::Leaving,
             (true, true) => ClusterState::Removed,
         };
-        part(view.layout(), &own, before)
+        ownership_phase(view.layout(), &own, before)
     }
 
     /// Starts rejecting coordinators that use a layout before `version`, and waits until this node's operations under
@@ -296,7 +296,7 @@ async fn news(mover: &Mover, view: &ClusterView, patience: Duration) {
     let news = async {
         tokio::select! {
             biased;
-            _ = mover.views.other_than(view.digest()) => {}
+            _ = mover.views.wait_for_change(view.digest()) => {}
             () = held => {}
         }
     };
@@ -324,7 +324,7 @@ async fn ask_node(
     request: LayoutRequest,
     patience: Duration,
 ) -> Result<LayoutReply, PeerError> {
-    match peers.request(node, Request::Layout(request), CallOptions::itself(patience)).await? {
+    match peers.request(node, Request::Layout(request), CallOptions::internal(patience)).await? {
         Reply::Layout(reply) => Ok(reply),
         other => Err(unexpected(other)),
     }

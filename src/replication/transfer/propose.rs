@@ -77,7 +77,7 @@ pub(super) async fn change(
 /// Rejects a change that `plan` considers dangerous. The command line runs the same checks, but other clients may not.
 pub(super) fn judge(base: &Base, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
-    let answers = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_failed();
+    let answers = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
     let new = match change {
         Change::Join { name, .. } | Change::Replace { new: name, .. } => Some(name),
         _ => None,
@@ -202,7 +202,7 @@ impl Attempt<'_> {
             let answer = if *name == mover.own_name() {
                 mover.serve(request.clone(), Instant::now() + PATIENCE).await.map_err(|error| error.to_string())
             } else {
-                ask_by_name(mover, name, request.clone(), PATIENCE).await.map_err(|error| error.why)
+                ask_by_name(mover, name, request.clone(), PATIENCE).await.map_err(|error| error.reason)
             };
             (name.clone(), answer)
         };
@@ -261,6 +261,6 @@ pub(super) async fn spread(mover: &Arc<Mover>, before: &Layout, decided: &Layout
 
 async fn tell(base: &Base, name: &NodeName, layout: &Layout) {
     if let Err(error) = ask_by_name(base, name, LayoutRequest::Tell(Box::new(layout.clone())), PATIENCE).await {
-        tracing::debug!(member = %name, error = error.why, "a member was not told of the layout; it will ask");
+        tracing::debug!(member = %name, error = error.reason, "a member was not told of the layout; it will ask");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Event, Input, Standing};
+use dynamomini::membership::swim::{Event, Input, Liveness};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -15,7 +15,7 @@ fn seen_failed_within(scenario: &str, seed: u64, members: usize, silent: bool, l
     let mut net = Net::settled(seed, members);
     net.run_for(Duration::from_millis(1_500 + seed * 37 % 997));
     let _disk = if silent { net.switch_off(0) } else { net.kill(0) };
-    let took = net.run_while(MINUTE, |net| net.all_see(0, Standing::Failed));
+    let took = net.run_while(MINUTE, |net| net.all_see(0, Liveness::Dead));
     judge::within(&net, scenario, "being seen failed by all", took, longest);
     judge::no_false_death(&net, scenario);
 }
@@ -51,7 +51,7 @@ fn a_killed_process_is_seen_where_all_members_run_late() {
             if net.now >= killed_at && net.hosts[0].swim.is_some() {
                 net.kill(0);
             }
-            let seen = net.hosts[0].swim.is_none() && net.all_see(0, Standing::Failed);
+            let seen = net.hosts[0].swim.is_none() && net.all_see(0, Liveness::Dead);
             took = seen.then(|| net.now - killed_at);
         }
         judge::within(&net, scenario, "being seen failed by all", took, Duration::from_secs(12));
@@ -80,7 +80,7 @@ fn a_silent_pair_is_seen_within_12_s_though_one_of_the_two_watches_the_other() {
         let (first, second) = (order[3], order[4]);
         net.switch_off(first);
         net.switch_off(second);
-        let both = |net: &Net| net.all_see(first, Standing::Failed) && net.all_see(second, Standing::Failed);
+        let both = |net: &Net| net.all_see(first, Liveness::Dead) && net.all_see(second, Liveness::Dead);
         let took = net.run_while(MINUTE, both);
         judge::within(&net, scenario, "being seen failed by all", took, Duration::from_secs(12));
         judge::no_false_death(&net, scenario);
@@ -131,11 +131,11 @@ fn members_that_stop_again_and_again_neither_flap_nor_harm_others() {
         judge::no_false_death(&net, scenario);
         let healthy: Vec<usize> = net.healthy().collect();
         for by in healthy {
-            let failures = net.hosts[by].events.iter().filter(|(_, event)| matches!(event, Event::Failed(_))).count();
+            let failures = net.hosts[by].events.iter().filter(|(_, event)| matches!(event, Event::Dead(_))).count();
             judge::at_most(&net, scenario, "failures one member saw of four sick ones", failures as f64, 16.0);
         }
         let took = net.run_while(3 * MINUTE, |net| {
-            (0..16).all(|by| (0..16).all(|of| by == of || net.standing(by, of) == Some(Standing::Alive)))
+            (0..16).all(|by| (0..16).all(|of| by == of || net.standing(by, of) == Some(Liveness::Alive)))
         });
         judge::within(&net, scenario, "being whole after the sick recovered", took, Duration::from_secs(25));
     }
@@ -162,7 +162,7 @@ fn a_member_that_hears_nobody_harms_nobody_else() {
         net.hosts[3].excused = true;
         net.run_for(Duration::from_secs(2));
         net.deaf.insert(3, 1.0);
-        let took = net.run_while(MINUTE, |net| net.all_see(3, Standing::Failed));
+        let took = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Dead));
         judge::within(&net, scenario, "the deaf member being held failed", took, Duration::from_secs(5));
         net.run_for(MINUTE);
         judge::no_false_death(&net, scenario);
@@ -213,7 +213,10 @@ fn a_member_with_a_wrong_address_is_named_and_not_suspected_for_ever() {
         net.run_for(MINUTE);
         for by in 1..5 {
             let events = |is: fn(&Event) -> bool| net.hosts[by].events.iter().filter(|(_, event)| is(event)).count();
-            assert!(events(|event| matches!(event, Event::Elsewhere(_))) >= 1, "seed {seed}: {by} does not name it");
+            assert!(
+                events(|event| matches!(event, Event::WrongGossipAddress(_))) >= 1,
+                "seed {seed}: {by} does not name it"
+            );
             let suspected = events(|event| matches!(event, Event::Suspect(_)));
             assert!(suspected <= 20, "seed {seed}: {by} suspected it {suspected} times in a minute");
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::Standing;
+use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
 
@@ -21,7 +21,7 @@ fn until_failed(seed: u64, members: usize, silent: bool) -> Duration {
     } else {
         net.kill(0)
     };
-    let took = net.run_while(Duration::from_secs(60), |net| net.all_see(0, Standing::Failed));
+    let took = net.run_while(Duration::from_secs(60), |net| net.all_see(0, Liveness::Dead));
     took.unwrap_or(Duration::from_secs(60))
 }
 

@@ -118,8 +118,8 @@ fn outsiders_open_nothing_and_take_nobodys_place() {
     let mut sealer = Sealer::new(&cluster, sender, ProcessId(5));
     let mut foreign = Sealer::new(&other, sender, ProcessId(5));
     let mut opener = Opener::new(&cluster, receiver);
-    sealer.follow(&ring, Duration::ZERO);
-    foreign.follow(&ring, Duration::ZERO);
+    sealer.select_key(&ring, Duration::ZERO);
+    foreign.select_key(&ring, Duration::ZERO);
     let genuine: BTreeSet<Vec<u8>> = plain.iter().take(200).map(|message| sealer.seal(message).unwrap()).collect();
     let mut all: Vec<Vec<u8>> = genuine.iter().cloned().collect();
     all.extend(plain.iter().take(50).map(|message| foreign.seal(message).unwrap()));
@@ -159,8 +159,8 @@ fn hand(net: &mut Net, to: usize, from: usize, way: u8, bytes: &[u8]) {
     net.overheard = Some(Vec::new());
     net.touch(to, |swim, now| match way {
         0..=5 => swim.handle(now, Input::Datagram { from: address, bytes }),
-        6 => drop(swim.answer_ping(now, bytes)),
-        7 => drop(swim.answer_sync(now, bytes)),
+        6 => drop(swim.handle_ping(now, bytes)),
+        7 => drop(swim.handle_sync(now, bytes)),
         8 => swim.handle(now, Input::SyncReply { peer, reply: Some(bytes) }),
         _ => swim.handle(now, Input::StreamPong { token: 0, reply: Some(bytes) }),
     });

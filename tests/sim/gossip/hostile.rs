@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Input, Standing, Swim};
+use dynamomini::membership::swim::{Input, Liveness, Swim};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,12 +12,12 @@ use super::net::Net;
 use super::seeds;
 
 /// All that a member holds of others, without what time does to it.
-fn holds(swim: &Swim) -> Vec<(u64, u64, u64, Standing)> {
-    let one = |seen: dynamomini::membership::swim::Seen| {
-        (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.standing)
+fn holds(swim: &Swim) -> Vec<(u64, u64, u64, Liveness)> {
+    let one = |seen: dynamomini::membership::swim::MemberSnapshot| {
+        (seen.node.0, seen.record.process_id, seen.record.incarnation, seen.liveness)
     };
     let mut all: Vec<_> = swim.members().map(one).collect();
-    all.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Standing::Alive));
+    all.push((swim.me().0, swim.own().record().process_id, swim.own().record().incarnation, Liveness::Alive));
     all
 }
 
@@ -53,8 +53,8 @@ proptest! {
         let swim = net.hosts[0].swim.as_mut().unwrap();
         swim.handle(now, Input::Datagram { from, bytes: &junk });
         prop_assert_eq!(refused(swim), was_refused + 1);
-        prop_assert!(swim.answer_ping(now, &junk).is_none());
-        prop_assert!(swim.answer_sync(now, &junk).is_none());
+        prop_assert!(swim.handle_ping(now, &junk).is_none());
+        prop_assert!(swim.handle_sync(now, &junk).is_none());
         prop_assert_eq!(holds(swim), before);
     }
 }
@@ -74,7 +74,7 @@ fn changed_datagrams_raise_no_incarnation_and_refused_ones_change_nothing() {
         for _ in 0..if cfg!(debug_assertions) { 4_000 } else { 100_000 } {
             let bytes = changed(&mut rng, &all);
             let (before, was_refused) = (holds(swim), refused(swim));
-            let reply = swim.answer_ping(now, &bytes);
+            let reply = swim.handle_ping(now, &bytes);
             if refused(swim) > was_refused {
                 refused_some += 1;
                 assert!(reply.is_none(), "seed {seed}: a refused datagram was answered");
@@ -83,7 +83,7 @@ fn changed_datagrams_raise_no_incarnation_and_refused_ones_change_nothing() {
                 taken_some += 1;
             }
             swim.handle(now, Input::Datagram { from, bytes: &bytes });
-            swim.answer_sync(now, &bytes);
+            swim.handle_sync(now, &bytes);
             swim.handle(now, Input::SyncReply { peer, reply: Some(&bytes) });
             let after = holds(swim);
             assert_eq!(before.len(), after.len(), "seed {seed}: a member came or went");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Event, Standing, StorageHealth};
+use dynamomini::membership::swim::{Event, Liveness, StorageHealth};
 
 use super::net::Net;
 use super::{judge, seeds};
@@ -83,11 +83,11 @@ fn a_member_that_its_operator_restarts_again_and_again_is_never_held_back() {
         net.run_for(Duration::from_secs(2));
         for round in 0..6 {
             let restored = net.kill(3);
-            let gone = net.run_while(MINUTE, |net| net.all_see(3, Standing::Failed));
+            let gone = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Dead));
             judge::within(&net, scenario, "being seen failed", gone, SOON);
             // With its disk, or without.
             net.start(3, 1, if round % 2 == 0 { restored } else { Vec::new() }, &[0]);
-            let back = net.run_while(MINUTE, |net| net.all_see(3, Standing::Alive));
+            let back = net.run_while(MINUTE, |net| net.all_see(3, Liveness::Alive));
             judge::within(&net, scenario, &format!("being back from restart {round}"), back, SOON);
         }
     }
@@ -125,8 +125,8 @@ fn a_split_of_10_minutes_heals_by_itself() {
         (0..16).for_each(|at| net.hosts[at].excused = true);
         net.split(&one, &other);
         net.run_for(10 * MINUTE);
-        assert_eq!(net.standing(0, 8), Some(Standing::Failed), "seed {seed}: the split was not noticed");
-        assert_eq!(net.standing(0, 1), Some(Standing::Alive), "seed {seed}: a half is not whole");
+        assert_eq!(net.standing(0, 8), Some(Liveness::Dead), "seed {seed}: the split was not noticed");
+        assert_eq!(net.standing(0, 1), Some(Liveness::Alive), "seed {seed}: a half is not whole");
         net.cut.clear();
         (0..16).for_each(|at| net.hosts[at].excused = false);
         let took = net.run_while(5 * MINUTE, Net::is_whole);
@@ -143,7 +143,7 @@ fn a_member_that_was_stopped_is_told_and_back_at_once() {
         let until = net.now + Duration::from_secs(10);
         net.pause(0, until);
         net.run_until(until - Duration::from_millis(1));
-        assert!(net.all_see(0, Standing::Failed), "seed {seed}: the pause was not noticed");
+        assert!(net.all_see(0, Liveness::Dead), "seed {seed}: the pause was not noticed");
         net.run_until(until);
         let took = net.run_while(MINUTE, Net::is_whole);
         judge::within(&net, scenario, "its return", took, SOON);
@@ -158,13 +158,13 @@ fn a_departure_is_no_failure_and_the_name_may_return() {
         let mut net = Net::settled(seed, 16);
         net.run_for(Duration::from_secs(2));
         let end = net.touch(0, |swim, now| swim.leave(now)).unwrap();
-        let took = net.run_while(MINUTE, |net| (1..16).all(|by| net.standing(by, 0) == Some(Standing::Left)));
+        let took = net.run_while(MINUTE, |net| (1..16).all(|by| net.standing(by, 0) == Some(Liveness::Left)));
         judge::within(&net, scenario, "the departure", took, Duration::from_secs(2));
         net.run_until(end);
         net.kill(0);
         net.run_for(Duration::from_secs(10));
         for by in 1..16 {
-            let failed = net.hosts[by].events.iter().any(|(_, event)| matches!(event, Event::Failed(_)));
+            let failed = net.hosts[by].events.iter().any(|(_, event)| matches!(event, Event::Dead(_)));
             assert!(!failed, "seed {seed}: a departure was taken for a failure");
         }
         net.start(0, 0, Vec::new(), &[1]);
@@ -195,7 +195,7 @@ fn two_processes_with_one_name_are_found_out_and_the_later_one_yields() {
         assert!(yields(0).all(|yields| !yields), "seed {seed}: the first process yielded");
         let told = (1..8).filter(|at| yields(*at).next().is_some()).count() + yields(0).count();
         assert!(told > 0, "seed {seed}: nobody else noticed");
-        assert!((1..8).all(|by| net.standing(by, 0) == Some(Standing::Alive)), "seed {seed}: the first was lost");
+        assert!((1..8).all(|by| net.standing(by, 0) == Some(Liveness::Alive)), "seed {seed}: the first was lost");
     }
 }
 

@@ -320,7 +320,7 @@ impl Net {
     }
 
     fn note(&mut self, at: usize, event: Event) {
-        if let Event::Failed(node) = &event {
+        if let Event::Dead(node) = &event {
             let of = self.by_id[node];
             let sick = |host: &Host| host.excused || host.paused || host.swim.is_none();
             // A death of the process before this one is true, though the news of the next one overtook it.
@@ -422,8 +422,8 @@ impl Net {
         let answers = self.hosts[stream.peer].swim.is_some() && !self.hosts[stream.peer].paused;
         let reply = if answers {
             self.touch(stream.peer, |swim, now| match stream.kind {
-                StreamKind::Ping(_) => swim.answer_ping(now, &stream.bytes),
-                StreamKind::Sync => swim.answer_sync(now, &stream.bytes),
+                StreamKind::Ping(_) => swim.handle_ping(now, &stream.bytes),
+                StreamKind::Sync => swim.handle_sync(now, &stream.bytes),
             })
             .flatten()
         } else {

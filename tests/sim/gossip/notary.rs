@@ -2,7 +2,7 @@
 
 use std::hash::Hasher;
 
-use dynamomini::membership::swim::{Notary, Record};
+use dynamomini::membership::swim::{Record, Signer};
 use dynamomini::types::NodeName;
 
 /// Signs for one name, and knows how everybody signs.
@@ -15,7 +15,7 @@ fn sign(name: &NodeName, bytes: &[u8]) -> Vec<u8> {
     hasher.finish().to_le_bytes().repeat(8)
 }
 
-impl Notary for SimNotary {
+impl Signer for SimNotary {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         sign(&self.0, bytes)
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::{Config, Event, Standing};
+use dynamomini::membership::swim::{Config, Event, Liveness};
 
 use super::net::Net;
 use super::{judge, seeds};
@@ -28,7 +28,7 @@ fn far(seed: u64, members: usize) -> Net {
 fn until_failed(net: &mut Net, silent: bool) -> Option<Duration> {
     net.run_for(Duration::from_millis(4_000 + net.seed * 1_237 % 12_007));
     let _disk = if silent { net.switch_off(0) } else { net.kill(0) };
-    net.run_while(Duration::from_secs(120), |net| net.all_see(0, Standing::Failed))
+    net.run_while(Duration::from_secs(120), |net| net.all_see(0, Liveness::Dead))
 }
 
 fn suspicions(net: &Net) -> usize {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::membership::swim::Standing;
+use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
 use super::{judge, seeds};
@@ -28,7 +28,7 @@ fn a_thousand_members_stay_within_their_bounds() {
         let joiner = net.add();
         let before = bytes(&net);
         net.start(joiner, 0, Vec::new(), &[MEMBERS / 2]);
-        let took = net.run_while(Duration::from_secs(60), |net| net.all_see(joiner, Standing::Alive));
+        let took = net.run_while(Duration::from_secs(60), |net| net.all_see(joiner, Liveness::Alive));
         // Five rounds of gossip to three members each reach a thousand; the tail takes as many again.
         let rounds = 2.0 * (MEMBERS as f64).log(4.0) + 1.0;
         let longest = net.config.gossip_interval.mul_f64(rounds);
@@ -46,7 +46,7 @@ fn a_thousand_members_stay_within_their_bounds() {
         assert_eq!(known, MEMBERS, "seed {seed}: what the joiner {id} knows");
 
         net.switch_off(7);
-        let took = net.run_while(Duration::from_secs(60), |net| net.all_see(7, Standing::Failed));
+        let took = net.run_while(Duration::from_secs(60), |net| net.all_see(7, Liveness::Dead));
         judge::within(&net, scenario, "a silent host being seen failed", took, Duration::from_secs(5));
         judge::no_false_death(&net, scenario);
         judge::datagrams_fit(&net, scenario);
@@ -91,7 +91,7 @@ fn a_split_of_many_members_heals_within_10_s() {
         (0..members).for_each(|at| net.hosts[at].excused = true);
         net.split(&one, &other);
         net.run_for(Duration::from_secs(60));
-        assert_eq!(net.standing(0, 1), Some(Standing::Failed), "seed {seed}: the split was not noticed");
+        assert_eq!(net.standing(0, 1), Some(Liveness::Dead), "seed {seed}: the split was not noticed");
         net.cut.clear();
         (0..members).for_each(|at| net.hosts[at].excused = false);
         let took = net.run_while(Duration::from_secs(120), Net::is_whole);

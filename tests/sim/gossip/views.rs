@@ -1,6 +1,6 @@
 //! How the hosts of a simulated network see each other.
 
-use dynamomini::membership::swim::Standing;
+use dynamomini::membership::swim::Liveness;
 
 use super::net::Net;
 
@@ -11,12 +11,12 @@ impl Net {
     }
 
     /// How one host sees another.
-    pub(crate) fn standing(&self, by: usize, of: usize) -> Option<Standing> {
-        self.hosts[by].swim.as_ref()?.member(self.hosts[of].id).map(|seen| seen.standing)
+    pub(crate) fn standing(&self, by: usize, of: usize) -> Option<Liveness> {
+        self.hosts[by].swim.as_ref()?.member(self.hosts[of].id).map(|seen| seen.liveness)
     }
 
     /// Whether all healthy hosts but the one itself see it so.
-    pub(crate) fn all_see(&self, of: usize, standing: Standing) -> bool {
+    pub(crate) fn all_see(&self, of: usize, standing: Liveness) -> bool {
         self.healthy().all(|by| by == of || self.standing(by, of) == Some(standing))
     }
 
@@ -32,7 +32,7 @@ impl Net {
             editions.iter().all(|(id, process_id)| {
                 *id == swim.me()
                     || swim.member(*id).is_some_and(|seen| {
-                        seen.standing == Standing::Alive && Some(seen.record.process_id) == *process_id
+                        seen.liveness == Liveness::Alive && Some(seen.record.process_id) == *process_id
                     })
             })
         })

@@ -14,15 +14,15 @@ use tokio::time::{Instant, sleep_until};
 use crate::common::env::{Backoff, PollScheduler};
 use crate::common::limits;
 use crate::membership::members::gossip::members::SavedMembers;
-use crate::membership::members::gossip::orders::Order;
-use crate::membership::members::gossip::portrait::Portrait;
+use crate::membership::members::gossip::orders::DriverCommand;
+use crate::membership::members::gossip::portrait::MembershipSnapshot;
 use crate::membership::members::gossip::warn::Warnings;
-use crate::membership::members::gossip::{Gossip, GossipParts, OwnState, Prepared, namesake};
+use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, namesake};
 use crate::membership::members::peer::MemberHealth;
 use crate::membership::members::peers::CallOptions;
 use crate::membership::members::views::settings_hash;
 use crate::membership::seal::{Opener, Sealer};
-use crate::membership::swim::{Effect, Event, Input, Record, Seen, Swim};
+use crate::membership::swim::{Effect, Event, Input, MemberSnapshot, Record, Swim};
 use crate::model::types::NodeId;
 use crate::net::datagram::PORT_PROBE;
 use crate::net::tls::TlsError;
@@ -33,63 +33,64 @@ use crate::wire::gossip::{GossipReply, GossipRequest};
 use crate::wire::rpc::{Reply, Request};
 
 /// Timeout for a stream ping.
-const PING_PATIENCE: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a sync request.
-const SYNC_PATIENCE: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for a port-unreachable error. It roughly matches the remaining time of a probe that checks the port.
-const PORT_PROBE_PATIENCE: Duration = Duration::from_millis(400);
+const PORT_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum age of a deferred message that is processed again when a certificate arrives.
-const PUT_ASIDE: Duration = Duration::from_secs(3);
+const DEFERRED_MAX_AGE: Duration = Duration::from_secs(3);
 /// Time to wait at startup for peers to report the last state of the local store that they saw. If they take longer,
 /// the storage health is published in a later record.
-const DECIDING: Duration = Duration::from_millis(200);
+const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Initial and maximum backoff for resolving the advertised gossip address.
 const RESOLVE_MIN: Duration = Duration::from_millis(100);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs gossip until the node shuts down. Returns early if another process is already using the node's name.
-pub(crate) async fn run(own: Arc<dyn OwnState>, gossip: Arc<Gossip>, prepared: Prepared) {
-    let Prepared { parts, file, kept, inbox } = prepared;
+pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared: Prepared) {
+    let Prepared { parts, file, saved, inbox } = prepared;
     let env = gossip.env.clone();
 
-    let is_first = tokio::select! {
+    let is_unique = tokio::select! {
         biased;
         () = env.stopped() => return,
-        is_first = is_first(&*own, &gossip, &parts.quic) => is_first,
+        is_unique = claim_name(&*own, &gossip, &parts.quic) => is_unique,
     };
-    if !is_first {
+    if !is_unique {
         return;
     }
 
-    let begun = tokio::select! {
+    let started = tokio::select! {
         biased;
         () = env.stopped() => return,
-        begun = Driver::begin(&*own, gossip, parts, file, kept) => begun,
+        started = Driver::start(&*own, gossip, parts, file, saved) => started,
     };
-    match begun {
+    match started {
         Ok(mut driver) => driver.run(inbox).await,
-        Err(error) => tracing::error!(%error, "gossip cannot begin: this node's record is refused"),
+        Err(error) => tracing::error!(%error, "failed to start gossip: the local member record is invalid"),
     }
 }
 
 /// Returns whether no other process is using the node's name. If one is, signals the local node to exit.
-async fn is_first(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> bool {
+async fn claim_name(own: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = namesake::find(own, gossip, quic).await else {
-        gossip.alone.cancel();
+        gossip.name_checked.cancel();
         // The storage health in the record decides a name conflict that is discovered later, so wait for it.
-        own.storage_is_known(Instant::now() + DECIDING).await;
+        own.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
         return true;
     };
 
-    say_conflict(gossip.name.as_str(), [quic, other.as_str()], true);
+    log_name_conflict(gossip.name.as_str(), [quic, other.as_str()], true);
     gossip.yielded.cancel();
     false
 }
 
-fn say_conflict(name: &str, [one, other]: [&str; 2], yields: bool) {
+fn log_name_conflict(name: &str, [one, other]: [&str; 2], yields: bool) {
     tracing::error!(
-        "two processes run as member {name}, at {one} and {other}: stop one, or give it another name and certificate{}",
-        if yields { "; this one ends, since the other is the member" } else { "" }
+        "two processes run as member {name}, at {one} and {other}: stop one, or give it another name and \
+         certificate{}",
+        if yields { "; this process is exiting because the other takes precedence" } else { "" }
     );
 }
 
@@ -100,70 +101,70 @@ struct Driver {
     sealer: Sealer,
     opener: Opener,
     /// Messages deferred because their records reference certificates that have not arrived yet.
-    put_aside: VecDeque<(Duration, SocketAddr, Vec<u8>)>,
+    deferred: VecDeque<(Duration, SocketAddr, Vec<u8>)>,
     /// The keyring digest and the credential generation that were last applied.
-    keys: u64,
-    credentials: u64,
+    keyring_digest: u64,
+    credential_generation: u64,
     file: StateFile,
     /// Whether the membership has changed since it was last saved.
     unsaved: bool,
     turns: PollScheduler,
     /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
-    looked: Option<Instant>,
+    last_housekeeping: Option<Instant>,
     warnings: Warnings,
     /// Allows only one write of the membership file at a time.
-    writing: Arc<Semaphore>,
+    save_permit: Arc<Semaphore>,
 }
 
 impl Driver {
-    async fn begin(
-        own: &dyn OwnState,
+    async fn start(
+        own: &dyn LocalState,
         gossip: Arc<Gossip>,
         parts: GossipParts,
         file: StateFile,
-        kept: SavedMembers,
+        saved: SavedMembers,
     ) -> Result<Self, crate::membership::swim::RecordError> {
         let address = own_address(&parts, &gossip).await;
         *gossip.address.lock() = Some(address);
-        let record = own_record(own, &gossip, &parts, kept.incarnation, address);
+        let record = own_record(own, &gossip, &parts, saved.incarnation, address);
 
         let now = gossip.now();
         let wall_ms = gossip.env.wall_ms();
-        let restored = kept.restore(gossip.views.latest().hash(), &*gossip.notary, wall_ms);
+        let restored = saved.restore(gossip.views.latest().hash(), &*gossip.signer, wall_ms);
         let seed = gossip.env.rng("gossip/swim").random();
-        let swim = Swim::new(parts.config, record, restored, gossip.notary.clone(), seed, now)?;
+        let swim = Swim::new(parts.config, record, restored, gossip.signer.clone(), seed, now)?;
 
-        for seen in swim.members() {
-            gossip.peers.add_known(seen.node, &seen.record.name, &seen.record.quic);
-            gossip.peers.set_health(seen.node, health(&seen));
+        for member in swim.members() {
+            gossip.peers.add_known(member.node, &member.record.name, &member.record.quic);
+            gossip.peers.set_health(member.node, health(&member));
             // The configuration may still list an address that the member has since left.
-            gossip.views.moved(seen.node, &seen.record.quic);
+            gossip.views.update_address(member.node, &member.record.quic);
         }
-        gossip.peers.follow(&gossip.views.latest());
+        gossip.peers.reconcile(&gossip.views.latest());
 
         let mut driver = Self {
             sealer: Sealer::new(&gossip.cluster, gossip.id, gossip.process_id),
             opener: Opener::new(&gossip.cluster, gossip.id),
             socket: parts.socket,
             swim,
-            put_aside: VecDeque::new(),
-            keys: 0,
-            credentials: 0,
+            deferred: VecDeque::new(),
+            keyring_digest: 0,
+            credential_generation: 0,
             file,
             unsaved: true,
             turns: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
-            looked: None,
+            last_housekeeping: None,
             warnings: Warnings::default(),
-            writing: Arc::new(Semaphore::new(1)),
+            save_permit: Arc::new(Semaphore::new(1)),
             gossip,
         };
 
-        driver.sealer.follow(&driver.gossip.keys.ring(), now);
-        driver.gossip.begun.cancel();
+        driver.sealer.select_key(&driver.gossip.keys.ring(), now);
+        driver.gossip.running.cancel();
         Ok(driver)
     }
 
-    async fn run(&mut self, mut inbox: mpsc::Receiver<Order>) {
+    async fn run(&mut self, mut inbox: mpsc::Receiver<DriverCommand>) {
         let env = self.gossip.env.clone();
         let mut buffer = vec![0; limits::GOSSIP_DATAGRAM_MAX + 1];
         let mut datagrams = 0;
@@ -171,7 +172,7 @@ impl Driver {
         loop {
             // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
             let overdue =
-                self.looked.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
+                self.last_housekeeping.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();
@@ -185,13 +186,13 @@ impl Driver {
                     datagrams += 1;
                     match received {
                         Ok((length, from)) => self.on_datagram(from, &buffer[..length]),
-                        Err(error) => tracing::debug!(%error, "the socket of gossip failed for a moment"),
+                        Err(error) => tracing::debug!(%error, "failed to receive gossip datagram"),
                     }
                 }
-                order = inbox.recv() => match order {
-                    Some(order) => {
+                command = inbox.recv() => match command {
+                    Some(command) => {
                         datagrams = 0;
-                        self.obey(order);
+                        self.handle_command(command);
                     }
                     None => break,
                 },
@@ -199,33 +200,33 @@ impl Driver {
                 () = std::future::ready(()), if datagrams >= limits::GOSSIP_RECEIVE_BURST => datagrams = 0,
             }
 
-            self.keep_time();
+            self.run_due_work();
         }
 
-        let _alone = self.writing.acquire().await;
-        self.kept().save(&self.file, &env).await;
+        let _permit = self.save_permit.acquire().await;
+        self.saved_members().save(&self.file, &env).await;
     }
 
     /// Fires due timers, executes effects and runs housekeeping. Called after every input, so that a flood of datagrams
     /// or commands cannot delay timers.
-    fn keep_time(&mut self) {
+    fn run_due_work(&mut self) {
         let now = self.gossip.now();
         if let Some(at) = self.swim.deadline().filter(|at| *at <= now) {
-            self.gossip.woken_late(now - at);
+            self.gossip.record_wakeup_delay(now - at);
             self.swim.handle(now, Input::Timer);
         }
-        self.carry_out();
+        self.execute_effects();
         self.apply_events();
 
         let now = Instant::now();
         self.turns.on_wakeup(now);
-        if self.looked.is_none_or(|at| now >= at + self.turns.interval()) {
-            self.looked = Some(now);
-            self.learn();
-            self.save_later();
-            let of_member = |node| self.swim.member(node).map(|seen| seen.record);
-            self.warnings.ripen(self.gossip.now(), self.swim.own().record(), of_member);
-            self.warnings.renewals(self.gossip.env.wall_ms(), of_member);
+        if self.last_housekeeping.is_none_or(|at| now >= at + self.turns.interval()) {
+            self.last_housekeeping = Some(now);
+            self.apply_keys_and_credentials();
+            self.spawn_save();
+            let record_of = |node| self.swim.member(node).map(|member| member.record);
+            self.warnings.check_settings(self.gossip.now(), self.swim.own().record(), record_of);
+            self.warnings.check_renewals(self.gossip.env.wall_ms(), record_of);
         }
     }
 
@@ -238,98 +239,100 @@ impl Driver {
         let now = self.gossip.now();
         let opened = match self.opener.open(datagram, &self.gossip.keys.ring(), now) {
             Ok(opened) => opened,
-            Err(why) => {
-                self.gossip.tally.refused(why);
+            Err(reason) => {
+                self.gossip.traffic.count_dropped(reason);
                 return;
             }
         };
 
-        self.gossip.tally.opened.increment();
-        let (unknown, _) = self.gossip.notary.progress();
+        self.gossip.traffic.opened.increment();
+        let (unknown, _) = self.gossip.signer.progress();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 
-        if self.gossip.notary.progress().0 > unknown {
+        if self.gossip.signer.progress().0 > unknown {
             // Some records could not be verified yet. Defer the message, and fetch the certificates from its sender.
-            if self.put_aside.len() >= limits::GOSSIP_DEFERRED_MAX {
-                self.put_aside.pop_front();
+            if self.deferred.len() >= limits::GOSSIP_DEFERRED_MAX {
+                self.deferred.pop_front();
             }
-            self.put_aside.push_back((now, from, opened.message));
-            self.gossip.lacks_from(opened.sender);
+            self.deferred.push_back((now, from, opened.message));
+            self.gossip.request_certificates_from(opened.sender);
         }
     }
 
-    fn obey(&mut self, order: Order) {
+    fn handle_command(&mut self, command: DriverCommand) {
         let now = self.gossip.now();
-        match order {
-            Order::AnswerPing(bytes, reply) => drop(reply.send(self.swim.answer_ping(now, &bytes))),
-            Order::AnswerSync(from, bytes, reply) => {
-                let (unknown, _) = self.gossip.notary.progress();
-                drop(reply.send(self.swim.answer_sync(now, &bytes)));
-                self.look_for_certificates(from, unknown);
+        match command {
+            DriverCommand::HandlePing(bytes, reply) => drop(reply.send(self.swim.handle_ping(now, &bytes))),
+            DriverCommand::HandleSync(from, bytes, reply) => {
+                let (unknown, _) = self.gossip.signer.progress();
+                drop(reply.send(self.swim.handle_sync(now, &bytes)));
+                self.fetch_missing_certificates(from, unknown);
             }
-            Order::Pong(token, reply) => self.swim.handle(now, Input::StreamPong { token, reply: reply.as_deref() }),
-            Order::Synced(peer, reply) => {
-                let (unknown, _) = self.gossip.notary.progress();
+            DriverCommand::Pong(token, reply) => {
+                self.swim.handle(now, Input::StreamPong { token, reply: reply.as_deref() })
+            }
+            DriverCommand::Synced(peer, reply) => {
+                let (unknown, _) = self.gossip.signer.progress();
                 self.swim.handle(now, Input::SyncReply { peer, reply: reply.as_deref() });
-                self.look_for_certificates(peer, unknown);
+                self.fetch_missing_certificates(peer, unknown);
             }
-            Order::Closed(address) => self.swim.handle(now, Input::Unreachable { address }),
-            Order::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
-            Order::Expect(node, process_id) => self.opener.expect(node, process_id, now),
-            Order::Learnt => {
+            DriverCommand::PortClosed(address) => self.swim.handle(now, Input::Unreachable { address }),
+            DriverCommand::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
+            DriverCommand::SetProcessId(node, process_id) => self.opener.set_process_id(node, process_id, now),
+            DriverCommand::KeysChanged => {
                 self.gossip.env.record_activity();
-                self.learn();
+                self.apply_keys_and_credentials();
             }
-            Order::Change(change) => match self.swim.update(now, change) {
+            DriverCommand::UpdateRecord(change) => match self.swim.update(now, change) {
                 Ok(changed) => self.unsaved |= changed,
-                Err(error) => tracing::warn!(%error, "this node's record cannot be changed"),
+                Err(error) => tracing::warn!(%error, "failed to update the local member record"),
             },
-            Order::Renew(material, reply) => drop(reply.send(self.renew(now, &material))),
-            Order::Portrait(reply) => drop(reply.send(Portrait::of(&self.swim, now))),
-            Order::Seals(reply) => drop(reply.send(self.sealer.key_id())),
-            Order::Leave(reply) => drop(reply.send(self.swim.leave(now))),
+            DriverCommand::Renew(material, reply) => drop(reply.send(self.renew(now, &material))),
+            DriverCommand::Snapshot(reply) => drop(reply.send(MembershipSnapshot::capture(&self.swim, now))),
+            DriverCommand::ActiveKey(reply) => drop(reply.send(self.sealer.key_id())),
+            DriverCommand::Leave(reply) => drop(reply.send(self.swim.leave(now))),
         }
     }
 
     /// Switches to a new certificate and signing key, and announces them to all peers.
     fn renew(&mut self, now: Duration, material: &TlsMaterial) -> Result<(), TlsError> {
-        let notary = &self.gossip.notary;
-        notary.renew(material)?;
+        let signer = &self.gossip.signer;
+        signer.renew(material)?;
 
-        let certificate = notary.certificate();
-        let key = notary.public_key();
+        let certificate = signer.certificate();
+        let key = signer.public_key();
         let changed = self.swim.update(now, |record| (record.certificate, record.key) = (certificate, key));
         match changed {
             Ok(changed) => self.unsaved |= changed,
-            Err(error) => tracing::warn!(%error, "this node's record cannot name its new certificate"),
+            Err(error) => tracing::warn!(%error, "failed to add the new certificate to the local member record"),
         }
 
-        self.gossip.greet_anew();
+        self.gossip.repeat_all_handshakes();
         Ok(())
     }
 
-    fn look_for_certificates(&self, peer: NodeId, unknown_before: u64) {
-        if self.gossip.notary.progress().0 > unknown_before {
-            self.gossip.lacks_from(peer);
+    fn fetch_missing_certificates(&self, peer: NodeId, unknown_before: u64) {
+        if self.gossip.signer.progress().0 > unknown_before {
+            self.gossip.request_certificates_from(peer);
         }
     }
 
     /// Applies the keys and credentials received in handshakes, and retries deferred messages.
-    fn learn(&mut self) {
+    fn apply_keys_and_credentials(&mut self) {
         let now = self.gossip.now();
         let ring = self.gossip.keys.ring();
-        self.sealer.follow(&ring, now);
+        self.sealer.select_key(&ring, now);
 
-        if self.keys != self.gossip.keys.digest() {
-            self.keys = self.gossip.keys.digest();
+        if self.keyring_digest != self.gossip.keys.digest() {
+            self.keyring_digest = self.gossip.keys.digest();
             self.opener.keys_changed(&ring);
         }
 
-        let (_, credentials) = self.gossip.notary.progress();
-        if self.credentials != credentials {
-            self.credentials = credentials;
-            for (at, from, message) in std::mem::take(&mut self.put_aside) {
-                if now < at + PUT_ASIDE {
+        let (_, credentials) = self.gossip.signer.progress();
+        if self.credential_generation != credentials {
+            self.credential_generation = credentials;
+            for (at, from, message) in std::mem::take(&mut self.deferred) {
+                if now < at + DEFERRED_MAX_AGE {
                     self.swim.handle(now, Input::Datagram { from, bytes: &message });
                 }
             }
@@ -337,88 +340,89 @@ impl Driver {
     }
 
     /// Executes the state machine's pending effects.
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         for effect in self.swim.take_effects() {
             match effect {
                 Effect::Send { to, bytes } => self.send(to, &bytes),
                 Effect::ProbePort { peer } => self.probe_port(peer),
                 Effect::StreamPing { peer, token, bytes } => {
                     let request = GossipRequest::Ping(Blob(bytes.into()));
-                    self.stream(peer, request, PING_PATIENCE, move |reply| Order::Pong(token, reply));
+                    self.spawn_request(peer, request, PING_TIMEOUT, move |reply| DriverCommand::Pong(token, reply));
                 }
                 Effect::Sync { peer, bytes } => {
                     let request = GossipRequest::Sync(Blob(bytes.into()));
-                    self.stream(peer, request, SYNC_PATIENCE, move |reply| Order::Synced(peer, reply));
+                    self.spawn_request(peer, request, SYNC_TIMEOUT, move |reply| DriverCommand::Synced(peer, reply));
                 }
             }
         }
     }
 
     fn send(&mut self, to: SocketAddr, message: &[u8]) {
-        let tally = &self.gossip.tally;
+        let counters = &self.gossip.traffic;
         let Some(datagram) = self.sealer.seal(message) else {
-            tally.unsealed.increment();
+            counters.unsealed.increment();
             return;
         };
 
         match self.socket.send(to, &datagram) {
             Ok(()) => {
-                tally.sent.increment();
-                tally.sent_bytes.count(datagram.len());
+                counters.sent.increment();
+                counters.sent_bytes.count(datagram.len());
             }
             Err(error) => {
-                tally.unsent.increment();
-                tracing::trace!(%to, %error, "a datagram of gossip was not sent");
+                counters.unsent.increment();
+                tracing::trace!(%to, %error, "failed to send gossip datagram");
             }
         }
     }
 
     /// Checks whether an unresponsive member's gossip port is closed, which indicates that its process has exited.
     fn probe_port(&self, peer: NodeId) {
-        let Some(seen) = self.swim.member(peer) else { return };
-        let address = seen.record.gossip;
+        let Some(member) = self.swim.member(peer) else { return };
+        let address = member.record.gossip;
         let gossip = self.gossip.clone();
-        let closed = self.socket.is_closed(address, PORT_PROBE_PATIENCE);
+        let closed = self.socket.is_closed(address, PORT_PROBE_TIMEOUT);
         let Ok(permit) = gossip.streams.clone().try_acquire_owned() else { return };
 
         self.gossip.env.spawn("gossip/probe-port", async move {
             if closed.await {
-                gossip.tally.closed_ports.increment();
-                gossip.order(Order::Closed(address)).await;
+                gossip.traffic.closed_ports.increment();
+                gossip.send_command(DriverCommand::PortClosed(address)).await;
             }
             drop(permit);
         });
     }
 
     /// Sends a request over the member's QUIC connection in the background, and queues the outcome for the driver.
-    fn stream(
+    fn spawn_request(
         &self,
         peer: NodeId,
         request: GossipRequest,
-        patience: Duration,
-        outcome: impl FnOnce(Option<Bytes>) -> Order + Send + 'static,
+        timeout: Duration,
+        outcome: impl FnOnce(Option<Bytes>) -> DriverCommand + Send + 'static,
     ) {
         let gossip = self.gossip.clone();
         let permit = gossip.streams.clone().try_acquire_owned().ok();
         if permit.is_none() {
-            gossip.tally.streams_crowded.increment();
+            gossip.traffic.streams_dropped.increment();
         }
 
         self.gossip.env.spawn("gossip/stream", async move {
             let mut reply = None;
             if permit.is_some() {
-                let answer = gossip.peers.request(peer, Request::Gossip(request), CallOptions::itself(patience)).await;
-                reply = match answer {
+                let response =
+                    gossip.peers.request(peer, Request::Gossip(request), CallOptions::internal(timeout)).await;
+                reply = match response {
                     Ok(Reply::Gossip(GossipReply::Pong(bytes) | GossipReply::Sync(bytes))) => Some(bytes.0),
                     Ok(_) => None,
                     Err(error) => {
-                        tracing::trace!(%peer, why = error.why, "no answer of gossip over the connection");
+                        tracing::trace!(%peer, reason = error.reason, "gossip request over QUIC failed");
                         None
                     }
                 };
             }
 
-            gossip.order(outcome(reply)).await;
+            gossip.send_command(outcome(reply)).await;
             drop(permit);
         });
     }
@@ -431,9 +435,9 @@ impl Driver {
             match event {
                 Event::Joined(record) | Event::Alive(record) => {
                     self.log_event(record.node(), "alive");
-                    self.take_record(&record);
+                    self.apply_record(&record);
                     self.gossip.peers.retry_now(record.node());
-                    self.gossip.greet.notify_one();
+                    self.gossip.handshake_due.notify_one();
                 }
                 Event::Refuted(node) => {
                     self.log_event(node, "alive");
@@ -443,7 +447,7 @@ impl Driver {
                     self.log_event(node, "suspect");
                     self.apply_state(node);
                 }
-                Event::Failed(node) => {
+                Event::Dead(node) => {
                     self.log_event(node, "failed");
                     self.apply_state(node);
                 }
@@ -453,9 +457,10 @@ impl Driver {
                     self.forget(node);
                 }
                 Event::Forgotten(node) => self.forget(node),
-                Event::Updated(record) => self.take_record(&record),
-                Event::Elsewhere(record) => tracing::warn!(
-                    "member {} answers at {}, but nobody listens at {}, its address for gossip: correct advertise.gossip there",
+                Event::Updated(record) => self.apply_record(&record),
+                Event::WrongGossipAddress(record) => tracing::warn!(
+                    "member {} responds at {}, but nothing is listening at its gossip address {}: correct \
+                     advertise.gossip on that node",
                     record.name,
                     record.quic,
                     record.gossip
@@ -463,7 +468,7 @@ impl Driver {
                 Event::Conflict { node, addresses, yields } => {
                     let name = self.name_of(node);
                     let [one, other] = addresses.map(|address| address.to_string());
-                    say_conflict(&name, [&one, &other], yields);
+                    log_name_conflict(&name, [&one, &other], yields);
                     if yields {
                         self.gossip.yielded.cancel();
                     }
@@ -476,7 +481,7 @@ impl Driver {
     fn forget(&self, node: NodeId) {
         if !self.gossip.views.latest().members().contains_key(&node) {
             self.gossip.peers.forget(node);
-            self.gossip.peers.follow(&self.gossip.views.latest());
+            self.gossip.peers.reconcile(&self.gossip.views.latest());
         }
     }
 
@@ -484,23 +489,24 @@ impl Driver {
         if node == self.gossip.id {
             return self.gossip.name.to_string();
         }
-        self.swim.member(node).map_or_else(|| node.to_string(), |seen| seen.record.name.to_string())
+        self.swim.member(node).map_or_else(|| node.to_string(), |member| member.record.name.to_string())
     }
 
-    /// Logs a membership change in the fixed format that operators search for.
-    fn log_event(&self, node: NodeId, what: &str) {
-        tracing::info!("member {} {what}", self.name_of(node));
+    /// Logs a membership change in the released format that operators search for, where a dead member is
+    /// called `failed`.
+    fn log_event(&self, node: NodeId, state: &str) {
+        tracing::info!("member {} {state}", self.name_of(node));
     }
 
-    /// Publishes a member's current health to request routing, so that failed members are skipped.
+    /// Publishes a member's current health to request routing, so that dead members are skipped.
     fn apply_state(&self, node: NodeId) {
-        if let Some(seen) = self.swim.member(node) {
-            self.gossip.peers.set_health(node, health(&seen));
+        if let Some(member) = self.swim.member(node) {
+            self.gossip.peers.set_health(node, health(&member));
         }
     }
 
     /// Applies a member's new record.
-    fn take_record(&mut self, record: &Record) {
+    fn apply_record(&mut self, record: &Record) {
         let node = record.node();
         if node == self.gossip.id {
             return;
@@ -509,59 +515,59 @@ impl Driver {
         self.apply_state(node);
         // Connect even to a member that no longer owns data, because it may still be handing data off.
         self.gossip.peers.add_known(node, &record.name, &record.quic);
-        if !self.gossip.views.moved(node, &record.quic) {
-            self.gossip.peers.follow(&self.gossip.views.latest());
+        if !self.gossip.views.update_address(node, &record.quic) {
+            self.gossip.peers.reconcile(&self.gossip.views.latest());
         }
 
         let now = self.gossip.now();
         let own = self.swim.own().record();
-        let begins_s = self.gossip.notary.begins_s(&record.certificate.fingerprint);
-        self.warnings.check_record(now, own, record, begins_s);
+        let not_before_s = self.gossip.signer.not_before_s(&record.certificate.fingerprint);
+        self.warnings.check_record(now, own, record, not_before_s);
     }
 
     /// Saves the membership in the background if it has changed.
-    fn save_later(&mut self) {
+    fn spawn_save(&mut self) {
         if !self.unsaved {
             return;
         }
 
         // If a write is in progress, the next housekeeping pass tries again.
-        let Ok(permit) = self.writing.clone().try_acquire_owned() else { return };
+        let Ok(permit) = self.save_permit.clone().try_acquire_owned() else { return };
         self.unsaved = false;
 
         let file = self.file.clone();
-        let kept = self.kept();
+        let saved = self.saved_members();
         let env = self.gossip.env.clone();
         self.gossip.env.spawn("gossip/save", async move {
-            kept.save(&file, &env).await;
+            saved.save(&file, &env).await;
             drop(permit);
         });
     }
 
-    fn kept(&self) -> SavedMembers {
+    fn saved_members(&self) -> SavedMembers {
         let snapshot = self.swim.snapshot();
         let used: BTreeSet<[u8; 32]> =
             snapshot.iter().map(|restored| restored.signed.record().certificate.fingerprint).collect();
-        self.gossip.notary.prune(&used);
+        self.gossip.signer.prune(&used);
 
         let wanted: Vec<[u8; 32]> = used.into_iter().collect();
         let mut credentials = Vec::new();
-        for some in wanted.chunks(limits::CREDENTIALS_WANTED_MAX) {
-            credentials.extend(self.gossip.notary.credentials(some, false).into_iter().skip(1));
+        for chunk in wanted.chunks(limits::CREDENTIALS_WANTED_MAX) {
+            credentials.extend(self.gossip.signer.credentials(chunk, false).into_iter().skip(1));
         }
 
         SavedMembers {
             process_id: Some(self.gossip.process_id.0),
             incarnation: self.swim.own().record().incarnation,
             saved_ms: self.gossip.env.wall_ms(),
-            members: snapshot.iter().map(|one| (Blob(one.signed.to_bytes().into()), one.alive)).collect(),
+            members: snapshot.iter().map(|member| (Blob(member.signed.to_bytes().into()), member.alive)).collect(),
             credentials,
         }
     }
 }
 
-fn health(seen: &Seen) -> MemberHealth {
-    MemberHealth { standing: seen.standing, storage: seen.record.storage, process_id: seen.record.process_id }
+fn health(member: &MemberSnapshot) -> MemberHealth {
+    MemberHealth { liveness: member.liveness, storage: member.record.storage, process_id: member.record.process_id }
 }
 
 async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(usize, SocketAddr)> {
@@ -570,17 +576,24 @@ async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(
 
 /// Resolves the advertised gossip address, retrying indefinitely. Prefers the address family of the local socket.
 async fn own_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
-    let four = parts.socket.local_addr().is_ok_and(|address| address.is_ipv4());
+    let is_ipv4 = parts.socket.local_addr().is_ok_and(|address| address.is_ipv4());
     let mut backoff = Backoff::new(RESOLVE_MIN, RESOLVE_MAX);
     let mut rng = gossip.env.rng("gossip/resolve");
 
     loop {
         match link::resolve(&parts.gossip).await {
-            Ok(found) => match found.iter().find(|address| address.is_ipv4() == four).or(found.first()) {
-                Some(address) => return *address,
-                None => tracing::warn!(address = parts.gossip, "the advertised address of gossip stands for none"),
-            },
-            Err(error) => tracing::warn!(address = parts.gossip, %error, "the advertised address of gossip is unknown"),
+            Ok(addresses) => {
+                match addresses.iter().find(|address| address.is_ipv4() == is_ipv4).or(addresses.first()) {
+                    Some(address) => return *address,
+                    None => tracing::warn!(
+                        address = parts.gossip,
+                        "advertise.gossip did not resolve to any address; will retry"
+                    ),
+                }
+            }
+            Err(error) => {
+                tracing::warn!(address = parts.gossip, %error, "failed to resolve advertise.gossip; will retry")
+            }
         }
 
         tokio::time::sleep(backoff.next(&mut rng)).await;
@@ -591,7 +604,7 @@ async fn own_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
 }
 
 fn own_record(
-    own: &dyn OwnState,
+    own: &dyn LocalState,
     gossip: &Gossip,
     parts: &GossipParts,
     incarnation: u64,
@@ -614,11 +627,11 @@ fn own_record(
         weight: listed.map_or(parts.weight, |member| member.weight),
         software: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: newest_protocol().into(),
-        state: own.part(),
+        state: own.ownership_phase(),
         storage: own.storage(),
         clock_offset_ms: None,
-        certificate: gossip.notary.certificate(),
-        key: gossip.notary.public_key(),
+        certificate: gossip.signer.certificate(),
+        key: gossip.signer.public_key(),
         config: settings_hash(&view),
     }
 }

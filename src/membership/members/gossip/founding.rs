@@ -20,39 +20,39 @@ use crate::wire::blob;
 use crate::wire::rpc::{ClusterInfo, Reply, Request, Traced};
 
 /// Timeout for connecting to one address, and for the request that follows.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to wait for the seeds before falling back to the cached description.
-const NEWER: Duration = Duration::from_secs(3);
+const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial and maximum backoff between rounds of attempts.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// Backoff at which the failure to reach any seed is first reported.
-const NEWS: Duration = Duration::from_millis(800);
+const REPORT_AFTER_BACKOFF: Duration = Duration::from_millis(800);
 
 /// A failure to obtain the cluster description.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum BootstrapError {
     /// The cache file cannot be read or written.
-    #[error("the description of the cluster in the data directory: {0}")]
-    Kept(#[from] io::Error),
+    #[error("failed to access the cached cluster description in the data directory: {0}")]
+    Cache(#[from] io::Error),
     /// No seeds are configured and nothing is cached, or the node shut down before a seed responded.
-    #[error("neither [[members]] nor cluster.seeds is given: list the members, or name a node to learn them from")]
+    #[error("neither [[members]] nor cluster.seeds is set: list the members, or set at least one seed")]
     NoSeeds,
     /// A seed belongs to another cluster.
-    #[error("the node at {0} is of cluster {1}, not {2}: correct cluster.seeds or cluster.name")]
-    Another(String, ClusterName, ClusterName),
+    #[error("the node at {0} belongs to cluster {1}, not {2}: correct cluster.seeds or cluster.name")]
+    WrongCluster(String, ClusterName, ClusterName),
 }
 
 /// The on-disk cache of the cluster description.
 #[derive(Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     file: StateFile,
     cluster: ClusterName,
     node: NodeName,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Creates a handle to the cache of `node` in `data_dir`.
-    pub fn at(data_dir: &Path, cluster: &ClusterName, node: &NodeName) -> Self {
+    pub fn new(data_dir: &Path, cluster: &ClusterName, node: &NodeName) -> Self {
         let file = StateFile::new(data_dir, "founding", b"DMFOUND1");
         Self { file, cluster: cluster.clone(), node: node.clone() }
     }
@@ -62,15 +62,15 @@ impl Founding {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub fn keep(&self, info: &ClusterInfo) -> Result<(), FoundingError> {
+    pub fn save(&self, info: &ClusterInfo) -> Result<(), BootstrapError> {
         let body = postcard::to_stdvec(info).map_err(io::Error::other)?;
-        if self.file.load()?.is_some_and(|kept| kept == body) {
+        if self.file.load()?.is_some_and(|cached| cached == body) {
             return Ok(());
         }
         Ok(self.file.save(&body)?)
     }
 
-    fn kept(&self) -> Result<Option<ClusterInfo>, FoundingError> {
+    fn load(&self) -> Result<Option<ClusterInfo>, BootstrapError> {
         let info: Option<ClusterInfo> = self.file.load_value()?;
         Ok(info.filter(|info| info.cluster == self.cluster && info.node == self.node))
     }
@@ -81,92 +81,95 @@ impl Founding {
     /// # Errors
     /// Fails if there are no seeds and no cached description, if a seed belongs to another cluster, or if the cache
     /// file cannot be read.
-    pub async fn learn_and_tell(
+    pub async fn fetch(
         &self,
         endpoint: &Endpoint,
         seeds: &[String],
         env: &Env,
         reasons: mpsc::Sender<String>,
-    ) -> Result<ClusterInfo, FoundingError> {
-        let kept = self.kept()?;
+    ) -> Result<ClusterInfo, BootstrapError> {
+        let cached = self.load()?;
         if seeds.is_empty() {
-            return kept.ok_or(FoundingError::NoSeeds);
+            return cached.ok_or(BootstrapError::NoSeeds);
         }
 
-        let asking = self.ask_for_ever(endpoint, seeds, env, &reasons);
-        let learnt = match kept {
-            Some(kept) => match timeout(NEWER, asking).await {
-                Ok(learnt) => learnt?,
+        let fetching = self.poll_seeds(endpoint, seeds, env, &reasons);
+        let fetched = match cached {
+            Some(cached) => match timeout(CACHE_FALLBACK_TIMEOUT, fetching).await {
+                Ok(fetched) => fetched?,
                 Err(_) => {
-                    tracing::warn!("no seed answers: the cluster is taken to be as it was last known");
-                    return Ok(kept);
+                    tracing::warn!("no seed responded; using the cached cluster description");
+                    return Ok(cached);
                 }
             },
-            None => asking.await?,
+            None => fetching.await?,
         };
 
-        if let Err(error) = self.keep(&learnt) {
-            tracing::warn!(%error, "what the seeds say is not kept: the next start needs one of them, too");
+        if let Err(error) = self.save(&fetched) {
+            tracing::warn!(%error, "failed to cache the cluster description; the next start will need a seed again");
         }
-        Ok(learnt)
+        Ok(fetched)
     }
 
-    async fn ask_for_ever(
+    async fn poll_seeds(
         &self,
         endpoint: &Endpoint,
         seeds: &[String],
         env: &Env,
         reasons: &mpsc::Sender<String>,
-    ) -> Result<ClusterInfo, FoundingError> {
-        let mut backoff = Backoff::new(PAUSE.0, PAUSE.1);
+    ) -> Result<ClusterInfo, BootstrapError> {
+        let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
         let mut rng = env.rng("founding");
-        let mut told = String::new();
+        let mut reported = String::new();
 
         loop {
             let mut failures = Vec::new();
             for seed in seeds.iter().take(limits::SEEDS_MAX) {
-                let found = link::resolve(seed).await.unwrap_or_else(|error| {
+                let addresses = link::resolve(seed).await.unwrap_or_else(|error| {
                     failures.push(format!("{seed}: {error}"));
                     Vec::new()
                 });
 
-                for address in found.into_iter().take(limits::ADDRESSES_MAX) {
-                    match ask_for_cluster(endpoint, address).await {
+                for address in addresses.into_iter().take(limits::ADDRESSES_MAX) {
+                    match request_cluster_info(endpoint, address).await {
                         Ok(info) if info.cluster != self.cluster => {
-                            return Err(FoundingError::Another(seed.clone(), info.cluster, self.cluster.clone()));
+                            return Err(BootstrapError::WrongCluster(seed.clone(), info.cluster, self.cluster.clone()));
                         }
                         Ok(info) => return Ok(ClusterInfo { node: self.node.clone(), ..info }),
-                        Err(why) => failures.push(format!("{seed}: {why}")),
+                        Err(reason) => failures.push(format!("{seed}: {reason}")),
                     }
                 }
             }
 
             failures.dedup();
-            let why = format!("no seed describes the cluster yet; asked for ever: {}", failures.join("; "));
+            let reason = format!("waiting for a seed to provide the cluster description: {}", failures.join("; "));
             // Early failures are normal when nodes start together, so they are not reported.
-            if backoff.max_delay() >= NEWS && why != told && reasons.try_send(why.clone()).is_ok() {
-                told = why;
+            if backoff.max_delay() >= REPORT_AFTER_BACKOFF
+                && reason != reported
+                && reasons.try_send(reason.clone()).is_ok()
+            {
+                reported = reason;
             }
 
             if env.is_stopping() {
-                return Err(FoundingError::NoSeeds);
+                return Err(BootstrapError::NoSeeds);
             }
             sleep(backoff.next(&mut rng)).await;
         }
     }
 }
 
-async fn ask_for_cluster(endpoint: &Endpoint, address: std::net::SocketAddr) -> Result<ClusterInfo, String> {
-    let until = Instant::now() + PATIENCE;
-    let connecting = timeout_at(until, endpoint.connect(address, &Expect::AnyNode, 1)).await;
-    let connection = connecting.map_err(|_| "nobody answered".to_owned())?.map_err(|error| error.to_string())?;
+async fn request_cluster_info(endpoint: &Endpoint, address: std::net::SocketAddr) -> Result<ClusterInfo, String> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let connecting = timeout_at(deadline, endpoint.connect(address, &Expect::AnyNode, 1)).await;
+    let connection = connecting.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
 
-    let answer = connection.request(PATIENCE, |frame| encode(&Traced::untraced(Request::View), frame)).await;
+    let response = connection.request(REQUEST_TIMEOUT, |frame| encode(&Traced::untraced(Request::View), frame)).await;
     connection.close();
-    match blob::decode(&answer.map_err(|error| error.to_string())?) {
+    match blob::decode(&response.map_err(|error| error.to_string())?) {
         Ok(Reply::View(info)) => Ok(info),
         Ok(Reply::Error(error)) => Err(error.to_string()),
-        Ok(_) => Err("it sent a reply of the wrong kind".to_owned()),
+        Ok(_) => Err("unexpected response type".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use crate::common::limits;
-use crate::membership::members::gossip::{Gossip, OwnState, Prepared, driver, greet, upkeep};
+use crate::membership::members::gossip::{Gossip, LocalState, Prepared, driver, greet, upkeep};
 
 /// Starts the background jobs and the driver task, which owns the state machine.
-pub(crate) fn start(own: Arc<dyn OwnState>, gossip: &Arc<Gossip>, prepared: Prepared) {
+pub(crate) fn start(own: Arc<dyn LocalState>, gossip: &Arc<Gossip>, prepared: Prepared) {
     let seeds = &prepared.parts.seeds;
     for seed in seeds.iter().take(limits::SEEDS_MAX) {
-        gossip.env.job("seek", greet::seek(gossip.clone(), seed.clone()));
+        gossip.env.job("seek", greet::contact_seed(gossip.clone(), seed.clone()));
     }
 
     let alone = seeds.is_empty();
-    gossip.env.job("greet", greet::greet_all(gossip.clone()));
-    gossip.env.job("first_key", upkeep::make_first_key(gossip.clone(), alone));
+    gossip.env.job("greet", greet::run(gossip.clone()));
+    gossip.env.job("first_key", upkeep::generate_first_key(gossip.clone(), alone));
     gossip.env.job("upkeep", upkeep::run(own.clone(), gossip.clone()));
     // The driver is a task, not a job that is cancelled at shutdown, because it must save its state before it exits.
     gossip.env.spawn("gossip/driver", driver::run(own, gossip.clone(), prepared));

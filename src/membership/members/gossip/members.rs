@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::common::env::Env;
-use crate::membership::swim::{Notary, Restored, Signed};
+use crate::membership::swim::{Restored, Signed, Signer};
 use crate::model::hash::ClusterHash;
 use crate::storage::StateFile;
 use crate::wire::blob::Blob;
@@ -34,25 +34,25 @@ impl SavedMembers {
     /// Returns the membership file and its contents. The contents are empty if there is no data directory or no file.
     pub(crate) fn load(data_dir: Option<&Path>) -> io::Result<(StateFile, Self)> {
         let file = StateFile::new(data_dir, "members", b"DMMEMB01");
-        let kept = file.load_value()?.unwrap_or_default();
-        Ok((file, kept))
+        let saved = file.load_value()?.unwrap_or_default();
+        Ok((file, saved))
     }
 
     /// Replaces the file's contents. A failure is logged.
     pub(crate) async fn save(&self, file: &StateFile, env: &Env) {
         if let Err(error) = file.save_value(self, (), env).await {
-            tracing::warn!(file = %file.path().display(), %error, "membership cannot be kept");
+            tracing::warn!(file = %file.path().display(), %error, "failed to save the membership file");
         }
     }
 
     /// Returns the saved records that still pass verification.
-    pub(crate) fn restore(&self, hash: &ClusterHash, notary: &dyn Notary, wall_ms: u64) -> Vec<Restored> {
+    pub(crate) fn restore(&self, hash: &ClusterHash, verifier: &dyn Signer, wall_ms: u64) -> Vec<Restored> {
         let fresh = wall_ms.saturating_sub(self.saved_ms) < FRESH_MS;
         let mut restored = Vec::new();
         for (bytes, alive) in &self.members {
-            match Signed::from_bytes(bytes, hash.cluster_id(), notary) {
+            match Signed::from_bytes(bytes, hash.cluster_id(), verifier) {
                 Ok(signed) => restored.push(Restored { signed, alive: *alive && fresh }),
-                Err(error) => tracing::debug!(%error, "a member's record on disk is not used"),
+                Err(error) => tracing::debug!(%error, "ignoring an invalid saved member record"),
             }
         }
         restored
@@ -64,20 +64,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_that_does_not_decode_is_kept_aside_and_the_one_before_it_used() {
+    async fn undecodable_file_falls_back_to_previous_copy() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real();
-        let (file, kept) = SavedMembers::load(Some(dir.path())).unwrap();
-        assert_eq!(kept, SavedMembers::default());
-        SavedMembers { incarnation: 7, ..kept }.save(&file, &env).await;
+        let (file, saved) = SavedMembers::load(Some(dir.path())).unwrap();
+        assert_eq!(saved, SavedMembers::default());
+        SavedMembers { incarnation: 7, ..saved }.save(&file, &env).await;
         // The file has a valid checksum, but contents that this version cannot decode.
-        let strange = StateFile::new(dir.path(), "members", b"DMMEMB01");
-        strange.save(&[0xff; 30]).unwrap();
-        let (_, kept) = SavedMembers::load(Some(dir.path())).unwrap();
-        assert_eq!(kept.incarnation, 7);
+        let undecodable = StateFile::new(dir.path(), "members", b"DMMEMB01");
+        undecodable.save(&[0xff; 30]).unwrap();
+        let (_, saved) = SavedMembers::load(Some(dir.path())).unwrap();
+        assert_eq!(saved.incarnation, 7);
         assert!(dir.path().join("members.damaged").exists());
         std::fs::write(dir.path().join("members.old"), b"junk").unwrap();
-        let (_, kept) = SavedMembers::load(Some(dir.path())).unwrap();
-        assert_eq!(kept, SavedMembers::default(), "the others tell what is lost");
+        let (_, saved) = SavedMembers::load(Some(dir.path())).unwrap();
+        assert_eq!(saved, SavedMembers::default(), "the node starts empty and learns the members from its peers");
     }
 }

@@ -1,7 +1,7 @@
 //! The gossip service: runs the SWIM state machine and connects it to the network, the disk and the rest of the node.
 //!
-//! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands (`Order`).
-//! - `greet` exchanges keys and certificates over QUIC connections.
+//! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands (`DriverCommand`).
+//! - `handshake` exchanges keys and certificates over QUIC connections.
 //! - `upkeep` keeps the local member's record up to date.
 //! - `report` describes the membership for status requests.
 //!
@@ -32,13 +32,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use founding::{Founding, FoundingError};
+pub use founding::{Bootstrap, BootstrapError};
 use futures_util::future::BoxFuture;
 pub(crate) use jobs::start;
-pub(crate) use orders::Order;
+pub(crate) use orders::DriverCommand;
 use parking_lot::Mutex;
 use rand::RngExt;
-pub(crate) use report::{Sight, Sights, part};
+pub(crate) use report::{GossipSummary, PeerSummary, ownership_phase};
 use rustls::crypto::CryptoProvider;
 pub(crate) use serve::{keys as serve_keys, serve};
 use tokio::sync::mpsc::error::TrySendError;
@@ -48,11 +48,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::membership::members::gossip::keys::Keys;
+use crate::membership::members::gossip::keys::KeyringStore;
 use crate::membership::members::gossip::members::SavedMembers;
-use crate::membership::members::gossip::notary::CertificateNotary;
-use crate::membership::members::gossip::tally::Tally;
-use crate::membership::members::lately::Lately;
+use crate::membership::members::gossip::notary::CertificateSigner;
+use crate::membership::members::gossip::tally::TrafficCounters;
+use crate::membership::members::lately::ExpiringFlag;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
 use crate::membership::seal::ProcessId;
@@ -64,15 +64,15 @@ use crate::net::{Datagrams, TlsMaterial};
 use crate::storage::StateFile;
 
 /// A wakeup that is this late indicates that the process was paused or severely starved.
-const STOOD_STILL: Duration = Duration::from_secs(1);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Time allowed after a pause for draining the input that queued up during it.
-const QUEUES_LAST: Duration = Duration::from_secs(5);
+const PAUSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// Clock offsets up to this size are ignored, because compensating for them costs a read before each overwrite.
-const CLOCKS_AGREE_MS: i64 = 100;
+const CLOCK_TOLERANCE_MS: i64 = 100;
 /// Time for which a member's fast clock is still taken into account after the member was last connected. Its writes
 /// have been replicated by then.
-const CLOCKS_DOUBTED: Duration = Duration::from_secs(600);
+const CLOCK_SKEW_TTL: Duration = Duration::from_secs(600);
 
 /// The configuration and resources that gossip needs.
 #[derive(Debug)]
@@ -105,17 +105,17 @@ pub struct GossipParts {
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
     /// A file in the data directory cannot be read.
-    #[error("the state of gossip in the data directory cannot be read: {0}; it must be readable for the node's user")]
-    Kept(#[from] io::Error),
+    #[error("failed to read the gossip state in the data directory: {0}; the node's user needs read access")]
+    State(#[from] io::Error),
     /// The certificate's private key cannot be used for signing.
     #[error(transparent)]
     Certificate(#[from] TlsError),
 }
 
 /// Local node state that gossip publishes, but cannot observe itself.
-pub(crate) trait OwnState: Send + Sync {
+pub(crate) trait LocalState: Send + Sync {
     /// Returns the node's data ownership phase.
-    fn part(&self) -> ClusterState;
+    fn ownership_phase(&self) -> ClusterState;
 
     /// Returns the storage health observed from regular operations.
     fn storage(&self) -> StorageHealth;
@@ -124,10 +124,10 @@ pub(crate) trait OwnState: Send + Sync {
     fn uptime(&self) -> Duration;
 
     /// Waits until the node has determined whether its store was rolled back, or until `deadline`.
-    fn storage_is_known(&self, deadline: Instant) -> BoxFuture<'_, ()>;
+    fn wait_for_storage_check(&self, deadline: Instant) -> BoxFuture<'_, ()>;
 
     /// Checks the storage health with a test write and read.
-    fn try_storage(&self) -> BoxFuture<'_, StorageHealth>;
+    fn check_storage(&self) -> BoxFuture<'_, StorageHealth>;
 }
 
 /// The handle through which the rest of the node uses gossip.
@@ -140,20 +140,20 @@ pub(crate) struct Gossip {
     pub(crate) views: Arc<Views>,
     /// The peer pool, which gossip updates as members join, fail and leave.
     pub(crate) peers: Arc<Peers>,
-    pub(crate) keys: Arc<Keys>,
-    pub(crate) notary: Arc<CertificateNotary>,
-    pub(crate) tally: Tally,
-    pub(crate) orders: mpsc::Sender<Order>,
+    pub(crate) keys: Arc<KeyringStore>,
+    pub(crate) signer: Arc<CertificateSigner>,
+    pub(crate) traffic: TrafficCounters,
+    pub(crate) commands: mpsc::Sender<DriverCommand>,
     /// The advertised gossip address, once it has been resolved.
     pub(crate) address: Mutex<Option<SocketAddr>>,
     /// The result of the latest handshake with each connected member.
-    pub(crate) met: Mutex<BTreeMap<NodeId, Met>>,
+    pub(crate) handshakes: Mutex<BTreeMap<NodeId, Handshake>>,
     /// Notified when a handshake may be due.
-    pub(crate) greet: Notify,
+    pub(crate) handshake_due: Notify,
     /// Set once the local address is resolved and the driver is processing commands.
-    pub(crate) begun: CancellationToken,
+    pub(crate) running: CancellationToken,
     /// Set once the startup check has found no older process with this node's name.
-    pub(crate) alone: CancellationToken,
+    pub(crate) name_checked: CancellationToken,
     /// Set when this process has lost a name conflict and must exit.
     pub(crate) yielded: CancellationToken,
     /// Limits the number of concurrent stream requests and port checks.
@@ -161,16 +161,16 @@ pub(crate) struct Gossip {
     pub(crate) started: Instant,
     /// Set briefly after the process was paused. Queued requests have waited as long as the pause, and their senders
     /// may have retried them on another node.
-    pub(crate) stood_still: Lately,
+    pub(crate) recently_paused: ExpiringFlag,
     /// Set while some member's clock is ahead. Earlier writes may then have later timestamps than new local writes.
-    pub(crate) late_clock: Lately,
+    pub(crate) clock_behind: ExpiringFlag,
     /// The scope of the gossip tasks.
     pub(crate) env: Env,
 }
 
 /// The result of a handshake with a member.
 #[derive(Debug, Clone)]
-pub(crate) struct Met {
+pub(crate) struct Handshake {
     /// The member's gossip address.
     pub(crate) gossip: SocketAddr,
     /// Milliseconds by which the member's clock was ahead of the local clock.
@@ -178,18 +178,18 @@ pub(crate) struct Met {
     /// The digest of the member's keyring.
     pub(crate) digest: u64,
     /// The digest of the local keyring when the handshake was sent.
-    pub(crate) told: u64,
+    pub(crate) sent_digest: u64,
     pub(crate) at: Instant,
     /// Whether certificates need to be exchanged again, because one is missing or the local one was renewed.
-    pub(crate) lacking: bool,
+    pub(crate) needs_certificates: bool,
 }
 
 /// The state that `Gossip::prepare` hands over to the gossip tasks.
 pub(crate) struct Prepared {
     parts: GossipParts,
     file: StateFile,
-    kept: SavedMembers,
-    inbox: mpsc::Receiver<Order>,
+    saved: SavedMembers,
+    inbox: mpsc::Receiver<DriverCommand>,
 }
 
 impl Gossip {
@@ -205,13 +205,13 @@ impl Gossip {
         let name = &view.info().node;
         let cluster = &view.info().cluster;
 
-        let (file, kept) = SavedMembers::load(parts.data_dir.as_deref())?;
+        let (file, saved) = SavedMembers::load(parts.data_dir.as_deref())?;
         let random = env.rng("gossip/boot").random();
-        let process_id = ProcessId::after(kept.process_id.map(ProcessId), env.wall_ms(), random);
+        let process_id = ProcessId::after(saved.process_id.map(ProcessId), env.wall_ms(), random);
 
-        let notary = CertificateNotary::new(cluster, &parts.material, &parts.provider, &env)?;
-        notary.learn(&kept.credentials);
-        let (orders, inbox) = mpsc::channel(limits::GOSSIP_QUEUE_MAX);
+        let signer = CertificateSigner::new(cluster, &parts.material, &parts.provider, &env)?;
+        signer.add_credentials(&saved.credentials);
+        let (commands, inbox) = mpsc::channel(limits::GOSSIP_QUEUE_MAX);
 
         let gossip = Self {
             id: ClusterHash::node_id(name),
@@ -220,29 +220,29 @@ impl Gossip {
             process_id,
             views: views.clone(),
             peers: peers.clone(),
-            keys: Arc::new(Keys::open(parts.data_dir.as_deref())?),
-            notary: Arc::new(notary),
-            tally: Tally::default(),
-            orders,
+            keys: Arc::new(KeyringStore::open(parts.data_dir.as_deref())?),
+            signer: Arc::new(signer),
+            traffic: TrafficCounters::default(),
+            commands,
             address: Mutex::default(),
-            met: Mutex::default(),
-            greet: Notify::new(),
-            begun: CancellationToken::new(),
-            alone: CancellationToken::new(),
+            handshakes: Mutex::default(),
+            handshake_due: Notify::new(),
+            running: CancellationToken::new(),
+            name_checked: CancellationToken::new(),
             yielded: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(limits::GOSSIP_STREAMS_MAX)),
             started: Instant::now(),
-            stood_still: Lately::never(),
-            late_clock: Lately::never(),
+            recently_paused: ExpiringFlag::unset(),
+            clock_behind: ExpiringFlag::unset(),
             env,
         };
-        Ok((Arc::new(gossip), Prepared { parts, file, kept, inbox }))
+        Ok((Arc::new(gossip), Prepared { parts, file, saved, inbox }))
     }
 
     /// Returns whether this process may act as the member: it passed the duplicate name check, and has not lost a name
     /// conflict since.
-    pub(crate) fn is_the_member(&self) -> bool {
-        self.alone.is_cancelled() && !self.yielded.is_cancelled()
+    pub(crate) fn owns_name(&self) -> bool {
+        self.name_checked.is_cancelled() && !self.yielded.is_cancelled()
     }
 
     /// Returns the current time on the state machine's clock.
@@ -251,63 +251,63 @@ impl Gossip {
     }
 
     /// Records a pause if the driver woke up much later than scheduled.
-    fn woken_late(&self, late: Duration) {
-        if late >= STOOD_STILL {
-            self.stood_still.note(QUEUES_LAST);
+    fn record_wakeup_delay(&self, late: Duration) {
+        if late >= PAUSE_THRESHOLD {
+            self.recently_paused.set_for(PAUSE_DRAIN_TIME);
         }
     }
 
-    /// Records a member's clock offset, and sets `late_clock` if that clock is significantly ahead.
-    fn met_clock(&self, ahead_ms: i64) {
-        if ahead_ms > CLOCKS_AGREE_MS {
-            self.late_clock.note(CLOCKS_DOUBTED);
+    /// Records a member's clock offset, and sets `clock_behind` if that clock is significantly ahead.
+    fn record_clock_offset(&self, ahead_ms: i64) {
+        if ahead_ms > CLOCK_TOLERANCE_MS {
+            self.clock_behind.set_for(CLOCK_SKEW_TTL);
         }
     }
 
     /// Sends a command to the driver, waiting for queue capacity. Intended for gossip's own tasks. If the driver has
     /// exited, the node is shutting down and the command is dropped.
-    pub(crate) async fn order(&self, order: Order) {
-        if self.orders.send(order).await.is_err() {
-            tracing::debug!("gossip has ended");
+    pub(crate) async fn send_command(&self, send_command: DriverCommand) {
+        if self.commands.send(send_command).await.is_err() {
+            tracing::debug!("gossip has stopped; dropping command");
         }
     }
 
     /// Sends a command to the driver without waiting. Intended for request handlers. If the queue is full, the command
     /// is dropped and counted.
-    pub(crate) fn tell(&self, order: Order) {
-        match self.orders.try_send(order) {
+    pub(crate) fn try_send_command(&self, command: DriverCommand) {
+        match self.commands.try_send(command) {
             Ok(()) => {}
-            Err(TrySendError::Full(_)) => self.tally.orders_crowded.increment(),
-            Err(TrySendError::Closed(_)) => tracing::debug!("gossip has ended"),
+            Err(TrySendError::Full(_)) => self.traffic.commands_dropped.increment(),
+            Err(TrySendError::Closed(_)) => tracing::debug!("gossip has stopped; dropping command"),
         }
     }
 
     /// Sends a command to the driver and waits for its reply. Returns `None` if the driver does not reply in time
     /// because it has not started, is overloaded or is shutting down.
-    pub(crate) async fn ask<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
-        let answer = async {
+    pub(crate) async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand) -> Option<T> {
+        let response = async {
             // The queue is not read until the driver has started, so commands that have timed out would fill it.
-            self.begun.cancelled().await;
-            let (reply, answer) = oneshot::channel();
-            self.order(order(reply)).await;
-            answer.await.ok()
+            self.running.cancelled().await;
+            let (reply, response) = oneshot::channel();
+            self.send_command(command(reply)).await;
+            response.await.ok()
         };
-        tokio::time::timeout(limits::GOSSIP_QUERY_TIMEOUT, answer).await.ok().flatten()
+        tokio::time::timeout(limits::GOSSIP_QUERY_TIMEOUT, response).await.ok().flatten()
     }
 
-    /// Announces that this node is leaving, and waits up to `patience` for the announcement to spread.
-    pub(crate) async fn leave(&self, patience: Duration) {
-        if !self.begun.is_cancelled() {
+    /// Announces that this node is leaving, and waits up to `timeout` for the announcement to spread.
+    pub(crate) async fn leave(&self, timeout: Duration) {
+        if !self.running.is_cancelled() {
             return;
         }
 
-        let farewell = async {
-            if let Some(until) = self.ask(Order::Leave).await {
+        let announcement = async {
+            if let Some(until) = self.call(DriverCommand::Leave).await {
                 tokio::time::sleep(until.saturating_sub(self.now())).await;
             }
         };
-        if tokio::time::timeout(patience, farewell).await.is_err() {
-            tracing::debug!("no time to tell everybody of leaving");
+        if tokio::time::timeout(timeout, announcement).await.is_err() {
+            tracing::debug!("timed out while announcing that this node is leaving");
         }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::limits;
-use crate::membership::members::gossip::{Gossip, OwnState};
+use crate::membership::members::gossip::{Gossip, LocalState};
 use crate::membership::members::peers::{CallOptions, encode};
 use crate::net::{Expect, link};
 use crate::wire::blob;
@@ -22,40 +22,40 @@ use crate::wire::gossip::MemberState;
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// Time to wait for the first connections to peers.
-const CONNECTING: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Polling interval while waiting for those connections.
-const LOOK: Duration = Duration::from_millis(5);
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Request timeout.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which peers detect that a process has exited, even over WAN links.
-const MISSED: Duration = Duration::from_secs(20);
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Polling interval while waiting for peers to detect that exit.
-const ASK: Duration = Duration::from_millis(250);
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the address of an older process with this node's name, if there is one. `quic` is the local address.
-pub(super) async fn find(own: &dyn OwnState, gossip: &Gossip, quic: &str) -> Option<String> {
+pub(super) async fn find(own: &dyn LocalState, gossip: &Gossip, quic: &str) -> Option<String> {
     let known = last_address(gossip).await.filter(|known| known != quic)?;
-    let why = match timeout(PATIENCE, uptime(gossip, &known)).await {
+    let reason = match timeout(REQUEST_TIMEOUT, uptime(gossip, &known)).await {
         // The address may be an alias of the local process, so the other uptime must be clearly longer.
-        Ok(Ok(uptime)) => return (uptime > own.uptime() + PATIENCE).then_some(known),
-        Ok(Err(why)) => why,
-        Err(_) => "no answer".to_owned(),
+        Ok(Ok(uptime)) => return (uptime > own.uptime() + REQUEST_TIMEOUT).then_some(known),
+        Ok(Err(reason)) => reason,
+        Err(_) => "request timed out".to_owned(),
     };
-    tracing::debug!(address = known, why, "nobody answers where this node was last");
+    tracing::debug!(address = known, reason, "no response at this node's previous address");
 
     let began = Instant::now();
-    while is_heard(gossip, &known).await {
-        if began.elapsed() >= MISSED {
+    while is_reported_alive(gossip, &known).await {
+        if began.elapsed() >= FAILURE_DETECTION_TIMEOUT {
             return Some(known);
         }
-        sleep(ASK).await;
+        sleep(MEMBERS_POLL_INTERVAL).await;
     }
     None
 }
 
 /// Returns whether a peer reports a member with this node's name as alive at `address`.
-async fn is_heard(gossip: &Gossip, address: &str) -> bool {
-    let Some(Reply::Members(report)) = ask_any_member(gossip, &Request::Members).await else { return false };
+async fn is_reported_alive(gossip: &Gossip, address: &str) -> bool {
+    let Some(Reply::Members(report)) = request_any_peer(gossip, &Request::Members).await else { return false };
     let member = report.members.iter().find(|member| member.name == gossip.name);
     member.is_some_and(|member| member.quic == address && member.state == MemberState::Alive)
 }
@@ -64,21 +64,21 @@ async fn is_heard(gossip: &Gossip, address: &str) -> bool {
 async fn last_address(gossip: &Gossip) -> Option<String> {
     let began = Instant::now();
     loop {
-        if let Some(Reply::View(info)) = ask_any_member(gossip, &Request::View).await {
+        if let Some(Reply::View(info)) = request_any_peer(gossip, &Request::View).await {
             return info.members.into_iter().find(|member| member.name == gossip.name).map(|member| member.quic);
         }
-        if !gossip.peers.is_connecting() || began.elapsed() >= CONNECTING {
+        if !gossip.peers.is_connecting() || began.elapsed() >= CONNECT_TIMEOUT {
             return None;
         }
-        sleep(LOOK).await;
+        sleep(CONNECT_POLL_INTERVAL).await;
     }
 }
 
 /// Sends a request to each connected peer in turn, and returns the first successful reply.
-async fn ask_any_member(gossip: &Gossip, request: &Request) -> Option<Reply> {
+async fn request_any_peer(gossip: &Gossip, request: &Request) -> Option<Reply> {
     for peer in gossip.peers.linked() {
-        let answer = gossip.peers.request(peer, request.clone(), CallOptions::itself(PATIENCE)).await;
-        if let Ok(reply) = answer
+        let response = gossip.peers.request(peer, request.clone(), CallOptions::internal(REQUEST_TIMEOUT)).await;
+        if let Ok(reply) = response
             && !matches!(reply, Reply::Error(_))
         {
             return Some(reply);
@@ -89,25 +89,26 @@ async fn ask_any_member(gossip: &Gossip, request: &Request) -> Option<Reply> {
 
 /// Returns the uptime of the process with this node's name at `address`.
 async fn uptime(gossip: &Gossip, address: &str) -> Result<Duration, String> {
-    let found = link::resolve(address).await.map_err(|error| error.to_string())?;
-    let mut why = "its name stands for no address".to_owned();
+    let addresses = link::resolve(address).await.map_err(|error| error.to_string())?;
+    let mut reason = "the host name did not resolve to any address".to_owned();
 
-    for address in found.into_iter().take(limits::ADDRESSES_MAX) {
+    for address in addresses.into_iter().take(limits::ADDRESSES_MAX) {
         let connection = match gossip.peers.endpoint().connect(address, &Expect::Node(gossip.name.clone()), 1).await {
             Ok(connection) => connection,
             Err(error) => {
-                why = error.to_string();
+                reason = error.to_string();
                 continue;
             }
         };
 
-        let answer = connection.request(PATIENCE, |frame| encode(&Traced::untraced(Request::Status), frame)).await;
+        let response =
+            connection.request(REQUEST_TIMEOUT, |frame| encode(&Traced::untraced(Request::Status), frame)).await;
         connection.close();
-        match blob::decode(&answer.map_err(|error| error.to_string())?) {
+        match blob::decode(&response.map_err(|error| error.to_string())?) {
             Ok(Reply::Status(status)) => return Ok(Duration::from_secs(status.uptime_s)),
-            Ok(_) => why = "it does not say how it is".to_owned(),
-            Err(error) => why = error.to_string(),
+            Ok(_) => reason = "unexpected response to a status request".to_owned(),
+            Err(error) => reason = error.to_string(),
         }
     }
-    Err(why)
+    Err(reason)
 }

@@ -6,38 +6,38 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::membership::members::gossip::portrait::Portrait;
+use crate::membership::members::gossip::portrait::MembershipSnapshot;
 use crate::membership::seal::{KeyId, ProcessId};
 use crate::membership::swim::Record;
 use crate::model::types::NodeId;
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
 
-pub(crate) enum Order {
+pub(crate) enum DriverCommand {
     /// Answer a peer's stream ping.
-    AnswerPing(Bytes, oneshot::Sender<Option<Vec<u8>>>),
+    HandlePing(Bytes, oneshot::Sender<Option<Vec<u8>>>),
     /// Answer a peer's sync request.
-    AnswerSync(NodeId, Bytes, oneshot::Sender<Option<Vec<u8>>>),
+    HandleSync(NodeId, Bytes, oneshot::Sender<Option<Vec<u8>>>),
     /// Deliver the outcome of a stream ping.
     Pong(u32, Option<Bytes>),
     /// Deliver the outcome of a sync request.
     Synced(NodeId, Option<Bytes>),
     /// Report that a gossip port is closed.
-    Closed(SocketAddr),
+    PortClosed(SocketAddr),
     /// Replace the state machine's seed addresses.
     Seeds(Vec<SocketAddr>),
     /// Set a node's current process ID, which was learned over an authenticated connection.
-    Expect(NodeId, ProcessId),
+    SetProcessId(NodeId, ProcessId),
     /// Apply a change to the keyring or the credentials.
-    Learnt,
+    KeysChanged,
     /// Modify the local member's record.
-    Change(Box<dyn FnOnce(&mut Record) + Send>),
+    UpdateRecord(Box<dyn FnOnce(&mut Record) + Send>),
     /// Switch to a new certificate.
     Renew(Box<TlsMaterial>, oneshot::Sender<Result<(), TlsError>>),
     /// Return a snapshot of the membership.
-    Portrait(oneshot::Sender<Portrait>),
+    Snapshot(oneshot::Sender<MembershipSnapshot>),
     /// Return the ID of the key in use for encryption.
-    Seals(oneshot::Sender<Option<KeyId>>),
+    ActiveKey(oneshot::Sender<Option<KeyId>>),
     /// Leave the cluster, and return the time on the state machine's clock until which gossip should keep running.
     Leave(oneshot::Sender<Duration>),
 }

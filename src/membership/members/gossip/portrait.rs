@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use crate::membership::swim::{Counters, Record, Seen, Standing, Swim};
+use crate::membership::swim::{Counters, Liveness, MemberSnapshot, Record, Swim};
 
 /// A snapshot of the state machine's view, taken at `now`.
-pub(crate) struct Portrait {
+pub(crate) struct MembershipSnapshot {
     pub(super) own: Record,
-    pub(super) members: Vec<Seen>,
+    pub(super) members: Vec<MemberSnapshot>,
     pub(super) health_factor: u32,
     pub(super) counters: Counters,
     pub(super) now: Duration,
 }
 
-impl Portrait {
-    pub(crate) fn of(swim: &Swim, now: Duration) -> Self {
+impl MembershipSnapshot {
+    pub(crate) fn capture(swim: &Swim, now: Duration) -> Self {
         Self {
             own: swim.own().record().clone(),
             members: swim.members().collect(),
@@ -26,6 +26,6 @@ impl Portrait {
 
     /// Returns the number of alive members, including the local one.
     pub(super) fn alive(&self) -> usize {
-        1 + self.members.iter().filter(|seen| seen.standing == Standing::Alive).count()
+        1 + self.members.iter().filter(|member| member.liveness == Liveness::Alive).count()
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::common::env::millis;
 use crate::membership::members::gossip::Gossip;
-use crate::membership::members::gossip::orders::Order;
-use crate::membership::members::gossip::portrait::Portrait;
-use crate::membership::swim::{ClusterState, Counters, Record, Seen, Standing};
+use crate::membership::members::gossip::orders::DriverCommand;
+use crate::membership::members::gossip::portrait::MembershipSnapshot;
+use crate::membership::swim::{ClusterState, Counters, Liveness, MemberSnapshot, Record};
 use crate::model::types::{NodeId, NodeName};
 use crate::placement::layout::Layout;
 use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
@@ -14,7 +14,7 @@ use crate::wire::rpc::ServeError;
 
 /// A summary of gossip's view of one peer.
 #[derive(Debug, Clone)]
-pub(crate) struct Sight {
+pub(crate) struct PeerSummary {
     pub(crate) node: NodeId,
     pub(crate) state: MemberState,
     /// Milliseconds since the peer entered `state`.
@@ -27,23 +27,23 @@ pub(crate) struct Sight {
 
 /// The local node's advertised addresses, and a summary of each peer.
 #[derive(Debug, Default)]
-pub(crate) struct Sights {
+pub(crate) struct GossipSummary {
     pub(crate) quic: String,
     pub(crate) gossip: String,
-    pub(crate) others: Vec<Sight>,
+    pub(crate) others: Vec<PeerSummary>,
 }
 
 /// Converts a liveness status to its wire representation.
-pub(crate) fn state_of(standing: Standing) -> MemberState {
-    match standing {
-        Standing::Alive => MemberState::Alive,
-        Standing::Suspect => MemberState::Suspect,
-        Standing::Failed => MemberState::Failed,
-        Standing::Left => MemberState::Left,
+pub(crate) fn state_of(liveness: Liveness) -> MemberState {
+    match liveness {
+        Liveness::Alive => MemberState::Alive,
+        Liveness::Suspect => MemberState::Suspect,
+        Liveness::Dead => MemberState::Failed,
+        Liveness::Left => MemberState::Left,
     }
 }
 
-fn part_word(state: ClusterState) -> &'static str {
+fn phase_name(state: ClusterState) -> &'static str {
     match state {
         ClusterState::Joining => "joining",
         ClusterState::Active => "active",
@@ -53,16 +53,16 @@ fn part_word(state: ClusterState) -> &'static str {
 }
 
 /// Returns a node's data ownership phase according to the layout. For a node without a role, uses the phase that the
-/// node reported (`said`).
-pub(crate) fn part(layout: &Layout, name: &NodeName, said: ClusterState) -> ClusterState {
+/// node reported.
+pub(crate) fn ownership_phase(layout: &Layout, name: &NodeName, reported: ClusterState) -> ClusterState {
     let next = layout.next.as_ref().map(|next| next.placement.has(name));
     match (layout.current.has(name), next) {
         (true, None | Some(true)) => ClusterState::Active,
         (true, Some(false)) => ClusterState::Leaving,
         (false, Some(true)) => ClusterState::Joining,
         // The node was removed while it was offline, and does not know yet.
-        (false, _) if said == ClusterState::Active => ClusterState::Removed,
-        (false, _) => said,
+        (false, _) if reported == ClusterState::Active => ClusterState::Removed,
+        (false, _) => reported,
     }
 }
 
@@ -71,7 +71,7 @@ fn status(record: &Record, state: MemberState, since: Duration, rtt: Option<Dura
         name: record.name.clone(),
         state,
         since_ms: millis(since),
-        ownership: part_word(record.state).to_owned(),
+        ownership: phase_name(record.state).to_owned(),
         quic: record.quic.clone(),
         gossip: record.gossip.to_string(),
         zone: record.zone.to_string(),
@@ -89,72 +89,72 @@ fn status(record: &Record, state: MemberState, since: Duration, rtt: Option<Dura
 }
 
 impl Gossip {
-    async fn portrait(&self) -> Result<Portrait, ServeError> {
-        let portrait = self.ask(Order::Portrait).await;
-        portrait.ok_or_else(|| {
-            let why = match self.begun.is_cancelled() {
-                true => "gossip does not answer now",
-                false => "gossip has not begun: does this node's advertised gossip address resolve?",
+    async fn snapshot(&self) -> Result<MembershipSnapshot, ServeError> {
+        let snapshot = self.call(DriverCommand::Snapshot).await;
+        snapshot.ok_or_else(|| {
+            let reason = match self.running.is_cancelled() {
+                true => "gossip is not responding",
+                false => "gossip has not started; check that advertise.gossip resolves",
             };
-            ServeError::Unavailable(why.to_owned())
+            ServeError::Unavailable(reason.to_owned())
         })
     }
 
     /// Builds the full membership report. The ownership phases of peers come from the local layout, even if their own
     /// records lag behind it.
     pub(crate) async fn report(&self) -> Result<MembersReport, ServeError> {
-        let portrait = self.portrait().await?;
+        let snapshot = self.snapshot().await?;
         let view = self.views.latest();
 
-        let mut members: Vec<MemberStatus> = portrait
+        let mut members: Vec<MemberStatus> = snapshot
             .members
             .iter()
-            .map(|seen| {
-                let since = portrait.now.saturating_sub(seen.since);
-                let part = part(view.layout(), &seen.record.name, seen.record.state);
-                let record = Record { state: part, ..Record::clone(&seen.record) };
-                status(&record, state_of(seen.standing), since, seen.rtt)
+            .map(|member| {
+                let since = snapshot.now.saturating_sub(member.since);
+                let phase = ownership_phase(view.layout(), &member.record.name, member.record.state);
+                let record = Record { state: phase, ..Record::clone(&member.record) };
+                status(&record, state_of(member.liveness), since, member.rtt)
             })
             .collect();
-        members.push(status(&portrait.own, MemberState::Alive, portrait.now, None));
+        members.push(status(&snapshot.own, MemberState::Alive, snapshot.now, None));
         members.sort_by(|one, other| one.name.cmp(&other.name));
 
         Ok(MembersReport {
             node: self.name.clone(),
             gossip: true,
-            health_factor: portrait.health_factor,
+            health_factor: snapshot.health_factor,
             members,
-            counters: self.counters(&portrait.counters),
+            counters: self.counters(&snapshot.counters),
         })
     }
 
     /// Returns a summary of each peer, or `None` if the driver does not respond.
-    pub(crate) async fn sights(&self) -> Option<Sights> {
-        let portrait = self.portrait().await.ok()?;
-        let ago = |then: Duration| millis(portrait.now.saturating_sub(then));
-        let sight = |seen: &Seen| Sight {
-            node: seen.node,
-            state: state_of(seen.standing),
-            since_ms: ago(seen.since),
-            detours: seen.detours,
+    pub(crate) async fn peer_summaries(&self) -> Option<GossipSummary> {
+        let snapshot = self.snapshot().await.ok()?;
+        let ago = |then: Duration| millis(snapshot.now.saturating_sub(then));
+        let summarize = |member: &MemberSnapshot| PeerSummary {
+            node: member.node,
+            state: state_of(member.liveness),
+            since_ms: ago(member.since),
+            detours: member.indirect_acks,
             // Count from the last state change at the earliest, so that a member that just returned is not silent.
-            silent_ms: ago(seen.heard.map_or(seen.since, |heard| heard.max(seen.since))),
+            silent_ms: ago(member.last_heard.map_or(member.since, |heard| heard.max(member.since))),
         };
 
-        let others = portrait.members.iter().map(sight).collect();
-        Some(Sights { quic: portrait.own.quic.clone(), gossip: portrait.own.gossip.to_string(), others })
+        let others = snapshot.members.iter().map(summarize).collect();
+        Some(GossipSummary { quic: snapshot.own.quic.clone(), gossip: snapshot.own.gossip.to_string(), others })
     }
 
     /// Returns the numbers of alive and known members, formatted for the status output.
     pub(crate) async fn summary(&self) -> String {
-        match self.portrait().await {
-            Ok(portrait) => format!("{}/{} alive", portrait.alive(), portrait.members.len() + 1),
+        match self.snapshot().await {
+            Ok(snapshot) => format!("{}/{} alive", snapshot.alive(), snapshot.members.len() + 1),
             Err(error) => error.to_string(),
         }
     }
 
     fn counters(&self, swim: &Counters) -> Vec<(String, u64)> {
-        let of_swim = [
+        let swim_counters = [
             ("probes", swim.probes),
             ("probes_failed", swim.probes_failed),
             ("probes_relayed", swim.probes_relayed),
@@ -169,16 +169,16 @@ impl Gossip {
             ("refused_other_cluster", swim.other_cluster),
             ("refused_unknown", swim.unknown),
             ("refused_stale", swim.stale),
-            ("refused_crowded", swim.crowded + swim.records_crowded),
+            ("refused_crowded", swim.overloaded + swim.records_table_full),
         ];
 
-        let of_notary = [
-            ("records_forged", self.notary.forged.get()),
-            ("records_without_certificate", self.notary.unknown.get()),
-            ("credentials_refused", self.notary.refused.get()),
+        let signer_counters = [
+            ("records_forged", self.signer.forged.get()),
+            ("records_without_certificate", self.signer.unknown.get()),
+            ("credentials_refused", self.signer.rejected.get()),
         ];
 
-        let all = self.tally.list().into_iter().chain(of_swim).chain(of_notary);
+        let all = self.traffic.list().into_iter().chain(swim_counters).chain(signer_counters);
         all.map(|(name, count)| (name.to_owned(), count)).collect()
     }
 }

@@ -1,19 +1,19 @@
 //! Counters for gossip traffic, including dropped datagrams by reason.
 
 use crate::common::meter::Counter;
-use crate::membership::seal::Refused;
+use crate::membership::seal::DropReason;
 
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct TrafficCounters {
     pub(crate) opened: Counter,
     pub(crate) sent: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) unsent: Counter,
     pub(crate) unsealed: Counter,
-    pub(crate) greetings: Counter,
+    pub(crate) handshakes: Counter,
     pub(crate) closed_ports: Counter,
-    pub(crate) streams_crowded: Counter,
-    pub(crate) orders_crowded: Counter,
+    pub(crate) streams_dropped: Counter,
+    pub(crate) commands_dropped: Counter,
     junk: Counter,
     truncated: Counter,
     wrong_cluster: Counter,
@@ -24,18 +24,18 @@ pub(crate) struct Tally {
     own_name: Counter,
 }
 
-impl Tally {
+impl TrafficCounters {
     /// Counts a dropped datagram.
-    pub(crate) fn refused(&self, why: Refused) {
-        let count = match why {
-            Refused::Junk => &self.junk,
-            Refused::Truncated => &self.truncated,
-            Refused::WrongCluster => &self.wrong_cluster,
-            Refused::UnknownKey => &self.unknown_key,
-            Refused::Replayed => &self.replayed,
-            Refused::OldBoot => &self.old_boot,
-            Refused::Forged => &self.forged,
-            Refused::OwnName => &self.own_name,
+    pub(crate) fn count_dropped(&self, reason: DropReason) {
+        let count = match reason {
+            DropReason::Junk => &self.junk,
+            DropReason::Truncated => &self.truncated,
+            DropReason::WrongCluster => &self.wrong_cluster,
+            DropReason::UnknownKey => &self.unknown_key,
+            DropReason::Replayed => &self.replayed,
+            DropReason::OldBoot => &self.old_boot,
+            DropReason::Forged => &self.forged,
+            DropReason::OwnName => &self.own_name,
         };
         count.increment();
     }
@@ -48,10 +48,10 @@ impl Tally {
             ("datagrams_sent_bytes", &self.sent_bytes),
             ("datagrams_unsent", &self.unsent),
             ("datagrams_without_key", &self.unsealed),
-            ("greetings", &self.greetings),
+            ("greetings", &self.handshakes),
             ("closed_ports", &self.closed_ports),
-            ("streams_crowded", &self.streams_crowded),
-            ("orders_crowded", &self.orders_crowded),
+            ("streams_crowded", &self.streams_dropped),
+            ("orders_crowded", &self.commands_dropped),
             ("dropped_junk", &self.junk),
             ("dropped_truncated", &self.truncated),
             ("dropped_wrong_cluster", &self.wrong_cluster),

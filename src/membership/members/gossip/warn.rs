@@ -12,11 +12,11 @@ use crate::membership::swim::Record;
 use crate::model::types::NodeId;
 
 /// Grace period for a settings change to reach all members.
-const TELLING: Duration = Duration::from_secs(10);
+const SETTINGS_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A kind of warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum WarningKind {
     Settings,
     Clock,
     Certificate,
@@ -26,111 +26,112 @@ enum Kind {
 /// Tracks the active warnings, so that they are not repeated.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    given: BTreeMap<(NodeId, Kind), u64>,
+    count: BTreeMap<(NodeId, WarningKind), u64>,
     /// Members whose settings are still to be compared, with the start of their grace period.
-    fresh: BTreeMap<NodeId, Duration>,
+    pending_settings: BTreeMap<NodeId, Duration>,
     /// The time by which each member's certificate should be renewed, in seconds since the Unix epoch.
     renewed_by: BTreeMap<NodeId, i64>,
 }
 
 impl Warnings {
-    /// Checks a peer's clock offset and protocol version. Also schedules its settings for [`Warnings::ripen`], and its
-    /// certificate, which is valid from `begins_s`, for [`Warnings::renewals`]. Returns the number of new warnings.
+    /// Checks a peer's clock offset and protocol version. Also schedules its settings for [`Warnings::check_settings`],
+    /// and its certificate, which is valid from `not_before_s`, for [`Warnings::check_renewals`]. Returns the number of
+    /// new warnings.
     pub(crate) fn check_record(
         &mut self,
         now: Duration,
         own: &Record,
         record: &Record,
-        begins_s: Option<i64>,
+        not_before_s: Option<i64>,
     ) -> usize {
         let node = record.node();
         let name = &record.name;
-        let mut given = 0;
+        let mut count = 0;
 
-        if self.fresh.len() < limits::MEMBERS_REMEMBERED_MAX {
-            self.fresh.entry(node).or_insert(now);
+        if self.pending_settings.len() < limits::MEMBERS_REMEMBERED_MAX {
+            self.pending_settings.entry(node).or_insert(now);
         }
         if self.renewed_by.len() >= limits::MEMBERS_REMEMBERED_MAX {
             self.renewed_by.clear();
         }
-        let ends_s = i64::try_from(record.certificate.expires_s).unwrap_or(i64::MAX);
-        self.renewed_by.insert(node, renewal_deadline(begins_s.unwrap_or(0), ends_s));
+        let not_after_s = i64::try_from(record.certificate.expires_s).unwrap_or(i64::MAX);
+        self.renewed_by.insert(node, renewal_deadline(not_before_s.unwrap_or(0), not_after_s));
 
         let clock = record.clock_offset_ms.and_then(|offset| Some((offset, describe_clock_skew(offset)?)));
-        if self.is_news(node, Kind::Clock, clock.as_ref().map(|(offset, _)| u64::from(*offset > 0))) {
-            given += 1;
-            let how = clock.map(|(_, how)| how).unwrap_or_default();
-            tracing::warn!("the clock of member {name} is {how} the others': synchronise it (NTP)");
+        if self.should_warn(node, WarningKind::Clock, clock.as_ref().map(|(offset, _)| u64::from(*offset > 0))) {
+            count += 1;
+            let skew = clock.map(|(_, skew)| skew).unwrap_or_default();
+            tracing::warn!("the clock of member {name} is {skew} the other members' clocks: synchronize it with NTP");
         }
 
         let protocol = (record.protocol != own.protocol).then_some(u64::from(record.protocol));
-        if self.is_news(node, Kind::Protocol, protocol) {
-            given += 1;
+        if self.should_warn(node, WarningKind::Protocol, protocol) {
+            count += 1;
             tracing::warn!(
-                "member {name} runs version {} and speaks protocol {}, this node {} and {}",
+                "member {name} runs version {} with protocol {}, but this node runs version {} with protocol {}",
                 record.software,
                 record.protocol,
                 own.software,
                 own.protocol
             );
         }
-        given
+        count
     }
 
     /// Warns about settings that still differ after the grace period. `record` looks up a member's current record.
     /// Returns the number of new warnings.
-    pub(crate) fn ripen(
+    pub(crate) fn check_settings(
         &mut self,
         now: Duration,
         own: &Record,
         record: impl Fn(NodeId) -> Option<Arc<Record>>,
     ) -> usize {
-        let is_ripe = |_: &NodeId, since: &mut Duration| *since + TELLING <= now;
-        let ripe: Vec<NodeId> = self.fresh.extract_if(.., is_ripe).map(|(node, _)| node).collect();
-        let records: Vec<Arc<Record>> = ripe.into_iter().filter_map(record).collect();
+        let is_due = |_: &NodeId, since: &mut Duration| *since + SETTINGS_GRACE_PERIOD <= now;
+        let due: Vec<NodeId> = self.pending_settings.extract_if(.., is_due).map(|(node, _)| node).collect();
+        let records: Vec<Arc<Record>> = due.into_iter().filter_map(record).collect();
 
-        let mut given = 0;
+        let mut count = 0;
         for record in records {
             let settings = (record.config != own.config).then_some(record.config);
-            if self.is_news(record.node(), Kind::Settings, settings) {
-                given += 1;
+            if self.should_warn(record.node(), WarningKind::Settings, settings) {
+                count += 1;
                 tracing::warn!(
                     "the settings of member {} differ: cluster.partitions and namespaces must be equal on all nodes",
                     record.name
                 );
             }
         }
-        given
+        count
     }
 
     /// Warns about certificates that are overdue for renewal. `record` looks up a member's current record. Returns the
     /// number of new warnings.
-    pub(crate) fn renewals(&mut self, wall_ms: u64, record: impl Fn(NodeId) -> Option<Arc<Record>>) -> usize {
+    pub(crate) fn check_renewals(&mut self, wall_ms: u64, record: impl Fn(NodeId) -> Option<Arc<Record>>) -> usize {
         let now_s = i64::try_from(wall_ms / 1_000).unwrap_or(i64::MAX);
         let late: Vec<NodeId> = self.renewed_by.extract_if(.., |_, by| now_s > *by).map(|(node, _)| node).collect();
 
-        let mut given = 0;
+        let mut count = 0;
         for record in late.into_iter().filter_map(record) {
             let expires_s = record.certificate.expires_s;
-            if self.is_news(record.node(), Kind::Certificate, Some(expires_s)) {
-                given += 1;
+            if self.should_warn(record.node(), WarningKind::Certificate, Some(expires_s)) {
+                count += 1;
                 let left = quantity::span(Duration::from_secs(expires_s.saturating_sub(wall_ms / 1_000)));
                 tracing::warn!("the certificate of member {} expires in {left}: renew it", record.name);
             }
         }
-        given
+        count
     }
 
-    fn is_news(&mut self, node: NodeId, kind: Kind, state: Option<u64>) -> bool {
+    fn should_warn(&mut self, node: NodeId, kind: WarningKind, state: Option<u64>) -> bool {
         let Some(state) = state else {
-            self.given.remove(&(node, kind));
+            self.count.remove(&(node, kind));
             return false;
         };
 
-        if self.given.len() >= 4 * limits::MEMBERS_REMEMBERED_MAX {
-            self.given.clear();
+        if self.count.len() >= 4 * limits::MEMBERS_REMEMBERED_MAX {
+            self.count.clear();
         }
-        self.given.insert((node, kind), state) != Some(state)
+        self.count.insert((node, kind), state) != Some(state)
     }
 }
 
@@ -140,45 +141,46 @@ mod tests {
     use crate::membership::members::gossip::fixture::record;
 
     #[test]
-    fn each_disagreement_is_warned_of_once_until_it_changes() {
+    fn warns_once_until_condition_changes() {
         let own = record("n1");
         let mut other = record("n2");
         let mut warnings = Warnings::default();
-        let mut look = |other: &Record| warnings.check_record(Duration::ZERO, &own, other, None);
-        assert_eq!(look(&other), 0);
+        let mut check = |other: &Record| warnings.check_record(Duration::ZERO, &own, other, None);
+        assert_eq!(check(&other), 0);
         other.clock_offset_ms = Some(-5_000);
         other.protocol = 2;
-        assert_eq!(look(&other), 2);
-        assert_eq!(look(&other), 0, "said before");
+        assert_eq!(check(&other), 2);
+        assert_eq!(check(&other), 0, "already warned");
         other.clock_offset_ms = Some(3);
-        assert_eq!(look(&other), 0);
+        assert_eq!(check(&other), 0);
         other.clock_offset_ms = Some(-5_000);
-        assert_eq!(look(&other), 1, "it was right in between");
+        assert_eq!(check(&other), 1, "the clock was correct in between");
     }
 
     #[test]
-    fn settings_are_warned_of_when_they_still_differ_after_a_while() {
+    fn warns_about_settings_after_grace_period() {
         let mut own = record("n1");
         let mut other = record("n2");
         let mut warnings = Warnings::default();
         other.config = 8;
         warnings.check_record(Duration::ZERO, &own, &other, None);
-        let ripen = |warnings: &mut Warnings, own: &Record, other: &Record, seconds| {
+        let check_settings = |warnings: &mut Warnings, own: &Record, other: &Record, seconds| {
             let other = Arc::new(other.clone());
-            warnings.ripen(Duration::from_secs(seconds), own, |node| (node == other.node()).then(|| other.clone()))
+            warnings
+                .check_settings(Duration::from_secs(seconds), own, |node| (node == other.node()).then(|| other.clone()))
         };
-        assert_eq!(ripen(&mut warnings, &own, &other, 9), 0, "it may be a change that is being told");
-        assert_eq!(ripen(&mut warnings, &own, &other, 10), 1);
+        assert_eq!(check_settings(&mut warnings, &own, &other, 9), 0, "still within the grace period");
+        assert_eq!(check_settings(&mut warnings, &own, &other, 10), 1);
         warnings.check_record(Duration::from_secs(11), &own, &other, None);
-        assert_eq!(ripen(&mut warnings, &own, &other, 30), 0, "said before");
+        assert_eq!(check_settings(&mut warnings, &own, &other, 30), 0, "already warned");
         other.config = 9;
         warnings.check_record(Duration::from_secs(31), &own, &other, None);
         own.config = 9;
-        assert_eq!(ripen(&mut warnings, &own, &other, 60), 0, "this node followed");
+        assert_eq!(check_settings(&mut warnings, &own, &other, 60), 0, "the local settings changed too");
     }
 
     #[test]
-    fn a_certificate_that_lives_for_a_day_is_warned_of_once_it_should_have_been_renewed() {
+    fn warns_when_short_lived_certificate_is_overdue() {
         const DAY: u64 = 86_400;
         let own = record("n1");
         let mut other = record("n2");
@@ -188,11 +190,11 @@ mod tests {
             if change {
                 warnings.check_record(Duration::ZERO, &own, &other, i64::try_from(begins).ok());
             }
-            warnings.renewals(hours * 3_600_000, |_| Some(Arc::new(other.clone())))
+            warnings.check_renewals(hours * 3_600_000, |_| Some(Arc::new(other.clone())))
         };
         assert_eq!([(0, true), (18, false), (18, true)].map(|(hours, change)| after(hours, 0, change)), [0; 3]);
         assert_eq!(after(19, 0, false), 1);
-        assert_eq!(after(20, 0, true), 0, "said before");
+        assert_eq!(after(20, 0, true), 0, "already warned");
         assert_eq!(after(21, 20 * 3_600, true), 0, "renewed");
         assert_eq!(after(39, 20 * 3_600, false), 1);
     }

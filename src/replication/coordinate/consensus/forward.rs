@@ -48,10 +48,10 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
         let reply = coordinator.peers.request(node, Request::Submit(submission), options).await;
         coordinator.meters.passed(Stage::PutForward, began.elapsed());
 
-        let PeerError { why, maybe } = match reply {
+        let PeerError { reason: why, maybe_executed: maybe } = match reply {
             Ok(Reply::Applied(applied)) => return Forwarded::Done(Ok(applied)),
             Ok(Reply::Error(ServeError::Unavailable(why) | ServeError::Overloaded(why))) => {
-                PeerError { why, maybe: false }
+                PeerError { reason: why, maybe_executed: false }
             }
             Ok(Reply::Error(error)) => return Forwarded::Done(Err(error)),
             Ok(other) => unexpected(other),

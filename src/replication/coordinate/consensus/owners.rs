@@ -58,7 +58,7 @@ pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
         return stores && can_vote(base, node);
     }
     let peer = base.peer(node);
-    peer.can_vote() && peer.takes_writes() && peer.is_prompt()
+    peer.can_vote() && peer.accepts_writes() && peer.is_responsive()
 }
 
 /// Checks whether another node is the first healthy owner, which proposes for a contended key.

@@ -13,7 +13,7 @@ use tracing::Span;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::membership::members::lately::Lately;
+use crate::membership::members::lately::ExpiringFlag;
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
@@ -76,7 +76,7 @@ impl Pending {
 pub(crate) struct Queues {
     /// A key has an entry exactly while its proposer runs.
     waiting: Mutex<BTreeMap<StorageKey, VecDeque<Pending>>>,
-    contended: Vec<Lately>,
+    contended: Vec<ExpiringFlag>,
     /// Runs commands. The Redis listener provides it.
     pub(crate) interpreter: OnceLock<Interpreter>,
     session: u64,
@@ -87,7 +87,7 @@ impl Queues {
     pub(in crate::replication::coordinate) fn new(env: &Env) -> Self {
         Self {
             waiting: Mutex::default(),
-            contended: std::iter::repeat_with(Lately::never).take(CONTENTION_FLAGS).collect(),
+            contended: std::iter::repeat_with(ExpiringFlag::unset).take(CONTENTION_FLAGS).collect(),
             interpreter: OnceLock::new(),
             session: env.rng("proposer").next_u64(),
             sequence: AtomicU64::new(0),
@@ -147,14 +147,14 @@ impl Queues {
     }
 
     pub(super) fn mark_contended(&self, key: &Key) {
-        self.flag(key).note(CONTENDED_FOR);
+        self.flag(key).set_for(CONTENDED_FOR);
     }
 
     pub(super) fn is_contended(&self, key: &Key) -> bool {
-        self.flag(key).holds()
+        self.flag(key).is_set()
     }
 
-    fn flag(&self, key: &Key) -> &Lately {
+    fn flag(&self, key: &Key) -> &ExpiringFlag {
         &self.contended[usize::try_from(key.place.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
     }
 }

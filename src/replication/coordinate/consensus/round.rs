@@ -217,7 +217,7 @@ impl Round {
             match timeout_at(until, responses.next()).await {
                 Ok(Some((node, Ok(fetched)))) if fetched == expected => agreed.push(node),
                 Ok(Some((_, Ok(_)))) => differs = true,
-                Ok(Some((node, Err(error)))) => misses.push(Miss { node, why: error.why, maybe: false }),
+                Ok(Some((node, Err(error)))) => misses.push(Miss { node, why: error.reason, maybe: false }),
                 Ok(None) | Err(_) if differs => return Err(Failure::Conflict),
                 Ok(None) | Err(_) => return Err(self.no_quorum(agreed, misses, &responses)),
             }
@@ -256,7 +256,7 @@ impl Round {
                     is_rejected = true;
                     Ok(())
                 }
-                Err(error) => Err(error.why),
+                Err(error) => Err(error.reason),
             };
             misses.extend(added.err().map(|why| Miss { node, why, maybe: false }));
 
@@ -387,7 +387,7 @@ impl Round {
         };
         let is_up = |node: NodeId| {
             let has_failed = tally.misses.iter().any(|miss| miss.node == node && miss.maybe);
-            holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).takes_writes()
+            holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).accepts_writes()
         };
         let reachable = || stand_ins.reachable(coordinator);
         let quorum = PutQuorum::start_in_both(self.needed, owners.read, owners.other, is_up, reachable);

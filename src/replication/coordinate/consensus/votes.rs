@@ -82,7 +82,7 @@ impl Tally {
                 base.replica.acceptor().observe(floor);
                 self.rejected.push(node);
             }
-            Err(PeerError { why, maybe }) => self.misses.push(Miss { node, why, maybe }),
+            Err(PeerError { reason: why, maybe_executed: maybe }) => self.misses.push(Miss { node, why, maybe }),
         }
         true
     }

@@ -72,7 +72,7 @@ async fn wait_for_hints(base: &Base, view: &ClusterView) {
             tokio::select! {
                 biased;
                 () = base.replica.hint_budget().news() => {}
-                _ = base.views.other_than(view.digest()) => {}
+                _ = base.views.wait_for_change(view.digest()) => {}
                 () = sleep(RECOUNT) => {}
             }
         };

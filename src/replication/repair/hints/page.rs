@@ -151,8 +151,8 @@ async fn deliver_message(
 
         let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + PATIENCE).await {
             Ok((Reply::Apply(outcomes), _)) if outcomes.len() == sent.len() => outcomes,
-            Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).why)); sent.len()],
-            Err(error) => vec![Err(ServeError::Unavailable(error.why)); sent.len()],
+            Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).reason)); sent.len()],
+            Err(error) => vec![Err(ServeError::Unavailable(error.reason)); sent.len()],
         };
         let failed =
             sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.storage_key.clone(), outcome.err()?)));
@@ -181,7 +181,7 @@ fn large(hints: &[Delivery]) -> bool {
 /// Fetches the target's digests for these records. If the request fails, the map is empty.
 async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTreeMap<StorageKey, Option<u64>> {
     let storage_keys = hints.iter().map(|hint| key_ref(&hint.storage_key)).collect();
-    let asked = repairer.peers.fetch(target, storage_keys, true, CallOptions::itself(repairer.patience)).await;
+    let asked = repairer.peers.fetch(target, storage_keys, true, CallOptions::internal(repairer.patience)).await;
     let digest = |fetched| if let Ok(Fetched::Digest(digest)) = fetched { Some(digest) } else { None };
     let digests = asked.unwrap_or_default().into_iter().map(digest);
     hints.iter().map(|hint| hint.storage_key.clone()).zip(digests).collect()

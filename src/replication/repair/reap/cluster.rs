@@ -85,14 +85,14 @@ impl Members for Cluster<'_> {
         let answer = if member == self.repairer.id {
             obey(self.repairer, order).await.map_err(PeerError::from)
         } else {
-            match self.repairer.peers.request(member, Request::Reap(order), CallOptions::itself(PATIENCE)).await {
+            match self.repairer.peers.request(member, Request::Reap(order), CallOptions::internal(PATIENCE)).await {
                 Ok(Reply::Reap(answer)) => Ok(answer),
                 Ok(other) => Err(unexpected(other)),
                 Err(error) => Err(error),
             }
         };
 
-        let answer = answer.map_err(|error| format!("{}: {}", self.name(member), error.why))?;
+        let answer = answer.map_err(|error| format!("{}: {}", self.name(member), error.reason))?;
         if answer.agreed.len() == keys.len() {
             Ok(answer)
         } else {
@@ -106,11 +106,11 @@ impl Members for Cluster<'_> {
             return drained.map_err(|_| "this node does not finish its work".to_owned());
         }
 
-        let by = CallOptions::itself(limits::REAP_DRAIN_MAX);
+        let by = CallOptions::internal(limits::REAP_DRAIN_MAX);
         match self.repairer.peers.request(member, Request::Drain, by).await {
             Ok(Reply::Done) => Ok(()),
-            Ok(other) => Err(unexpected(other).why),
-            Err(error) => Err(format!("{}: {}", self.name(member), error.why)),
+            Ok(other) => Err(unexpected(other).reason),
+            Err(error) => Err(format!("{}: {}", self.name(member), error.reason)),
         }
     }
 }

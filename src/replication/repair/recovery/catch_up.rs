@@ -278,5 +278,5 @@ async fn ask_dropped(
     keys: Vec<KeyVersions>,
 ) -> Result<DroppedReply, String> {
     let asked = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
-    peers.dropped(peer, asked, CallOptions::itself(PATIENCE)).await.map_err(|error| error.why)
+    peers.dropped(peer, asked, CallOptions::internal(PATIENCE)).await.map_err(|error| error.reason)
 }

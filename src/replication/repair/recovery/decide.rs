@@ -50,7 +50,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         tokio::select! {
             biased;
             () = repairer.gossip.yielded.cancelled() => {}
-            () = repairer.gossip.alone.cancelled() => {}
+            () = repairer.gossip.name_checked.cancelled() => {}
         }
     };
     wait_idle(is_known).await;
@@ -74,11 +74,11 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
 /// What one member last saw of this node, before it is told `now`.
 async fn ask_last_seen(peers: &Peers, peer: NodeId, now: Option<Checkpoint>) -> Option<LastSeen> {
-    match peers.request(peer, Request::Checkpoint(now), CallOptions::itself(PATIENCE)).await {
+    match peers.request(peer, Request::Checkpoint(now), CallOptions::internal(PATIENCE)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(%peer, why = error.why, "a member does not say what it saw of this node's storage");
+            tracing::debug!(%peer, why = error.reason, "a member does not say what it saw of this node's storage");
             None
         }
     }
@@ -246,7 +246,7 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
 /// Tells everybody how far the storage has come who does not know it; they say what they knew before. A process that is
 /// not the member, or not yet, tells nothing: the storage that the others have seen is another one's.
 async fn tell(repairer: &Repairer, told: &mut BTreeMap<NodeId, Checkpoint>) {
-    if !repairer.gossip.is_the_member() {
+    if !repairer.gossip.owns_name() {
         return;
     }
 

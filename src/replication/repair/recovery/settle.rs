@@ -59,7 +59,7 @@ async fn settle(repairer: &Arc<Repairer>, unsettled: &Unsettled) -> Result<(), S
         if !repairer.replica.is_whole() || repairer.replica.epoch() != epoch {
             return Err("this node is catching up".to_owned());
         }
-        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).takes_reads());
+        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).accepts_reads());
         unavailable.map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
     };
 
@@ -94,9 +94,9 @@ pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> 
 
 /// Fences a ballot at other nodes, and returns the highest ballot that any of them knows.
 async fn fence(base: &Base, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
-    let options = CallOptions::itself(limits::FENCE_TIMEOUT);
+    let options = CallOptions::internal(limits::FENCE_TIMEOUT);
     let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
     replies
         .into_iter()
-        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.why)?.highest)))
+        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.reason)?.highest)))
 }

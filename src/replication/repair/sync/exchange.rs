@@ -51,7 +51,7 @@ pub(crate) enum SyncError {
 
 impl From<PeerError> for SyncError {
     fn from(error: PeerError) -> Self {
-        Self::Peer(error.why)
+        Self::Peer(error.reason)
     }
 }
 
