@@ -7,13 +7,13 @@
 //!
 //! This module does not interpret the data that requests carry, such as stored records.
 
-mod explains;
+mod call_recorder;
+pub(crate) mod expiring_flag;
+mod failures;
 pub mod gossip;
 pub mod keys;
-pub(crate) mod lately;
-mod losses;
 pub(crate) mod peer;
 pub(crate) mod peers;
 pub(crate) mod views;
 
-pub(crate) use explains::PeerCall;
+pub(crate) use call_recorder::PeerCall;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::membership::members::lately::ExpiringFlag;
+use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::membership::swim::{Liveness, StorageHealth};
 use crate::net::FIRST_PROTOCOL;
 use crate::net::link::{Link, LinkState};

@@ -13,8 +13,8 @@ use tracing::Instrument;
 
 use crate::common::env::{Env, millis};
 use crate::common::limits;
-use crate::membership::members::explains::CallRecorder;
-use crate::membership::members::losses::FailureHistory;
+use crate::membership::members::call_recorder::CallRecorder;
+use crate::membership::members::failures::FailureHistory;
 use crate::membership::members::peer::{MemberHealth, Peer, PeerState};
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;

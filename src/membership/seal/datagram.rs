@@ -119,7 +119,8 @@ impl Sealer {
         if preferred == active {
             return;
         }
-        let settled = |id: KeyId| self.first_seen.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
+        let settled =
+            |id: KeyId| self.first_seen.get(&id).is_some_and(|since| now >= *since + limits::KEY_ACTIVATION_DELAY);
         let is_revoked = active.is_none_or(|id| keyring.key(id).is_none());
         self.active = match preferred {
             Some(id) if is_revoked || settled(id) => keyring.key(id).map(|key| {

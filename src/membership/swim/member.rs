@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::membership::swim::chance::mix;
 use crate::membership::swim::event::Liveness;
 use crate::membership::swim::message::Accuser;
 use crate::membership::swim::record::{RecordVersion, Signed};
+use crate::membership::swim::rng::mix;
 use crate::model::types::NodeId;
 
 /// Window in which deaths are counted to detect flapping.

@@ -105,7 +105,7 @@
 //! kB/s), plus the updates piggybacked on probes. The state machine of an idle member uses about 16 microseconds of CPU
 //! time per second.
 
-mod chance;
+mod broadcast;
 mod claims;
 mod config;
 mod counters;
@@ -118,7 +118,7 @@ mod message;
 mod own;
 mod probe;
 mod record;
-mod spread;
+mod rng;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -128,7 +128,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::chance::SplitMix;
+use self::broadcast::BroadcastQueue;
 pub use self::config::Config;
 pub use self::counters::Counters;
 pub use self::event::{Effect, Event, Input, Liveness, MemberSnapshot};
@@ -137,7 +137,7 @@ use self::health::LocalHealth;
 use self::member::{Member, State, Table};
 use self::probe::{Probe, Relayed};
 pub use self::record::{Certificate, ClusterState, Record, RecordError, RecordVersion, Signed, Signer, StorageHealth};
-use self::spread::BroadcastQueue;
+use self::rng::SplitMix;
 use self::sync::SyncState;
 use self::timers::{Timer, Timers};
 use crate::common::limits;

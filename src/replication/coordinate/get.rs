@@ -362,7 +362,8 @@ pub(super) fn candidates(
         // For one that catches up nobody stands in: it takes its writes itself.
         let lost =
             down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
-        let stand_ins = ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_responsive());
+        let stand_ins =
+            ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_responsive());
         candidates.extend(stand_ins.take(lost).map(|node| (node, Role::StandIn)));
     }
 

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::common::env::{Backoff, PollScheduler};
 use crate::common::limits;
+use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::members::SavedMembers;
-use crate::membership::members::gossip::orders::DriverCommand;
-use crate::membership::members::gossip::portrait::MembershipSnapshot;
+use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::members::gossip::warn::Warnings;
-use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, namesake};
+use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, name_conflict};
 use crate::membership::members::peer::MemberHealth;
 use crate::membership::members::peers::CallOptions;
 use crate::membership::members::views::settings_hash;
@@ -74,7 +74,7 @@ pub(crate) async fn run(own: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared:
 
 /// Returns whether no other process is using the node's name. If one is, signals the local node to exit.
 async fn claim_name(own: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
-    let Some(other) = namesake::find(own, gossip, quic).await else {
+    let Some(other) = name_conflict::find(own, gossip, quic).await else {
         gossip.name_checked.cancel();
         // The storage health in the record decides a name conflict that is discovered later, so wait for it.
         own.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
@@ -171,8 +171,8 @@ impl Driver {
 
         loop {
             // To save wakeups, housekeeping waits for the next probe, which usually comes before this deadline.
-            let overdue =
-                self.last_housekeeping.map_or_else(Instant::now, |at| at + self.turns.interval()) + limits::POLL_INTERVAL;
+            let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.turns.interval())
+                + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
             let socket = self.socket.clone();

@@ -7,21 +7,21 @@
 //!
 //! Membership decisions are made in [`crate::membership::swim`]. Data ownership is decided elsewhere.
 
+mod bootstrap;
+mod command;
+mod counters;
 mod driver;
 #[cfg(test)]
 mod fixture;
-mod founding;
-mod greet;
+mod handshake;
 mod jobs;
 mod keys;
 mod members;
-mod namesake;
-mod notary;
-mod orders;
-mod portrait;
+mod name_conflict;
 mod report;
 mod serve;
-mod tally;
+mod signer;
+mod snapshot;
 mod upkeep;
 mod warn;
 
@@ -32,10 +32,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use founding::{Bootstrap, BootstrapError};
+pub use bootstrap::{Bootstrap, BootstrapError};
+pub(crate) use command::DriverCommand;
 use futures_util::future::BoxFuture;
 pub(crate) use jobs::start;
-pub(crate) use orders::DriverCommand;
 use parking_lot::Mutex;
 use rand::RngExt;
 pub(crate) use report::{GossipSummary, PeerSummary, ownership_phase};
@@ -48,11 +48,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::env::Env;
 use crate::common::limits;
+use crate::membership::members::expiring_flag::ExpiringFlag;
+use crate::membership::members::gossip::counters::TrafficCounters;
 use crate::membership::members::gossip::keys::KeyringStore;
 use crate::membership::members::gossip::members::SavedMembers;
-use crate::membership::members::gossip::notary::CertificateSigner;
-use crate::membership::members::gossip::tally::TrafficCounters;
-use crate::membership::members::lately::ExpiringFlag;
+use crate::membership::members::gossip::signer::CertificateSigner;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
 use crate::membership::seal::ProcessId;

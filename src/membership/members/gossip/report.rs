@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::common::env::millis;
 use crate::membership::members::gossip::Gossip;
-use crate::membership::members::gossip::orders::DriverCommand;
-use crate::membership::members::gossip::portrait::MembershipSnapshot;
+use crate::membership::members::gossip::command::DriverCommand;
+use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::swim::{ClusterState, Counters, Liveness, MemberSnapshot, Record};
 use crate::model::types::{NodeId, NodeName};
 use crate::placement::layout::Layout;

@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 
 use crate::common::limits;
 use crate::membership::members::gossip::Gossip;
-use crate::membership::members::gossip::orders::DriverCommand;
+use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::seal::{KeyId, KeyringError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::common::env::pause;
 use crate::common::limits;
 use crate::doctor::describe_clock_skew;
-use crate::membership::members::gossip::orders::DriverCommand;
+use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, LocalState};
 use crate::membership::members::views::settings_hash;
 use crate::membership::swim::{ClusterState, Record, StorageHealth};

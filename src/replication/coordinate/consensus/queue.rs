@@ -13,7 +13,7 @@ use tracing::Span;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::membership::members::lately::ExpiringFlag;
+use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;

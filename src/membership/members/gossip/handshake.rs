@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::env::{Backoff, pause};
 use crate::common::limits;
-use crate::membership::members::gossip::orders::DriverCommand;
+use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, Handshake};
 use crate::membership::members::peers::{CallOptions, encode};
 use crate::membership::seal::{Keyring, ProcessId};

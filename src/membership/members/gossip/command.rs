@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::membership::members::gossip::portrait::MembershipSnapshot;
+use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::seal::{KeyId, ProcessId};
 use crate::membership::swim::Record;
 use crate::model::types::NodeId;
