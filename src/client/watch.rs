@@ -70,10 +70,10 @@ pub struct Change {
 /// A resume token: a position in a cluster's stream of changes. Tokens do not expire. Use `Display` and `FromStr` to
 /// store them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resume(Arc<WatchPosition>);
+pub struct Resume(Arc<ResumeState>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct WatchPosition {
+struct ResumeState {
     cluster: ClusterName,
     moment: WatchPosition,
 }
@@ -90,7 +90,7 @@ impl FromStr for Resume {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let bytes = Some(text).filter(|text| text.len() <= limits::RESUME_TOKEN_MAX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        let position = bytes.and_then(|bytes| postcard::from_bytes::<WatchPosition>(&bytes).ok());
+        let position = bytes.and_then(|bytes| postcard::from_bytes::<ResumeState>(&bytes).ok());
         let position = position.filter(|position| position.moment.is_valid());
         let invalid = || {
             Invalid::new(
@@ -127,8 +127,8 @@ impl FromStr for Resume {
 pub struct Watch {
     poller: Poller,
     /// The position after the changes already returned to the caller. `None` until the watch has started.
-    returned: Option<Arc<WatchPosition>>,
-    starting: Option<ReusableBoxFuture<'static, Result<WatchPosition, ClientError>>>,
+    returned: Option<Arc<ResumeState>>,
+    starting: Option<ReusableBoxFuture<'static, Result<ResumeState, ClientError>>>,
     /// The position after everything in `ready`. Requests to nodes carry this position.
     received: WatchPosition,
     ready: VecDeque<Step>,
@@ -215,7 +215,7 @@ impl Poller {
     }
 
     /// Fetches the current cursor of every node to form the starting position. At least one node must respond.
-    async fn fetch_start_position(self) -> Result<WatchPosition, ClientError> {
+    async fn fetch_start_position(self) -> Result<ResumeState, ClientError> {
         let view = self.client.view();
         let targets = view.members().keys().filter_map(|node| Some((*node, self.target(&view, *node)?)));
         let polls: Vec<_> = targets.map(|(node, target)| self.poll_node(node, &target, None, START_TIMEOUT)).collect();
@@ -245,11 +245,11 @@ impl Poller {
             return Err(ClientError::Unreachable(Unreachable { timed_out: false, maybe: false, tried, trace: None }));
         };
         let moment = WatchPosition::new(earliest, node_cursors);
-        Ok(WatchPosition { cluster: view.info().cluster.clone(), moment })
+        Ok(ResumeState { cluster: view.info().cluster.clone(), moment })
     }
 
     /// Rejects a resume token from another cluster, and a client that is pinned to one node.
-    fn check(&self, resume: Option<&WatchPosition>) -> Result<(), ClientError> {
+    fn check(&self, resume: Option<&ResumeState>) -> Result<(), ClientError> {
         let view = self.client.view();
         let cluster = &view.info().cluster;
         if let Some(position) = resume.filter(|position| position.cluster != *cluster) {
@@ -590,7 +590,7 @@ mod tests {
             unread: false,
         };
         let moment = WatchPosition::new(Stamp::at(1 << 41), [node_cursor(1), node_cursor(2), node_cursor(3)]);
-        let resume = Resume(Arc::new(WatchPosition { cluster: "demo".parse().unwrap(), moment }));
+        let resume = Resume(Arc::new(ResumeState { cluster: "demo".parse().unwrap(), moment }));
         let text = resume.to_string();
         assert!(text.len() < 250, "{}", text.len());
         assert_eq!(text.parse(), Ok(resume));
