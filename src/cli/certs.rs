@@ -182,12 +182,12 @@ impl ClientArgs {
 
 impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let dir = CertDir { dir: self.dir, force: self.force };
+        let dir = CertDir { path: self.dir, force: self.force };
         match self.command {
             Command::Init { name, days } => {
                 let ca = Authority::create(&context.env, &name, days)?;
-                ca.save(&dir.dir, dir.force)?;
-                let (cert, key) = (dir.dir.join(authority::CA_CERT), dir.dir.join(authority::CA_KEY));
+                ca.save(&dir.path, dir.force)?;
+                let (cert, key) = (dir.path.join(authority::CA_CERT), dir.path.join(authority::CA_KEY));
                 print_written(context, &format!("CA of cluster {name}"), &[&cert, &key])
             }
             Command::Node { node, days } => dir.issue(context, &node.subject()?, days),
@@ -211,13 +211,13 @@ impl Args {
 
 /// The output directory, and whether existing files in it may be overwritten.
 struct CertDir {
-    dir: PathBuf,
+    path: PathBuf,
     force: bool,
 }
 
 impl CertDir {
     fn issue(&self, context: &Context, subject: &Subject, days: Days) -> anyhow::Result<()> {
-        let issued = Authority::load(&self.dir)?.issue(&context.env, subject, days.days)?;
+        let issued = Authority::load(&self.path)?.issue(&context.env, subject, days.days)?;
         let (cert, key) = self.files(subject, "crt");
         store::write_pair((&cert, &issued.cert_pem), (&key, &issued.key_pem), self.force)?;
         print_written(context, &format!("certificate of {}", subject.identity()), &[&cert, &key])
@@ -231,7 +231,7 @@ impl CertDir {
     }
 
     fn sign(&self, context: &Context, file: &Path, out: Option<PathBuf>, days: Days) -> anyhow::Result<()> {
-        let authority = Authority::load(&self.dir)?;
+        let authority = Authority::load(&self.path)?;
         let (identity, cert_pem) = authority.sign_request(&context.env, file, &store::read(file)?, days.days)?;
         let cert = out.unwrap_or_else(|| file.with_extension("crt"));
         store::write_public(&cert, &cert_pem, self.force)?;
@@ -240,7 +240,7 @@ impl CertDir {
     }
 
     fn renew(&self, context: &Context, file: &Path, days: Days) -> anyhow::Result<()> {
-        let authority = Authority::load(&self.dir)?;
+        let authority = Authority::load(&self.path)?;
         let cert_pem = authority.renew(&context.env, file, &store::read(file)?, days.days)?;
         // Renewal always overwrites. Nothing is lost, because the key and the identity stay the same.
         store::write_public(file, &cert_pem, true)?;
@@ -249,7 +249,7 @@ impl CertDir {
 
     fn files(&self, subject: &Subject, extension: &str) -> (PathBuf, PathBuf) {
         let name = subject.identity().name();
-        (self.dir.join(format!("{name}.{extension}")), self.dir.join(format!("{name}.key")))
+        (self.path.join(format!("{name}.{extension}")), self.path.join(format!("{name}.key")))
     }
 }
 

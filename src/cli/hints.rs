@@ -83,13 +83,13 @@ impl Args {
 /// Returns an upper bound on the hints and marks that are at least `age` old, or `None` if a node did not respond or is
 /// still counting its hints.
 fn count_pending(reports: &[Report], age: Duration) -> Option<u64> {
-    let mut count_pending = 0;
+    let mut pending = 0;
     for (_, response) in reports {
         let status = response.as_ref().ok().filter(|status| status.hints_counted)?;
         let old = status.hints_for.iter().filter(|hints| u128::from(hints.oldest_ms) >= age.as_millis());
-        count_pending += old.map(|hints| hints.count + hints.marked).sum::<u64>();
+        pending += old.map(|hints| hints.count + hints.marked).sum::<u64>();
     }
-    Some(count_pending)
+    Some(pending)
 }
 
 fn text(reports: &[Report]) -> String {

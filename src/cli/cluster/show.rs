@@ -38,7 +38,7 @@ fn text(survey: &LayoutSurvey) -> String {
         vec![row(["NODE", "STATE", "ZONE", "WEIGHT", "PLACED AS", "ADOPTED", "CONFIRMED", "COPIED", "QUIC"])];
     let mut problems = String::new();
     for (name, role) in members(survey) {
-        let response = survey.report.iter().find(|(node, _)| node == name).map(|(_, status)| status);
+        let response = survey.responses.iter().find(|(node, _)| node == name).map(|(_, status)| status);
         let report = match response {
             Some(Ok(status)) => {
                 [status.report.adopted, status.report.confirmed, status.report.copied].map(|at| at.to_string())
@@ -85,7 +85,8 @@ fn text(survey: &LayoutSurvey) -> String {
 fn object(survey: &LayoutSurvey) -> Value {
     let layout = &survey.layout;
     let member = |(name, role): (&NodeName, &Role)| {
-        let response = survey.report.iter().find(|(node, _)| node == name).and_then(|(_, report)| report.as_ref().ok());
+        let response =
+            survey.responses.iter().find(|(node, _)| node == name).and_then(|(_, report)| report.as_ref().ok());
         json!({
             "id": name.as_str(), "part": ownership_state(survey, name), "zone": role.zone.as_str(), "weight": role.weight,
             "placed_as": role.seat.as_str(), "quic": role.quic,

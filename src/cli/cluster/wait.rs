@@ -71,7 +71,7 @@ pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
     pub(super) obstacles: Vec<String>,
-    pub(super) report: Vec<(NodeName, Result<Shown, String>)>,
+    pub(super) responses: Vec<(NodeName, Result<Shown, String>)>,
 }
 
 /// Requests the layout from all members.
@@ -86,15 +86,15 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
         let report = client.layout(&name).await.map_err(|error| error.to_string());
         (name, report)
     });
-    let reports = join_all(requests).await;
-    let responses = || reports.iter().filter_map(|(_, reports)| reports.as_ref().ok());
-    let latest = responses().map(|report| &report.layout).max_by_key(|layout| layout.version);
+    let results = join_all(requests).await;
+    let responses = || results.iter().filter_map(|(_, result)| result.as_ref().ok());
+    let latest = responses().map(|status| &status.layout).max_by_key(|layout| layout.version);
     let layout = latest.unwrap_or_else(|| view.layout()).clone();
-    let is_latest = |report: &&Shown| report.layout.version == layout.version;
+    let is_latest = |status: &&Shown| status.layout.version == layout.version;
     let obstacles: BTreeSet<String> =
-        responses().filter(is_latest).flat_map(|report| report.obstacles.iter().map(ToString::to_string)).collect();
-    let confirmed = layout.version == 0 || responses().all(|report| report.report.confirmed >= layout.version);
-    Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), layout, report: reports })
+        responses().filter(is_latest).flat_map(|status| status.obstacles.iter().map(ToString::to_string)).collect();
+    let confirmed = layout.version == 0 || responses().all(|status| status.report.confirmed >= layout.version);
+    Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), layout, responses: results })
 }
 
 /// Waits until the change that started at layout `version` has completed or was cancelled, and every responding member
