@@ -1,35 +1,28 @@
-//! A conventional `get`, `put` and `delete` interface to the client.
+//! The deprecated [`Kv`] interface, kept for programs that were written against earlier releases.
+
+#![expect(deprecated, reason = "this module implements the deprecated interface")]
 
 use bytes::Bytes;
 
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Written};
 
-/// Single-key operations under the names that other key-value stores use. `get`, `put` and `delete` use the default
-/// options, while `get_with`, `put_with` and `delete_with` take options. Created by [`Client::kv`], and cheap to clone.
+/// Single-key operations whose `put` overwrites a key, unlike [`Client::put`]. Use the methods of [`Client`] instead:
 ///
-/// A write overwrites the key, unless its options contain a causal context or a condition.
-///
-/// ```no_run
-/// # async fn example(client: dynamomini::client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use std::time::Duration;
-/// use dynamomini::client::{PutOptions, SetOptions};
-///
-/// let kv = client.kv();
-/// kv.put("greeting", "hello").await?;
-/// kv.put_with("session:7", "alice", SetOptions::default().ttl(Duration::from_secs(1800))).await?;
-///
-/// // Replaces the versions that were read. Concurrent writes remain as siblings.
-/// let found = kv.get("greeting").await?;
-/// kv.put_with("greeting", "hello again", PutOptions::after(&found.context)).await?;
-/// kv.delete("greeting").await?;
-/// # Ok(())
-/// # }
-/// ```
+/// | `Kv` | `Client` |
+/// |---|---|
+/// | `get`, `get_with` | [`Client::get`], [`Client::get_with`] |
+/// | `put` | [`Client::set`] |
+/// | `put_with`, without a context or a condition | [`Client::set_with`] |
+/// | `put_with`, with a context or a condition | [`Client::put`] |
+/// | `delete` | [`Client::remove`] |
+/// | `delete_with` | [`Client::delete`] |
+#[deprecated(note = "use `Client::get`, `Client::set` and `Client::remove`")]
 #[derive(Debug, Clone)]
 pub struct Kv(Client);
 
 impl Client {
     /// Returns a [`Kv`] handle, whose `put(key, value)` and `delete(key)` take no options.
+    #[deprecated(note = "use `Client::get`, `Client::set` and `Client::remove`")]
     pub fn kv(&self) -> Kv {
         Kv(self.clone())
     }

@@ -25,7 +25,6 @@
 //! | Task | API |
 //! |---|---|
 //! | Connect without a configuration file | [`Client::builder`] |
-//! | Use `put(key, value)` and `put_with`, as in other key-value stores | [`Client::kv`] |
 //! | Write a value with a TTL | [`Client::set_with`] |
 //! | Write only if the key is unchanged or absent | [`Client::put`] |
 //! | Read and write keys in batches | [`Client::multi_get`], [`Client::multi_set`] |
@@ -111,6 +110,7 @@ pub use error::{ClientError, ErrorKind, Unreachable};
 #[doc(hidden)]
 pub use explain::Told;
 pub use hedge::Hedging;
+#[allow(deprecated)]
 pub use kv::Kv;
 pub use members::{MemberEvent, MemberEvents};
 pub use metrics::{ClientMetrics, OperationMetrics};

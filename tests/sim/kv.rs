@@ -1,5 +1,7 @@
 //! The client's short verbs: a write replaces what there is, unless its options name a read or a condition.
 
+#![expect(deprecated, reason = "the deprecated `Kv` interface must keep working")]
+
 use std::time::Duration;
 
 use bytes::Bytes;
