@@ -58,8 +58,10 @@ impl ClientCounters {
         }
     }
 
-    pub(crate) fn snapshot(&self) -> ClientMetrics {
+    #[expect(deprecated, reason = "the deprecated fields hold the values of their accessors")]
+    pub(crate) fn snapshot(&self, in_flight: usize) -> ClientMetrics {
         ClientMetrics {
+            under_way: in_flight,
             reads: self.operations(OperationKind::Read),
             writes: self.operations(OperationKind::Write),
             others: self.operations(OperationKind::Other),
@@ -117,12 +119,14 @@ pub struct ClientMetrics {
     /// Requests that a node rejected because it was overloaded.
     pub overloads: u64,
     /// Times the client marked a node as suspect after it failed to respond.
+    #[deprecated(note = "use `ClientMetrics::suspicions`")]
     pub doubts: u64,
     /// Cluster views that the client installed.
     pub views: u64,
     /// Operations that had to wait because of the client's concurrency limit.
     pub waits: u64,
     /// Operations currently in flight. An operation with a large request counts as several.
+    #[deprecated(note = "use `ClientMetrics::in_flight`")]
     pub under_way: usize,
     /// Connections currently open.
     pub connections: usize,
@@ -134,4 +138,18 @@ pub struct ClientMetrics {
     pub bytes_sent: u64,
     /// Bytes of frames received.
     pub bytes_received: u64,
+}
+
+// These are methods because adding a field would break programs that build `ClientMetrics` with a struct literal.
+#[expect(deprecated, reason = "the deprecated fields hold the values of their accessors")]
+impl ClientMetrics {
+    /// Returns the number of times that the client marked a node as suspect after it failed to respond.
+    pub fn suspicions(&self) -> u64 {
+        self.doubts
+    }
+
+    /// Returns the number of operations currently in flight. An operation with a large request counts as several.
+    pub fn in_flight(&self) -> usize {
+        self.under_way
+    }
 }

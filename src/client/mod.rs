@@ -254,12 +254,9 @@ impl Client {
     pub fn metrics(&self) -> ClientMetrics {
         let routes = self.routes();
         let net = routes.endpoint().counters();
-        let mut metrics = ClientMetrics {
-            under_way: self.inner.calls.in_flight(),
-            bytes_sent: net.bytes_sent.get(),
-            bytes_received: net.bytes_received.get(),
-            ..routes.meter.snapshot()
-        };
+        let mut metrics = routes.meter.snapshot(self.inner.calls.in_flight());
+        metrics.bytes_sent = net.bytes_sent.get();
+        metrics.bytes_received = net.bytes_received.get();
 
         for stats in routes.table().iter().flat_map(|table| &table.targets).filter_map(|target| target.link.stats()) {
             metrics.connections += 1;

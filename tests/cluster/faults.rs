@@ -181,7 +181,7 @@ async fn ten_thousand_requests_in_flight_from_one_task_share_packets_and_all_are
     let after = client.metrics();
     let packets = after.packets_sent - before.packets_sent;
     assert!(packets < 10_000, "{packets} packets for 10 000 requests");
-    assert_eq!(after.under_way, 0);
+    assert_eq!(after.in_flight(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,7 +194,7 @@ async fn futures_that_are_dropped_leave_nothing_under_way() {
         let get = client.get(format!("k{number}"));
         drop(timeout(Duration::from_micros(number * 20), get).await);
     }
-    assert_eq!(client.metrics().under_way, 0);
+    assert_eq!(client.metrics().in_flight(), 0);
     client.put("k", "v", PutOptions::default()).await.unwrap();
 }
 

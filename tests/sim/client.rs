@@ -62,7 +62,7 @@ fn a_node_that_falls_silent_delays_nothing_by_more_than_100_ms_and_nothing_fails
             println!("seed {seed}: p99 {:?}, longest: {}", report.per_mille(990), report.longest_by_phase(&phases));
             check(&report, Duration::from_millis(100));
             let metrics = client.metrics();
-            assert!(metrics.failovers > 0 && metrics.doubts > 0, "{metrics:?}");
+            assert!(metrics.failovers > 0 && metrics.suspicions() > 0, "{metrics:?}");
         });
     }
 }
