@@ -3,7 +3,7 @@
 use crate::cli::Context;
 use crate::common::limits;
 use crate::config::{HostChecks, NodeFlags, load_node};
-use crate::daemon::{logging, raise_open_files, serve};
+use crate::daemon::{logging, open_file_limit, serve};
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]
@@ -26,7 +26,7 @@ impl Args {
         let (config, deferred) = checked.into_config_and_transient_problems()?;
         let host = logging::start(&config.log)?;
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let files = raise_open_files();
+        let files = open_file_limit();
         if files < limits::OPEN_FILES_MIN {
             tracing::warn!(
                 "the open file limit of {files} is too low for a node with much data; raise it to {} (ulimit -Hn, \

@@ -55,13 +55,22 @@ pub(crate) const LOCK: &str = "lock";
 /// The file in the data directory that stores the hash trees between runs.
 const TREES_FILE: &str = "trees";
 
-/// Raises the soft open file limit towards the hard limit, which is often much higher. Returns the resulting limit.
-pub(crate) fn raise_open_files() -> u64 {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.unwrap_or(u64::MAX);
+/// Returns the soft limit on open files.
+pub(crate) fn open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Raises the soft open file limit towards the hard limit, which is often much higher. The command line calls this once
+/// at startup, and the limit covers both storage files and Redis connections.
+pub(crate) fn raise_open_files() {
+    const _: () = assert!(limits::OPEN_FILES >= 2 * limits::REDIS_CONNECTIONS_MAX as u64);
+
+    let maximum = getrlimit(Resource::Nofile).maximum;
     let target = maximum.map_or(limits::OPEN_FILES, |hard_limit| hard_limit.min(limits::OPEN_FILES));
-    let raised = current < target && setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum }).is_ok();
-    if raised { target } else { current }
+    if open_file_limit() < target {
+        // Logging has not started yet. If this fails, a node reports the low limit at startup and through `doctor`.
+        setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum }).ok();
+    }
 }
 
 /// Runs the node until it is told to shut down.

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -67,7 +66,6 @@ impl Redis {
             _ => RedisError::Socket { address, source },
         };
 
-        allow_many_files();
         let listener = TcpListener::bind(address).await.map_err(socket)?;
         let address = listener.local_addr().map_err(socket)?;
         if tls.is_none() && !address.ip().is_loopback() {
@@ -112,18 +110,6 @@ impl StreamListener {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");
             }
         });
-    }
-}
-
-/// Each connection is an open file, of which a process is mostly allowed few until it asks for more.
-fn allow_many_files() {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = 2 * u64::try_from(limits::REDIS_CONNECTIONS_MAX).unwrap_or(u64::MAX);
-    let wanted = maximum.map_or(wanted, |maximum| wanted.min(maximum));
-    if current.is_some_and(|current| current < wanted)
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
-    {
-        tracing::warn!(%error, "the process may not open more files, so fewer Redis clients can be served");
     }
 }
 
