@@ -1,5 +1,6 @@
 //! Tests of the connection lifecycle: restarts, address changes and shutdown.
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -74,12 +75,10 @@ async fn down_link_fails_fast_and_follows_new_address() {
     assert!(matches!(first, NetError::NotSent { .. }), "{first:?}");
     let LinkState::Down { since, error } = link.state() else { panic!("{:?}", link.state()) };
     assert_eq!(error, first);
-    let start = Instant::now();
-    for _ in 0..1000 {
-        assert!(link_request(&link, b"hello").await.unwrap_err().surely_not_executed());
-    }
-    assert!(start.elapsed() < Duration::from_secs(1), "requests waited for a peer that is down");
-    assert!(since <= start);
+    assert!(since <= Instant::now());
+    // A request that completes in its first poll cannot have waited for a timer or for the network.
+    let second = link_request(&link, b"hello").now_or_never().expect("the request waited for a peer that is down");
+    assert!(second.unwrap_err().surely_not_executed());
     let (_server, address) = echo_server();
     link.set_addresses(vec![address.to_string()]);
     until_answered(&link).await;
