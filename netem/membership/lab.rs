@@ -1,4 +1,4 @@
-//! One cluster of processes: started, stopped, killed, waited for.
+//! Starts, signals and kills the processes of one cluster, and waits for membership changes.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -7,52 +7,52 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use crate::agent;
-use crate::agent::{Finding, Kind};
+use crate::agent::{Discovery, Program};
 use crate::log::{Event, Log, State};
 use crate::net::Net;
 use crate::options::Options;
-use crate::wait::within;
+use crate::wait::poll_until;
 
-/// Pause between looks at whether all is calm.
-const CALM: Duration = Duration::from_millis(100);
-/// How long anything is waited for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+/// Polling interval while waiting for the logs to become quiet.
+const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A cluster.
+/// A cluster of member processes.
 pub(crate) struct Lab<'a> {
     pub(crate) net: &'a Net,
     pub(crate) log: Log,
     pub(crate) members: usize,
-    kind: Kind,
-    folder: PathBuf,
+    program: Program,
+    dir: PathBuf,
     logs: Option<PathBuf>,
     agents: Vec<Option<Child>>,
-    /// When each member was started last.
+    /// The time at which each member was last started.
     started: Vec<Instant>,
 }
 
 impl<'a> Lab<'a> {
-    /// What the members need; none is started yet.
+    /// Resets the network and prepares the members' files. Starts no process.
     pub(crate) fn new(options: &Options, net: &'a Net, number: usize) -> Result<Self, String> {
-        let folder = PathBuf::from(format!("/run/lab{number}"));
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        net.repair()?;
-        options.kind.prepare(&folder, options.members)?;
+        let dir = PathBuf::from(format!("/run/lab{number}"));
+        std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        net.reset()?;
+        options.program.prepare(&dir, options.members)?;
         Ok(Self {
             net,
             log: Log::default(),
             members: options.members,
-            kind: options.kind.clone(),
-            folder,
+            program: options.program.clone(),
+            dir,
             logs: options.logs.clone(),
             agents: (0..options.members).map(|_| None).collect(),
             started: vec![Instant::now(); options.members],
         })
     }
 
-    /// Starts a member.
-    pub(crate) fn start(&mut self, member: usize, how: Finding) -> Result<(), String> {
-        let mut command = self.kind.command(&self.folder, member, self.members, how)?;
+    /// Starts a member, and a thread that parses and saves its log.
+    pub(crate) fn start(&mut self, member: usize, discovery: Discovery) -> Result<(), String> {
+        let mut command = self.program.command(&self.dir, member, self.members, discovery)?;
         // Serf writes its log to standard output, DynamoMini to standard error.
         let (mut reader, writer) = std::io::pipe().map_err(|error| error.to_string())?;
         let copy = writer.try_clone().map_err(|error| error.to_string())?;
@@ -65,34 +65,34 @@ impl<'a> Lab<'a> {
         let log = self.log.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(&mut reader).lines().map_while(Result::ok) {
-                log.take(member, &line);
+                log.record(member, &line);
                 if writeln!(file, "{line}").is_err() {
-                    eprintln!("a log cannot be written");
+                    eprintln!("failed to write a member's log file");
                 }
             }
         });
         Ok(())
     }
 
-    /// Starts a cluster and waits until it is whole and calm.
+    /// Starts all members, and waits until membership has converged and the logs are quiet.
     pub(crate) fn start_all(&mut self) -> Result<(), String> {
-        (0..self.members).try_for_each(|member| self.start(member, Finding::Listed))?;
+        (0..self.members).try_for_each(|member| self.start(member, Discovery::Listed))?;
         let began = Instant::now();
         let all = self.all();
-        self.until("all are alive everywhere", || self.is_whole(&all))?;
-        self.calm(began);
+        self.wait_for("all members to see each other as alive", || self.has_converged(&all))?;
+        self.wait_until_quiet(began);
         Ok(())
     }
 
-    /// Waits until nobody has said anything for three seconds, for what follows a start.
-    pub(crate) fn calm(&self, since: Instant) {
-        let give_up = Instant::now() + PATIENCE;
-        while Instant::now() < give_up {
+    /// Waits until no member has logged an event for three seconds, or until the timeout expires.
+    pub(crate) fn wait_until_quiet(&self, since: Instant) {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
             let last = self.log.since(since).last().map_or(since, |event| event.at);
             if last.elapsed() > Duration::from_secs(3) {
                 return;
             }
-            std::thread::sleep(CALM);
+            std::thread::sleep(QUIET_POLL_INTERVAL);
         }
     }
 
@@ -104,23 +104,23 @@ impl<'a> Lab<'a> {
         (0..self.members).filter(|other| *other != member).collect()
     }
 
-    /// The process of a member.
+    /// Returns a member's process ID, if the member is running.
     pub(crate) fn pid(&self, member: usize) -> Option<u32> {
         self.agents[member].as_ref().map(Child::id)
     }
 
-    /// Sends a signal to members that run.
+    /// Sends a signal to those of `members` that are running.
     pub(crate) fn signal(&self, members: &[usize], signal: &str) -> Result<(), String> {
         let pids = members.iter().filter_map(|member| self.pid(*member)).map(|pid| pid.to_string());
-        let done = Command::new("kill").arg(format!("-{signal}")).args(pids).status();
-        match done {
+        let result = Command::new("kill").arg(format!("-{signal}")).args(pids).status();
+        match result {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(format!("kill -{signal}: {status}")),
             Err(error) => Err(format!("kill -{signal}: {error}")),
         }
     }
 
-    /// Kills members without warning, and waits until their processes are gone.
+    /// Kills members with SIGKILL, and waits until their processes have exited.
     pub(crate) fn kill(&mut self, members: &[usize]) -> Result<(), String> {
         self.signal(members, "KILL")?;
         for member in members {
@@ -131,84 +131,85 @@ impl<'a> Lab<'a> {
         Ok(())
     }
 
-    /// Takes a dead member's disk.
+    /// Deletes a killed member's data directory.
     pub(crate) fn wipe(&self, member: usize) -> Result<(), String> {
-        let disk = self.folder.join(format!("n{}", member + 1));
-        match std::fs::remove_dir_all(&disk) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(format!("{}: {error}", disk.display())),
+        let data_dir = self.dir.join(format!("n{}", member + 1));
+        match std::fs::remove_dir_all(&data_dir) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(format!("{}: {error}", data_dir.display())),
             _ => Ok(()),
         }
     }
 
-    /// Waits until something holds, and says for how long.
-    pub(crate) fn until(&self, what: &str, holds: impl FnMut() -> bool) -> Result<Duration, String> {
-        within(PATIENCE, holds).ok_or_else(|| format!("in {PATIENCE:?} it did not come about that {what}"))
+    /// Waits for a condition, and returns the time that it took.
+    pub(crate) fn wait_for(&self, description: &str, condition: impl FnMut() -> bool) -> Result<Duration, String> {
+        poll_until(TIMEOUT, condition).ok_or_else(|| format!("timed out after {TIMEOUT:?} waiting for {description}"))
     }
 
-    /// Waits until all these observers have said this of a member since a moment; the time at which the last did.
-    pub(crate) fn until_said(
+    /// Waits until all `observers` have logged `state` for a member after `since`. Returns the time from `since` to the
+    /// last of those events.
+    pub(crate) fn wait_for_state(
         &self,
-        by: &[usize],
-        about: usize,
+        observers: &[usize],
+        subject: usize,
         state: State,
         since: Instant,
     ) -> Result<Duration, String> {
-        let said = |observer: &usize| self.log.last(*observer, about, since) == Some(state);
-        self.until(&format!("all hold n{} {state:?}", about + 1), || by.iter().all(said))?;
-        let last = self.log.since(since).into_iter().filter(|event| event.about == about && event.state == state);
+        let has_reported = |observer: &usize| self.log.last(*observer, subject, since) == Some(state);
+        self.wait_for(&format!("all observers to report n{} as {state:?}", subject + 1), || observers.iter().all(has_reported))?;
+        let last = self.log.since(since).into_iter().filter(|event| event.subject == subject && event.state == state);
         Ok(last.map(|event| event.at - since).max().unwrap_or_default())
     }
 
-    /// Whether these members hold everybody alive now.
-    pub(crate) fn is_whole(&self, members: &[usize]) -> bool {
-        let asked = |member: &usize| {
-            // A member that remembers the others from before its start does not say so.
-            self.kind.can_be_asked() && agent::alive_at(*member) == Some(self.members)
+    /// Returns whether each of `members` considers all members alive.
+    pub(crate) fn has_converged(&self, members: &[usize]) -> bool {
+        let reports_all_alive = |member: &usize| {
+            // A member that restored its peers from disk does not log them as alive, so query it.
+            self.program.has_status_endpoint() && agent::alive_count(*member) == Some(self.members)
         };
-        members.iter().all(|member| self.says_whole(*member) || asked(member))
+        members.iter().all(|member| self.logged_all_alive(*member) || reports_all_alive(member))
     }
 
-    /// Whether a member has said since its start that everybody is alive.
-    fn says_whole(&self, observer: usize) -> bool {
-        let said = self.log.since(self.started[observer]);
-        // Serf does not say when a suspicion was wrong.
-        let passed_over = |state| !self.kind.can_be_asked() && state == State::Suspect;
-        self.others(observer).into_iter().all(|about| {
-            let mut last = said.iter().rev().filter(|event| (event.observer, event.about) == (observer, about));
-            last.find(|event| !passed_over(event.state)).is_some_and(|event| event.state == State::Alive)
+    /// Returns whether a member has logged every peer as alive since it started.
+    fn logged_all_alive(&self, observer: usize) -> bool {
+        let events = self.log.since(self.started[observer]);
+        // Serf does not log refuted suspicions.
+        let is_ignored = |state| !self.program.has_status_endpoint() && state == State::Suspect;
+        self.others(observer).into_iter().all(|subject| {
+            let mut last = events.iter().rev().filter(|event| (event.observer, event.subject) == (observer, subject));
+            last.find(|event| !is_ignored(event.state)).is_some_and(|event| event.state == State::Alive)
         })
     }
 
-    /// What was said since a moment in a state, by whom and about whom it is asked for.
-    pub(crate) fn said(&self, since: Instant, state: State, wanted: impl Fn(&Event) -> bool) -> Vec<Event> {
-        self.log.since(since).into_iter().filter(|event| event.state == state && wanted(event)).collect()
+    /// Returns the events after `since` that have this state and pass `filter`.
+    pub(crate) fn events(&self, since: Instant, state: State, filter: impl Fn(&Event) -> bool) -> Vec<Event> {
+        self.log.since(since).into_iter().filter(|event| event.state == state && filter(event)).collect()
     }
 
     fn log_file(&self, member: usize) -> PathBuf {
-        self.folder.join(format!("n{}.log", member + 1))
+        self.dir.join(format!("n{}.log", member + 1))
     }
 
-    /// The ends of the members' logs, for when something went wrong.
-    pub(crate) fn ends_of_logs(&self) -> String {
+    /// Returns the last lines of every member's log, for error messages.
+    pub(crate) fn log_tails(&self) -> String {
         let mut text = String::new();
         for member in 0..self.members {
             let log = std::fs::read_to_string(self.log_file(member)).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let end = lines[lines.len().saturating_sub(8)..].join("\n");
-            text += &format!("-- n{}\n{end}\n", member + 1);
+            let tail = lines[lines.len().saturating_sub(8)..].join("\n");
+            text += &format!("-- n{}\n{tail}\n", member + 1);
         }
         text
     }
 
-    /// Copies the logs to where they were asked for.
-    pub(crate) fn keep_logs(&self, scenario: &str) {
+    /// Copies the logs to the `--logs` directory, if one was given.
+    pub(crate) fn save_logs(&self, scenario: &str) {
         let Some(logs) = &self.logs else { return };
         if let Err(error) = std::fs::create_dir_all(logs) {
             eprintln!("{}: {error}", logs.display());
             return;
         }
         for member in 0..self.members {
-            let to = logs.join(format!("{}-{scenario}-n{}.log", self.kind.name(), member + 1));
+            let to = logs.join(format!("{}-{scenario}-n{}.log", self.program.name(), member + 1));
             if let Err(error) = std::fs::copy(self.log_file(member), &to) {
                 eprintln!("{}: {error}", to.display());
             }
@@ -219,7 +220,7 @@ impl<'a> Lab<'a> {
 impl Drop for Lab<'_> {
     fn drop(&mut self) {
         for mut child in self.agents.iter_mut().filter_map(Option::take) {
-            // It may have ended by itself; either way it is waited for.
+            // Killing fails if the process has already exited. It must be reaped in either case.
             drop(child.kill());
             drop(child.wait());
         }

@@ -1,79 +1,79 @@
-//! What members said about each other, stamped when it was read.
+//! Membership events parsed from the members' logs, timestamped when the line is read.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-/// What a member says of another.
+/// The state that one member reports for another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Alive,
     Suspect,
-    Failed,
+    Dead,
     Left,
 }
 
-/// One line of a log.
+/// A log line in which `observer` reports the state of `subject`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Event {
     pub(crate) at: Instant,
     pub(crate) observer: usize,
-    pub(crate) about: usize,
+    pub(crate) subject: usize,
     pub(crate) state: State,
 }
 
-/// All that was said, in order.
+/// The events of all members, in chronological order.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Vec<Event>>>);
 
 impl Log {
-    /// Takes a line; what is no event is passed over.
-    pub(crate) fn take(&self, observer: usize, line: &str) {
-        if let Some((about, state)) = parse(line) {
-            let event = Event { at: Instant::now(), observer, about, state };
+    /// Records a log line if it is a membership event.
+    pub(crate) fn record(&self, observer: usize, line: &str) {
+        if let Some((subject, state)) = parse(line) {
+            let event = Event { at: Instant::now(), observer, subject, state };
             self.0.lock().unwrap_or_else(PoisonError::into_inner).push(event);
         }
     }
 
-    /// What was said since a moment.
-    pub(crate) fn since(&self, moment: Instant) -> Vec<Event> {
+    /// Returns the events at or after `start`.
+    pub(crate) fn since(&self, start: Instant) -> Vec<Event> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = all.partition_point(|event| event.at < moment);
+        let first = all.partition_point(|event| event.at < start);
         all[first..].to_vec()
     }
 
-    /// Begins anew.
-    pub(crate) fn forget(&self) {
+    /// Discards all events.
+    pub(crate) fn clear(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// What one member said last of another since a moment, suspicions aside.
-    pub(crate) fn last(&self, observer: usize, about: usize, since: Instant) -> Option<State> {
-        let said = self.since(since);
-        let mut of_it = said.iter().rev().filter(|event| (event.observer, event.about) == (observer, about));
-        of_it.find(|event| event.state != State::Suspect).map(|event| event.state)
+    /// Returns the latest state other than suspect that `observer` reported for `subject` after `since`.
+    pub(crate) fn last(&self, observer: usize, subject: usize, since: Instant) -> Option<State> {
+        let events = self.since(since);
+        let mut matching = events.iter().rev().filter(|event| (event.observer, event.subject) == (observer, subject));
+        matching.find(|event| event.state != State::Suspect).map(|event| event.state)
     }
 }
 
-/// `member n2 failed`, or Serf's lines of the same meanings.
+/// Parses a line such as `member n2 failed`, or its Serf equivalent.
 fn parse(line: &str) -> Option<(usize, State)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     if let [.., "member", name, state] = words.as_slice() {
         let state = match *state {
             "alive" => State::Alive,
             "suspect" => State::Suspect,
-            "failed" => State::Failed,
+            "failed" => State::Dead,
             "left" => State::Left,
             _ => return None,
         };
         return Some((index(name)?, state));
     }
-    let after = |mark: &str| {
-        let at = words.iter().position(|word| *word == mark)?;
+    let after = |marker: &str| {
+        let at = words.iter().position(|word| *word == marker)?;
         index(words.get(at + 1)?)
     };
     after("EventMemberJoin:")
-        .map(|about| (about, State::Alive))
-        .or_else(|| Some((after("EventMemberFailed:")?, State::Failed)))
+        .map(|subject| (subject, State::Alive))
+        .or_else(|| Some((after("EventMemberFailed:")?, State::Dead)))
         .or_else(|| Some((after("EventMemberLeave:")?, State::Left)))
         .or_else(|| Some((after("Suspect")?, State::Suspect)))
 }

@@ -1,11 +1,12 @@
-//! Membership of real processes on bad networks: each member in a network namespace of its own, all on one bridge.
+//! Tests and benchmarks membership with real processes on impaired networks. Each member runs in its own network
+//! namespace, and all namespaces share one bridge. No data is written.
 //!
-//! Without arguments, as a test: six nodes, one killed and restarted, one fallen silent, everybody losing 30 %. With
-//! `run`, the scenarios that are named, with figures; the folder's README shows how. It measures membership alone: no
-//! data is written.
+//! Without arguments, this is a test with six nodes: one is killed and restarted, one is disconnected, and then all
+//! links lose 30% of their packets. With `run`, it runs the named scenarios and prints measurements (see
+//! `netem/README.md`).
 //!
-//! Everything happens inside namespaces (network, processes, mounts) that end with this process, however it ends, and
-//! take all that was made in them along: nothing is left to clean up.
+//! Everything runs in network, PID and mount namespaces that disappear when this process exits for any reason, so there
+//! is nothing to clean up.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]
 
 mod agent;
@@ -25,9 +26,9 @@ use std::process::{Command, ExitCode, Stdio};
 use self::lab::Lab;
 use self::net::Net;
 use self::options::Options;
-use self::outcome::Outcome;
+use self::outcome::Results;
 
-/// What a filter of `cargo test` is compared with.
+/// The test name that `cargo test` filters are matched against.
 const NAME: &str = "membership_of_processes_in_namespaces";
 
 fn main() -> ExitCode {
@@ -35,35 +36,37 @@ fn main() -> ExitCode {
     match arguments.first().map(String::as_str) {
         Some("inside") => inside(&arguments[1..]),
         Some("run") => enter(&arguments[1..], true),
-        _ if is_wanted(&arguments) => enter(&["--brief".to_owned()], false),
+        _ if is_selected(&arguments) => enter(&["--brief".to_owned()], false),
         _ => ExitCode::SUCCESS,
     }
 }
 
-/// Whether `cargo test` means this test: its arguments go to every test program.
-fn is_wanted(arguments: &[String]) -> bool {
+/// Returns whether the `cargo test` arguments select this test. Cargo passes them to every test binary.
+fn is_selected(arguments: &[String]) -> bool {
     let listing = arguments.iter().any(|argument| argument == "--list" || argument == "--ignored");
     let mut filters = arguments.iter().filter(|argument| !argument.starts_with('-')).peekable();
     !listing && (filters.peek().is_none() || filters.any(|filter| NAME.contains(filter.as_str())))
 }
 
-/// Becomes a process in namespaces of its own, which goes on in `inside`.
-fn enter(arguments: &[String], asked_for: bool) -> ExitCode {
-    if let Err(why) = Options::parse(arguments) {
-        eprintln!("{why}");
+/// Re-executes this program in new namespaces, where it continues in `inside`. Missing privileges are an error only if
+/// the run was `requested` with `run`.
+fn enter(arguments: &[String], requested: bool) -> ExitCode {
+    if let Err(error) = Options::parse(arguments) {
+        eprintln!("{error}");
         return ExitCode::from(2);
     }
-    let trial = "ip link add t0 type veth peer name t1 && mount -t tmpfs none /run && nft list ruleset";
-    let able = namespaces().args(["sh", "-c", trial]).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    if !able.is_ok_and(|status| status.success()) {
+    let probe = "ip link add t0 type veth peer name t1 && mount -t tmpfs none /run && nft list ruleset";
+    let probed = namespaces().args(["sh", "-c", probe]).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    if !probed.is_ok_and(|status| status.success()) {
         eprintln!(
-            "########## SKIPPED: this takes root, and unshare, ip and nft (util-linux, iproute2, nftables) ##########"
+            "########## SKIPPED: this test needs root, unshare, ip and nft (util-linux, iproute2, nftables) \
+             ##########"
         );
-        return if asked_for { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        return if requested { ExitCode::FAILURE } else { ExitCode::SUCCESS };
     }
-    let Ok(own) = std::env::current_exe() else { return ExitCode::FAILURE };
-    // The shell is the first process of its namespace, which is deaf to an interrupt; its child is not.
-    let error = namespaces().args(["sh", "-c", "\"$@\"; exit $?", "sh"]).arg(own).arg("inside").args(arguments).exec();
+    let Ok(executable) = std::env::current_exe() else { return ExitCode::FAILURE };
+    // PID 1 of a namespace ignores SIGINT, so a shell takes that role and this program runs as its child.
+    let error = namespaces().args(["sh", "-c", "\"$@\"; exit $?", "sh"]).arg(executable).arg("inside").args(arguments).exec();
     eprintln!("unshare: {error}");
     ExitCode::FAILURE
 }
@@ -75,33 +78,33 @@ fn namespaces() -> Command {
 }
 
 fn inside(arguments: &[String]) -> ExitCode {
-    let outcome = Options::parse(arguments).and_then(|options| run(&options));
-    match outcome {
-        Ok(outcome) if outcome.missed().is_empty() => ExitCode::SUCCESS,
-        Ok(outcome) => {
-            println!("\nnot as it should be: {}", outcome.missed().join("; "));
+    let results = Options::parse(arguments).and_then(|options| run(&options));
+    match results {
+        Ok(results) if results.missed().is_empty() => ExitCode::SUCCESS,
+        Ok(results) => {
+            println!("\nmissed targets: {}", results.missed().join("; "));
             ExitCode::FAILURE
         }
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("{error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs all scenarios, each on a cluster of its own.
-fn run(options: &Options) -> Result<Outcome, String> {
+/// Runs each scenario on a new cluster.
+fn run(options: &Options) -> Result<Results, String> {
     net::prepare()?;
     let net = Net::new(options.members)?;
-    let mut outcome = Outcome::new(options);
-    for (at, name) in options.scenarios.iter().enumerate() {
-        let mut lab = Lab::new(options, &net, at)?;
-        let done = scenario::run(name, &mut lab, &mut outcome);
-        lab.keep_logs(name);
-        outcome.machine(name);
-        if let Err(why) = done {
-            return Err(format!("{name}: {why}\n{}", lab.ends_of_logs()));
+    let mut results = Results::new(options);
+    for (index, name) in options.scenarios.iter().enumerate() {
+        let mut lab = Lab::new(options, &net, index)?;
+        let result = scenario::run(name, &mut lab, &mut results);
+        lab.save_logs(name);
+        results.print_load(name);
+        if let Err(error) = result {
+            return Err(format!("{name}: {error}\n{}", lab.log_tails()));
         }
     }
-    Ok(outcome)
+    Ok(results)
 }

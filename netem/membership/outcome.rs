@@ -1,77 +1,77 @@
-//! The figures: printed as they come, with what was aimed at.
+//! Prints measurements as they are taken, and checks them against their targets.
 
 use std::time::Duration;
 
 use crate::meter;
-use crate::meter::Lateness;
+use crate::meter::SchedulingDelay;
 use crate::options::Options;
 
-/// What was measured so far.
-pub(crate) struct Outcome {
-    pub(crate) options: Given,
-    lateness: Lateness,
+/// The results so far.
+pub(crate) struct Results {
+    pub(crate) options: ScenarioOptions,
+    scheduling_delay: SchedulingDelay,
     missed: Vec<String>,
 }
 
-/// What scenarios need of the options.
-pub(crate) struct Given {
+/// The options that scenarios need.
+pub(crate) struct ScenarioOptions {
     pub(crate) rounds: usize,
-    pub(crate) span: Duration,
+    pub(crate) duration: Duration,
     pub(crate) loss: u32,
     brief: bool,
 }
 
-impl Outcome {
+impl Results {
     pub(crate) fn new(options: &Options) -> Self {
-        println!("# {}, {} members", options.kind.name(), options.members);
-        println!("{:<10} {:<46} {:>24}   aim", "scenario", "what", "median [min-max]");
-        let given = Given { rounds: options.rounds, span: options.span, loss: options.loss, brief: options.brief };
-        Self { options: given, lateness: Lateness::watch(), missed: Vec::new() }
+        println!("# {}, {} members", options.program.name(), options.members);
+        println!("{:<10} {:<46} {:>24}   target", "scenario", "measurement", "median [min-max]");
+        let scenario_options = ScenarioOptions { rounds: options.rounds, duration: options.duration, loss: options.loss, brief: options.brief };
+        Self { options: scenario_options, scheduling_delay: SchedulingDelay::watch(), missed: Vec::new() }
     }
 
-    /// Times, in seconds, of which none should be above the aim.
-    pub(crate) fn times(&mut self, scenario: &str, what: &str, times: &[Duration], aim: Option<Duration>) {
-        let seconds: Vec<f64> = times.iter().map(Duration::as_secs_f64).collect();
-        line(scenario, what, &spread(&seconds, 2, " s"), aim.map(|aim| aim.as_secs_f64()));
-        // A machine that runs all tests at once, in debug builds, gets ten times as long.
-        let bound = aim.map(|aim| if self.options.brief { 10 * aim } else { aim });
-        let worst = times.iter().max();
+    /// Prints durations in seconds, and records a miss if any exceeds the target.
+    pub(crate) fn record_times(&mut self, scenario: &str, label: &str, record_times: &[Duration], target: Option<Duration>) {
+        let seconds: Vec<f64> = record_times.iter().map(Duration::as_secs_f64).collect();
+        print_row(scenario, label, &summarize(&seconds, 2, " s"), target.map(|target| target.as_secs_f64()));
+        // The test run uses a debug build and shares the machine with other tests, so it gets ten times as long.
+        let bound = target.map(|target| if self.options.brief { 10 * target } else { target });
+        let worst = record_times.iter().max();
         if let (Some(bound), Some(worst)) = (bound, worst)
             && worst > &bound
         {
-            self.missed.push(format!("{scenario}: {what}: {worst:.1?}"));
+            self.missed.push(format!("{scenario}: {label}: {worst:.1?}"));
         }
     }
 
-    /// Figures, of which none should be above the aim.
-    pub(crate) fn figures(&mut self, scenario: &str, what: &str, figures: &[f64], aim: Option<f64>) {
-        let digits = usize::from(figures.iter().any(|figure| figure.fract() != 0.0)) * 2;
-        line(scenario, what, &spread(figures, digits, ""), aim);
-        if aim.is_some_and(|aim| figures.iter().any(|figure| *figure > aim)) {
-            self.missed.push(format!("{scenario}: {what}"));
+    /// Prints values, and records a miss if any exceeds the target.
+    pub(crate) fn record_values(&mut self, scenario: &str, label: &str, record_values: &[f64], target: Option<f64>) {
+        let digits = usize::from(record_values.iter().any(|value| value.fract() != 0.0)) * 2;
+        print_row(scenario, label, &summarize(record_values, digits, ""), target);
+        if target.is_some_and(|target| record_values.iter().any(|value| *value > target)) {
+            self.missed.push(format!("{scenario}: {label}"));
         }
     }
 
-    /// How busy the machine was during a scenario.
-    pub(crate) fn machine(&self, scenario: &str) {
-        let (load, late) = (meter::load(), self.lateness.worst_ms());
-        println!("{scenario:<10} load {load}; of all sleeps of 10 ms one ended {late} ms late");
+    /// Prints how busy the machine was during a scenario.
+    pub(crate) fn print_load(&self, scenario: &str) {
+        let (load, late) = (meter::load(), self.scheduling_delay.worst_ms());
+        println!("{scenario:<10} load {load}; worst scheduling delay {late} ms");
     }
 
-    /// What was above its aim.
+    /// Returns the measurements that exceeded their targets.
     pub(crate) fn missed(&self) -> &[String] {
         &self.missed
     }
 }
 
-fn line(scenario: &str, what: &str, figures: &str, aim: Option<f64>) {
-    let aim = aim.map_or_else(|| "-".to_owned(), |aim| format!("<= {aim}"));
-    println!("{scenario:<10} {what:<46} {figures:>24}   {aim}");
+fn print_row(scenario: &str, label: &str, values: &str, target: Option<f64>) {
+    let target = target.map_or_else(|| "-".to_owned(), |target| format!("<= {target}"));
+    println!("{scenario:<10} {label:<46} {values:>24}   {target}");
 }
 
-/// Median, least and most.
-fn spread(figures: &[f64], digits: usize, unit: &str) -> String {
-    let mut sorted = figures.to_vec();
+/// Formats the median, minimum and maximum.
+fn summarize(values: &[f64], digits: usize, unit: &str) -> String {
+    let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let (Some(first), Some(last)) = (sorted.first(), sorted.last()) else { return "-".to_owned() };
     let median = sorted[sorted.len() / 2];

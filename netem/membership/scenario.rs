@@ -1,183 +1,183 @@
-//! Starts, ends and rest: joining, kills, hosts that fall silent, restarts, an idle cluster.
+//! Scenarios for the life cycle of members: joining, crashes, unresponsive hosts, restarts and an idle cluster.
 
 use std::time::{Duration, Instant};
 
-use crate::agent::Finding;
+use crate::agent::Discovery;
 use crate::lab::Lab;
 use crate::log::State;
-use crate::outcome::Outcome;
+use crate::outcome::Results;
 use crate::{meter, trouble};
 
-/// All scenarios.
+/// The names of all scenarios.
 pub(crate) const NAMES: [&str; 10] =
     ["join", "kill", "silent", "restart", "loss", "sick", "halves", "oneway", "idle", "dead"];
 
-const DETECTED: Duration = Duration::from_secs(3);
-const TAIL: Duration = Duration::from_secs(5);
-const ALL_AGAIN: Duration = Duration::from_secs(10);
-/// Before an idle cluster is measured: one minute after its start, each member tells all others once how far its
-/// storage has come.
+const DETECTION_TARGET: Duration = Duration::from_secs(3);
+const CONVERGENCE_TARGET: Duration = Duration::from_secs(5);
+const FULL_RESTART_TARGET: Duration = Duration::from_secs(10);
+/// Time to wait before measuring an idle cluster. One minute after starting, each member sends its storage position to
+/// all others once.
 const SETTLE: Duration = Duration::from_secs(75);
 
-/// Runs one scenario on a fresh network.
+/// Runs one scenario on a new cluster.
 ///
 /// # Errors
-/// When something did not come about at all, or the machine does not do what is asked of it.
-pub(crate) fn run(name: &str, lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Fails if a wait times out or a system command fails.
+pub(crate) fn run(name: &str, lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     match name {
-        "join" => join(lab, outcome),
-        "kill" => kill(lab, outcome),
-        "silent" => silent(lab, outcome),
-        "restart" => restart(lab, outcome),
-        "loss" => trouble::loss(lab, outcome),
-        "sick" => trouble::sick(lab, outcome),
-        "halves" => trouble::halves(lab, outcome),
-        "oneway" => trouble::one_way(lab, outcome),
-        "idle" => idle(lab, outcome, "idle", &[]),
-        "dead" => idle(lab, outcome, "dead", &[1]),
-        other => Err(format!("there is no scenario {other}")),
+        "join" => join(lab, results),
+        "kill" => kill(lab, results),
+        "silent" => silent(lab, results),
+        "restart" => restart(lab, results),
+        "loss" => trouble::loss(lab, results),
+        "sick" => trouble::starved(lab, results),
+        "halves" => trouble::halves(lab, results),
+        "oneway" => trouble::one_way(lab, results),
+        "idle" => idle(lab, results, "idle", &[]),
+        "dead" => idle(lab, results, "dead", &[1]),
+        other => Err(format!("unknown scenario {other}")),
     }
 }
 
-/// All but the first start at once with nothing but its address.
-fn join(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Starts all members but the first at once, with the first as their only seed.
+fn join(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     let all = lab.all();
     let mut times = Vec::new();
-    for _ in 0..outcome.options.rounds {
-        lab.start(0, Finding::Listed)?;
+    for _ in 0..results.options.rounds {
+        lab.start(0, Discovery::Listed)?;
         std::thread::sleep(Duration::from_secs(1));
         for member in lab.others(0) {
-            lab.start(member, Finding::Seed)?;
+            lab.start(member, Discovery::Seed)?;
         }
-        times.push(lab.until("all have joined", || lab.is_whole(&all))?);
+        times.push(lab.wait_for("all members to join", || lab.has_converged(&all))?);
         lab.kill(&all)?;
         all.iter().try_for_each(|member| lab.wipe(*member))?;
-        lab.log.forget();
+        lab.log.clear();
     }
-    outcome.times("join", "last started -> all views full", &times, Some(TAIL));
+    results.record_times("join", "last member started to convergence", &times, Some(CONVERGENCE_TARGET));
     Ok(())
 }
 
-/// One is killed; it comes back with its disk, or, every other time, without.
-fn kill(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Kills a member and restarts it. In every other round, its data directory is deleted first.
+fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
     let (mut suspected, mut first, mut all) = (Vec::new(), Vec::new(), Vec::new());
     let (mut seen, mut sees, mut false_deaths) = (Vec::new(), Vec::new(), 0);
-    for round in 0..outcome.options.rounds {
+    for round in 0..results.options.rounds {
         let victim = (round * 5 + 1) % lab.members;
         let others = lab.others(victim);
         let began = Instant::now();
         lab.kill(&[victim])?;
-        all.push(lab.until_said(&others, victim, State::Failed, began)?);
+        all.push(lab.wait_for_state(&others, victim, State::Dead, began)?);
         let earliest =
-            |state| lab.said(began, state, |event| event.about == victim).first().map(|event| event.at - began);
+            |state| lab.events(began, state, |event| event.subject == victim).first().map(|event| event.at - began);
         suspected.extend(earliest(State::Suspect));
-        first.extend(earliest(State::Failed));
-        false_deaths += lab.said(began, State::Failed, |event| event.about != victim).len();
+        first.extend(earliest(State::Dead));
+        false_deaths += lab.events(began, State::Dead, |event| event.subject != victim).len();
         if round % 2 == 1 {
             lab.wipe(victim)?;
         }
-        let again = Instant::now();
-        lab.start(victim, Finding::Listed)?;
-        seen.push(lab.until_said(&others, victim, State::Alive, again)?);
-        lab.until("it sees all", || lab.is_whole(&[victim]))?;
-        sees.push(again.elapsed());
-        false_deaths += lab.said(again, State::Failed, |_| true).len();
-        lab.calm(again);
+        let restarted = Instant::now();
+        lab.start(victim, Discovery::Listed)?;
+        seen.push(lab.wait_for_state(&others, victim, State::Alive, restarted)?);
+        lab.wait_for("the restarted member to see all others", || lab.has_converged(&[victim]))?;
+        sees.push(restarted.elapsed());
+        false_deaths += lab.events(restarted, State::Dead, |_| true).len();
+        lab.wait_until_quiet(restarted);
     }
-    outcome.times("kill", "first suspects", &suspected, None);
-    outcome.times("kill", "first says failed", &first, None);
-    outcome.times("kill", "all say failed", &all, Some(DETECTED));
-    // Fewer rounds say too little.
+    results.record_times("kill", "first suspicion", &suspected, None);
+    results.record_times("kill", "marked down by the first member", &first, None);
+    results.record_times("kill", "marked down by all members", &all, Some(DETECTION_TARGET));
+    // The median has a target only if there are enough samples.
     if all.len() >= 30 {
         all.sort_unstable();
-        outcome.times("kill", "the median of that", &[all[all.len() / 2]], Some(Duration::from_secs(1)));
+        results.record_times("kill", "marked down by all members, median", &[all[all.len() / 2]], Some(Duration::from_secs(1)));
     }
-    outcome.times("kill", "restarted: all see it", &seen, Some(TAIL));
-    outcome.times("kill", "restarted: it sees all", &sees, Some(TAIL));
-    outcome.figures("kill", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
+    results.record_times("kill", "restarted: seen by all members", &seen, Some(CONVERGENCE_TARGET));
+    results.record_times("kill", "restarted: sees all members", &sees, Some(CONVERGENCE_TARGET));
+    results.record_values("kill", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
     Ok(())
 }
 
-/// A host is cut off without anybody being told.
-fn silent(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Disconnects a host, so that its packets are dropped without any error.
+fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
     let (mut first, mut all, mut healed, mut false_deaths) = (Vec::new(), Vec::new(), Vec::new(), 0);
-    let everybody = lab.all();
-    for round in 0..outcome.options.rounds {
+    let all_members = lab.all();
+    for round in 0..results.options.rounds {
         let victim = (round * 5 + 2) % lab.members;
         let began = Instant::now();
-        lab.net.plug(victim, false)?;
-        all.push(lab.until_said(&lab.others(victim), victim, State::Failed, began)?);
-        let said = lab.said(began, State::Failed, |event| event.about == victim);
-        first.extend(said.first().map(|event| event.at - began));
+        lab.net.set_attached(victim, false)?;
+        all.push(lab.wait_for_state(&lab.others(victim), victim, State::Dead, began)?);
+        let deaths = lab.events(began, State::Dead, |event| event.subject == victim);
+        first.extend(deaths.first().map(|event| event.at - began));
         std::thread::sleep(Duration::from_secs(8));
-        false_deaths += lab.said(began, State::Failed, |event| event.about != victim && event.observer != victim).len();
-        let again = Instant::now();
-        lab.net.plug(victim, true)?;
-        lab.until("it is whole again", || lab.is_whole(&everybody))?;
-        healed.push(again.elapsed());
-        lab.calm(again);
+        false_deaths += lab.events(began, State::Dead, |event| event.subject != victim && event.observer != victim).len();
+        let reconnected = Instant::now();
+        lab.net.set_attached(victim, true)?;
+        lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
+        healed.push(reconnected.elapsed());
+        lab.wait_until_quiet(reconnected);
     }
-    outcome.times("silent", "first says failed", &first, None);
-    outcome.times("silent", "all say failed", &all, Some(TAIL));
-    outcome.times("silent", "back after 8 s and more: whole", &healed, Some(TAIL));
-    outcome.figures("silent", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
+    results.record_times("silent", "marked down by the first member", &first, None);
+    results.record_times("silent", "marked down by all members", &all, Some(CONVERGENCE_TARGET));
+    results.record_times("silent", "reconnected after 8 s or more: converged", &healed, Some(CONVERGENCE_TARGET));
+    results.record_values("silent", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
     Ok(())
 }
 
-/// Everything is killed and started again at once.
-fn restart(lab: &mut Lab<'_>, outcome: &mut Outcome) -> Result<(), String> {
+/// Kills all members and restarts them at once.
+fn restart(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     lab.start_all()?;
     let all = lab.all();
     let mut times = Vec::new();
-    for _ in 0..outcome.options.rounds {
+    for _ in 0..results.options.rounds {
         lab.kill(&all)?;
-        lab.log.forget();
+        lab.log.clear();
         let began = Instant::now();
-        all.iter().try_for_each(|member| lab.start(*member, Finding::Listed))?;
-        lab.until("all are alive again", || lab.is_whole(&all))?;
+        all.iter().try_for_each(|member| lab.start(*member, Discovery::Listed))?;
+        lab.wait_for("membership to converge", || lab.has_converged(&all))?;
         times.push(began.elapsed());
-        lab.calm(began);
+        lab.wait_until_quiet(began);
     }
-    outcome.times("restart", "everything at once: all alive everywhere", &times, Some(ALL_AGAIN));
+    results.record_times("restart", "all restarted at once: converged", &times, Some(FULL_RESTART_TARGET));
     Ok(())
 }
 
-/// Nothing happens, after these members were killed for good.
-fn idle(lab: &mut Lab<'_>, outcome: &mut Outcome, name: &'static str, dead: &[usize]) -> Result<(), String> {
+/// Measures resource usage of an idle cluster, after permanently killing the `dead` members.
+fn idle(lab: &mut Lab<'_>, results: &mut Results, name: &'static str, dead: &[usize]) -> Result<(), String> {
     lab.start_all()?;
     dead.iter().try_for_each(|member| lab.kill(&[*member]))?;
-    let living: Vec<usize> = lab.all().into_iter().filter(|member| !dead.contains(member)).collect();
+    let running: Vec<usize> = lab.all().into_iter().filter(|member| !dead.contains(member)).collect();
     std::thread::sleep(SETTLE);
     let read = |lab: &Lab<'_>| -> Vec<[f64; 6]> {
-        let of = |member| {
+        let sample = |member| {
             let of_process = |read: fn(u32) -> f64| lab.pid(member).map_or(0.0, read);
             let (gossip, streams) = lab.net.sent(member);
             let [bytes, packets, stream_bytes, stream_packets] =
                 [gossip.bytes, gossip.packets, streams.bytes, streams.packets]
                     .map(|number| f64::from(u32::try_from(number).unwrap_or(u32::MAX)));
-            [of_process(meter::cpu_ms), of_process(meter::wakes), bytes, packets, stream_bytes, stream_packets]
+            [of_process(meter::cpu_ms), of_process(meter::wakeups), bytes, packets, stream_bytes, stream_packets]
         };
-        living.iter().copied().map(of).collect()
+        running.iter().copied().map(sample).collect()
     };
     let began = Instant::now();
     let before = read(lab);
-    std::thread::sleep(outcome.options.span);
+    std::thread::sleep(results.options.duration);
     let (after, seconds) = (read(lab), began.elapsed().as_secs_f64());
-    let rate = |at: usize| -> Vec<f64> {
-        before.iter().zip(&after).map(|(before, after)| (after[at] - before[at]) / seconds).collect()
+    let rate = |index: usize| -> Vec<f64> {
+        before.iter().zip(&after).map(|(before, after)| (after[index] - before[index]) / seconds).collect()
     };
-    outcome.figures(name, "processor time, ms a second", &rate(0), dead.is_empty().then_some(0.5));
-    outcome.figures(name, "wake-ups of threads a second", &rate(1), None);
-    outcome.figures(name, "gossip sent, bytes a second (IP)", &rate(2), None);
-    outcome.figures(name, "gossip sent, packets a second", &rate(3), None);
-    outcome.figures(name, "QUIC or TCP sent, bytes a second (IP)", &rate(4), None);
-    outcome.figures(name, "QUIC or TCP sent, packets a second", &rate(5), None);
-    let both: Vec<f64> = rate(2).iter().zip(rate(4)).map(|(gossip, streams)| gossip + streams).collect();
-    outcome.figures(name, "both, bytes a second (IP)", &both, dead.is_empty().then_some(300.0));
-    let memory: Vec<f64> = living.iter().filter_map(|member| lab.pid(*member)).map(meter::resident_mib).collect();
-    outcome.figures(name, "resident memory, MiB", &memory, None);
-    outcome.figures(name, "suspicions", &[trouble::count(&lab.said(began, State::Suspect, |_| true))], Some(0.0));
+    results.record_values(name, "CPU time, ms/s", &rate(0), dead.is_empty().then_some(0.5));
+    results.record_values(name, "thread wakeups/s", &rate(1), None);
+    results.record_values(name, "gossip sent, bytes/s (IP)", &rate(2), None);
+    results.record_values(name, "gossip sent, packets/s", &rate(3), None);
+    results.record_values(name, "QUIC or TCP sent, bytes/s (IP)", &rate(4), None);
+    results.record_values(name, "QUIC or TCP sent, packets/s", &rate(5), None);
+    let total: Vec<f64> = rate(2).iter().zip(rate(4)).map(|(gossip, streams)| gossip + streams).collect();
+    results.record_values(name, "total sent, bytes/s (IP)", &total, dead.is_empty().then_some(300.0));
+    let memory: Vec<f64> = running.iter().filter_map(|member| lab.pid(*member)).map(meter::resident_mib).collect();
+    results.record_values(name, "resident memory, MiB", &memory, None);
+    results.record_values(name, "suspicions", &[trouble::count(&lab.events(began, State::Suspect, |_| true))], Some(0.0));
     Ok(())
 }

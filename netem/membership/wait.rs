@@ -1,18 +1,17 @@
-//! Waiting for a condition, by looking again and again. The lab of bad networks uses this file, too.
+//! Polls for a condition. `netlab` includes this file too.
 
 use std::time::{Duration, Instant};
 
-/// Pause between looks.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Waits until something holds, at most so long; for how long it took.
-pub(crate) fn within(patience: Duration, mut holds: impl FnMut() -> bool) -> Option<Duration> {
+/// Waits for `condition` to become true. Returns the time that it took, or `None` on timeout.
+pub(crate) fn poll_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> Option<Duration> {
     let began = Instant::now();
-    while began.elapsed() < patience {
-        if holds() {
+    while began.elapsed() < timeout {
+        if condition() {
             return Some(began.elapsed());
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
     None
 }

@@ -1,135 +1,137 @@
-//! What can be done to a lab, read from a line of a scenario or from the command line; profiles and regions.
+//! Parses lab actions from the command line or from scenario files, and looks up profiles and regions.
 //!
-//! Pure: text in, a value out. Doing it is somebody else's. netem/README.md describes the words.
+//! This module is pure and does not execute actions. `netem/README.md` describes the syntax.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::groups;
-use crate::groups::Set;
+use crate::groups::NodeSet;
 use crate::words::Impairment;
 
 const PROFILES: &str = include_str!("../profiles.tsv");
 const REGIONS: &str = include_str!("../regions.tsv");
 
-/// One direction and what it is to be like; no words mean clean.
-pub(crate) type Shaped = (usize, usize, String);
+/// The sender, receiver and netem parameters of one link direction. Empty parameters mean no impairment.
+pub(crate) type LinkSpec = (usize, usize, String);
 
-/// What is done to the nodes themselves.
+/// An operation on a node's process or addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Deed {
+pub(crate) enum NodeOp {
     Kill,
     Start,
     Freeze,
     Thaw,
-    /// Gives them other addresses.
+    /// Assigns new IP addresses.
     Move,
 }
 
-/// One thing to do.
+/// An action on the lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Makes these directions so.
-    Shape(Vec<Shaped>),
-    /// Exactly these are cut.
+    /// Sets the impairment of these link directions.
+    Shape(Vec<LinkSpec>),
+    /// Cuts exactly these link directions, replacing any earlier cuts.
     Partition(BTreeSet<(usize, usize)>),
-    /// These are cut, too.
+    /// Adds these link directions to the cuts.
     Cut(BTreeSet<(usize, usize)>),
-    /// Nothing is cut.
+    /// Removes all cuts.
     Heal,
-    /// Nothing is cut, and all links are clean.
+    /// Removes all cuts and impairments.
     Clear,
-    /// Says something.
+    /// Prints a message.
     Note(String),
     /// Ends the scenario.
     End,
-    /// Does this to these nodes.
-    Do(Deed, Set),
+    /// Applies an operation to a set of nodes.
+    Node(NodeOp, NodeSet),
 }
 
-/// What a scenario does at a moment.
+/// One timed action of a scenario.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// After its start.
+    /// Time since the start of the scenario.
     pub(crate) at: Duration,
-    /// As the file has it.
-    pub(crate) words: String,
+    /// The action as written in the file.
+    pub(crate) text: String,
     pub(crate) action: Action,
 }
 
-/// Reads a line such as `link n1 n3 profile 3g` for a lab of so many nodes; `home` is the region of each.
+/// Parses a line such as `link n1 n3 profile 3g` for a lab with `nodes` nodes. `node_regions` assigns regions to the
+/// nodes, and is repeated if it is too short.
 ///
 /// # Errors
-/// A sentence that names the word at fault.
-pub(crate) fn parse(line: &str, nodes: usize, home: &[String]) -> Result<Action, String> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let (&action, rest) = words.split_first().ok_or("an action is missing")?;
-    let alone = |action: Action| {
-        if rest.is_empty() { Ok(action) } else { Err(format!("nothing may follow {:?}", words[0])) }
+/// Returns a message that names the invalid argument.
+pub(crate) fn parse(line: &str, nodes: usize, node_regions: &[String]) -> Result<Action, String> {
+    let arguments: Vec<&str> = line.split_whitespace().collect();
+    let (&action, rest) = arguments.split_first().ok_or("missing action")?;
+    let without_arguments = |action: Action| {
+        if rest.is_empty() { Ok(action) } else { Err(format!("{:?} takes no arguments", arguments[0])) }
     };
-    let deed = |deed: Deed| match rest {
-        [set] => Ok(Action::Do(deed, groups::set(set, nodes)?)),
+    let node_op = |node_op: NodeOp| match rest {
+        [set] => Ok(Action::Node(node_op, groups::set(set, nodes)?)),
         _ => Err(format!("{action} takes one set of nodes, such as n1,n2")),
     };
-    let all = || (0..nodes).collect::<Set>();
+    let all = || (0..nodes).collect::<NodeSet>();
     match action {
-        "apply" if rest == ["regions"] => Ok(Action::Shape(by_regions(nodes, home)?)),
-        "apply" => Ok(Action::Shape(shaped(&all(), &all(), &spec(rest)?))),
+        "apply" if rest == ["regions"] => Ok(Action::Shape(by_regions(nodes, node_regions)?)),
+        "apply" => Ok(Action::Shape(link_specs(&all(), &all(), &resolve_spec(rest)?))),
         "link" => link(rest, nodes),
         "partition" => Ok(Action::Partition(groups::partition(rest, nodes)?)),
         "cut" => Ok(Action::Cut(groups::one_way(rest, nodes)?)),
-        "heal" => alone(Action::Heal),
-        "clear" => alone(Action::Clear),
-        "end" => alone(Action::End),
+        "heal" => without_arguments(Action::Heal),
+        "clear" => without_arguments(Action::Clear),
+        "end" => without_arguments(Action::End),
         "note" => Ok(Action::Note(rest.join(" "))),
-        "kill" => deed(Deed::Kill),
-        "start" => deed(Deed::Start),
-        "freeze" => deed(Deed::Freeze),
-        "thaw" => deed(Deed::Thaw),
-        "move" => deed(Deed::Move),
+        "kill" => node_op(NodeOp::Kill),
+        "start" => node_op(NodeOp::Start),
+        "freeze" => node_op(NodeOp::Freeze),
+        "thaw" => node_op(NodeOp::Thaw),
+        "move" => node_op(NodeOp::Move),
         other => Err(format!(
-            "{other:?} is no action: apply, link, partition, cut, heal, clear, note, end, kill, start, freeze, thaw, move"
+            "unknown action {other:?}: expected apply, link, partition, cut, heal, clear, note, end, kill, start, \
+             freeze, thaw or move"
         )),
     }
 }
 
-fn link(words: &[&str], nodes: usize) -> Result<Action, String> {
-    let [one, other, rest @ ..] = words else {
-        return Err("link takes two sets and what the link is like: link n1 n3 profile 3g".to_owned());
+fn link(arguments: &[&str], nodes: usize) -> Result<Action, String> {
+    let [one, other, rest @ ..] = arguments else {
+        return Err("link takes two sets of nodes and a profile or netem parameters: link n1 n3 profile 3g".to_owned());
     };
     let (one, other) = (groups::set(one, nodes)?, groups::set(other, nodes)?);
     let (is_one_way, rest) = match rest {
         ["one-way", rest @ ..] => (true, rest),
         rest => (false, rest),
     };
-    let words = spec(rest)?;
-    let mut ways = shaped(&one, &other, &words);
+    let spec = resolve_spec(rest)?;
+    let mut directions = link_specs(&one, &other, &spec);
     if !is_one_way {
-        ways.extend(shaped(&other, &one, &words));
+        directions.extend(link_specs(&other, &one, &spec));
     }
-    Ok(Action::Shape(ways))
+    Ok(Action::Shape(directions))
 }
 
-fn shaped(from: &Set, to: &Set, words: &str) -> Vec<Shaped> {
-    groups::pairs(from, to).map(|(from, to)| (from, to, words.to_owned())).collect()
+fn link_specs(from: &NodeSet, to: &NodeSet, spec: &str) -> Vec<LinkSpec> {
+    groups::pairs(from, to).map(|(from, to)| (from, to, spec.to_owned())).collect()
 }
 
-/// The words of `3g`, `profile 3g`, `none`, or of words; checked.
+/// Resolves `3g`, `profile 3g`, `none` or literal netem parameters to validated netem parameters.
 ///
 /// # Errors
-/// A sentence that names the word at fault.
-pub(crate) fn spec(words: &[&str]) -> Result<String, String> {
-    let words = match words {
+/// Returns a message that names the invalid argument.
+pub(crate) fn resolve_spec(arguments: &[&str]) -> Result<String, String> {
+    let spec = match arguments {
         ["none"] => return Ok(String::new()),
         ["profile", name] => profile(name)?,
         ["profile", ..] => return Err(format!("profile takes one name: {}", profiles().join(" "))),
         [name] if !name.is_empty() => profile(name)?,
-        words => words.join(" "),
+        arguments => arguments.join(" "),
     };
-    Impairment::parse(&words).map(|_| words)
+    Impairment::parse(&spec).map(|_| spec)
 }
 
-/// Lines of a table without remarks, as fields.
+/// Splits a TSV table into rows of fields, skipping comments and blank lines.
 fn rows(table: &'static str) -> impl Iterator<Item = Vec<&'static str>> {
     table
         .lines()
@@ -137,53 +139,54 @@ fn rows(table: &'static str) -> impl Iterator<Item = Vec<&'static str>> {
         .map(|line| line.split('\t').collect())
 }
 
-/// The names of all profiles.
+/// Returns the names of all profiles.
 pub(crate) fn profiles() -> Vec<&'static str> {
     rows(PROFILES).filter_map(|row| row.first().copied()).collect()
 }
 
 fn profile(name: &str) -> Result<String, String> {
     let found = rows(PROFILES).find(|row| row.first() == Some(&name)).and_then(|row| row.get(1).copied());
-    found.map(str::to_owned).ok_or_else(|| format!("there is no profile {name:?}: {}", profiles().join(" ")))
+    found.map(str::to_owned).ok_or_else(|| format!("unknown profile {name:?}: expected one of {}", profiles().join(" ")))
 }
 
-/// The names of all regions.
+/// Returns the names of all regions.
 pub(crate) fn regions() -> Vec<&'static str> {
     rows(REGIONS).next().unwrap_or_default().into_iter().skip(1).collect()
 }
 
-/// The words of each direction between nodes at these places.
-fn by_regions(nodes: usize, home: &[String]) -> Result<Vec<Shaped>, String> {
-    let all: Set = (0..nodes).collect();
+/// Returns the parameters of every link direction, with half the round-trip time between the nodes' regions as the
+/// delay.
+fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, String> {
+    let all: NodeSet = (0..nodes).collect();
     let between = |(from, to): (usize, usize)| {
-        let (one, other) = (&home[from % home.len()], &home[to % home.len()]);
+        let (one, other) = (&node_regions[from % node_regions.len()], &node_regions[to % node_regions.len()]);
         let column = regions().iter().position(|name| name == other);
         let row = rows(REGIONS).find(|row| row.first() == Some(&one.as_str()));
-        let trip = row.zip(column).and_then(|(row, column)| row.get(column + 1)?.parse::<f64>().ok());
-        let trip =
-            trip.ok_or_else(|| format!("no round trip is known from {one} to {other}: {}", regions().join(" ")))?;
-        Ok((from, to, format!("delay {}ms limit 20000", trip / 2.0)))
+        let rtt_ms = row.zip(column).and_then(|(row, column)| row.get(column + 1)?.parse::<f64>().ok());
+        let rtt_ms =
+            rtt_ms.ok_or_else(|| format!("no round-trip time is known from {one} to {other}; the regions are {}", regions().join(" ")))?;
+        Ok((from, to, format!("delay {}ms limit 20000", rtt_ms / 2.0)))
     };
-    if home.is_empty() {
+    if node_regions.is_empty() {
         return Err("the nodes have no regions".to_owned());
     }
     groups::pairs(&all, &all).map(between).collect()
 }
 
-/// Reads a scenario: its steps in order.
+/// Parses a scenario into its steps, up to the first `end`.
 ///
 /// # Errors
-/// The number of the line at fault, and why.
-pub(crate) fn scenario(text: &str, nodes: usize, home: &[String]) -> Result<Vec<Step>, String> {
+/// Returns the number of the invalid line and the reason.
+pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) -> Result<Vec<Step>, String> {
     let mut steps: Vec<Step> = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;
         }
-        let step = moment(line, nodes, home).map_err(|why| format!("line {}: {why}", number + 1))?;
+        let step = parse_step(line, nodes, node_regions).map_err(|reason| format!("line {}: {reason}", number + 1))?;
         if steps.last().is_some_and(|last| step.at < last.at) {
-            return Err(format!("line {}: this is before the line above it", number + 1));
+            return Err(format!("line {}: the time is earlier than on the previous line", number + 1));
         }
         let ends = step.action == Action::End;
         steps.push(step);
@@ -191,99 +194,99 @@ pub(crate) fn scenario(text: &str, nodes: usize, home: &[String]) -> Result<Vec<
             break;
         }
     }
-    if steps.is_empty() { Err("the scenario says nothing".to_owned()) } else { Ok(steps) }
+    if steps.is_empty() { Err("the scenario is empty".to_owned()) } else { Ok(steps) }
 }
 
-fn moment(line: &str, nodes: usize, home: &[String]) -> Result<Step, String> {
-    let (at, words) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let at = at.strip_prefix("t+").ok_or_else(|| format!("begin with a time such as t+10s, not {at}"))?;
-    let at = span(at).ok_or_else(|| format!("{at} is no span such as 500ms, 10s, 1.5m, 1h"))?;
-    Ok(Step { at, words: words.trim().to_owned(), action: parse(words, nodes, home)? })
+fn parse_step(line: &str, nodes: usize, node_regions: &[String]) -> Result<Step, String> {
+    let (at, text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    let at = at.strip_prefix("expected a time such as t+10s, found {at}").ok_or_else(|| format!("begin with a time such as t+10s, not {at}"))?;
+    let at = parse_duration(at).ok_or_else(|| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
+    Ok(Step { at, text: text.trim().to_owned(), action: parse(text, nodes, node_regions)? })
 }
 
-/// `500ms`, `10s`, `1.5m`, `1h`.
-pub(crate) fn span(text: &str) -> Option<Duration> {
+/// Parses a duration such as `500ms`, `10s`, `1.5m` or `1h`.
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     let digits = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
     let (number, unit) = text.split_at(digits);
-    let times = match unit {
+    let scale = match unit {
         "ms" => 0.001,
         "s" => 1.0,
         "m" => 60.0,
         "h" => 3_600.0,
         _ => return None,
     };
-    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * times).ok()
+    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * scale).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Action, String> {
+    fn parse_action(line: &str) -> Result<Action, String> {
         parse(line, 3, &["ireland".to_owned(), "frankfurt".to_owned()])
     }
 
     #[test]
-    fn links_are_shaped_both_ways_unless_one_is_asked_for() {
-        let shape = |ways: &[(usize, usize)], words: &str| {
-            Ok(Action::Shape(ways.iter().map(|(from, to)| (*from, *to, words.to_owned())).collect()))
+    fn link_is_bidirectional_unless_one_way() {
+        let shape = |directions: &[(usize, usize)], spec: &str| {
+            Ok(Action::Shape(directions.iter().map(|(from, to)| (*from, *to, spec.to_owned())).collect()))
         };
-        assert_eq!(read("link n1 n3 delay 5ms"), shape(&[(0, 2), (2, 0)], "delay 5ms"));
-        assert_eq!(read("link n1 n2,n3 one-way loss 1%"), shape(&[(0, 1), (0, 2)], "loss 1%"));
-        assert_eq!(read("link n1 n2 none"), shape(&[(0, 1), (1, 0)], ""));
-        assert_eq!(read("apply delay 1ms"), shape(&[(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)], "delay 1ms"));
+        assert_eq!(parse_action("link n1 n3 delay 5ms"), shape(&[(0, 2), (2, 0)], "delay 5ms"));
+        assert_eq!(parse_action("link n1 n2,n3 one-way loss 1%"), shape(&[(0, 1), (0, 2)], "loss 1%"));
+        assert_eq!(parse_action("link n1 n2 none"), shape(&[(0, 1), (1, 0)], ""));
+        assert_eq!(parse_action("apply delay 1ms"), shape(&[(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)], "delay 1ms"));
     }
 
     #[test]
-    fn every_profile_and_region_is_understood() {
+    fn all_profiles_and_regions_parse() {
         assert!(profiles().len() >= 12 && profiles().contains(&"wifi-bad"), "{:?}", profiles());
         for name in profiles() {
-            assert_eq!(read(&format!("apply {name}")), read(&format!("apply profile {name}")));
-            assert!(read(&format!("apply {name}")).is_ok(), "{name}");
+            assert_eq!(parse_action(&format!("apply {name}")), parse_action(&format!("apply profile {name}")));
+            assert!(parse_action(&format!("apply {name}")).is_ok(), "{name}");
         }
-        let Ok(Action::Shape(ways)) = read("apply regions") else { panic!() };
+        let Ok(Action::Shape(directions)) = parse_action("apply regions") else { panic!() };
         // The first and the third node are in one region, and the second is 20 ms away from both.
-        assert_eq!(ways[0], (0, 1, "delay 10ms limit 20000".to_owned()));
-        assert_eq!(ways[1], (0, 2, "delay 0.5ms limit 20000".to_owned()));
+        assert_eq!(directions[0], (0, 1, "delay 10ms limit 20000".to_owned()));
+        assert_eq!(directions[1], (0, 2, "delay 0.5ms limit 20000".to_owned()));
         assert!(
             by_regions(regions().len(), &regions().iter().map(|&name| name.to_owned()).collect::<Vec<_>>()).is_ok()
         );
     }
 
     #[test]
-    fn scenarios_are_steps_in_order() {
+    fn scenario_parses_into_ordered_steps() {
         let text =
             "# remark\nt+0s apply delay 1ms # all\n\nt+1.5s kill n1,n2\nt+10s heal\nt+1m note well done\nt+2m end\nx";
-        let steps = scenario(text, 3, &[]).unwrap();
+        let steps = parse_scenario(text, 3, &[]).unwrap();
         assert_eq!(
             steps.iter().map(|step| step.at.as_millis()).collect::<Vec<_>>(),
             [0, 1_500, 10_000, 60_000, 120_000]
         );
-        assert_eq!(steps[1].words, "kill n1,n2");
-        assert_eq!(steps[1].action, Action::Do(Deed::Kill, Set::from([0, 1])));
+        assert_eq!(steps[1].text, "kill n1,n2");
+        assert_eq!(steps[1].action, Action::Node(NodeOp::Kill, NodeSet::from([0, 1])));
         assert_eq!(steps[3].action, Action::Note("well done".to_owned()));
     }
 
     #[test]
-    fn wrong_lines_are_named() {
-        for (text, named) in [
-            ("", "nothing"),
+    fn errors_identify_the_invalid_input() {
+        for (text, expected) in [
+            ("", "empty"),
             ("t+1s heal\nt+0s heal", "line 2"),
             ("1s heal", "t+10s"),
-            ("t+1 heal", "span"),
+            ("t+1 heal", "duration"),
             ("t+1s", "action"),
             ("t+1s fix n1", "fix"),
             ("t+1s heal n1", "heal"),
             ("t+1s kill", "kill"),
-            ("t+1s link n1 n2", "needs words"),
+            ("t+1s link n1 n2", "needs parameters"),
             ("t+1s link n1", "two sets"),
-            ("t+1s apply warp", "no profile"),
+            ("t+1s apply warp", "unknown profile"),
             ("t+1s apply profile", "profile takes"),
             ("t+1s apply loss 1% 2%", "correlated"),
             ("t+1s cut n1 n9", "n9"),
         ] {
-            let refused = scenario(text, 3, &[]).expect_err(text);
-            assert!(refused.contains(named), "{text}: {refused}");
+            let error = parse_scenario(text, 3, &[]).expect_err(text);
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The processes of a lab: a node of DynamoMini in each namespace, with a Redis beside it if asked, and what they log.
+//! The lab's processes: one DynamoMini node per namespace, optionally with its own Redis server, and their logs.
 //!
-//! It knows nothing of links.
+//! Links are managed separately, in `net`.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 
 use crate::log::{Log, State};
 use crate::net::inside;
-use crate::wait::within;
+use crate::wait::poll_until;
 use crate::{groups, shell};
 
-/// How long anything is waited for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
-/// The name of the one client, who may do everything.
+/// Timeout for every wait.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+/// The name of the client certificate, which has the admin role.
 const ADMIN: &str = "admin";
 
-/// Where nodes keep their records.
+/// The nodes' storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Storage {
     Embedded,
@@ -28,7 +28,7 @@ pub(crate) enum Storage {
 }
 
 impl Storage {
-    /// As in `storage.engine`.
+    /// Returns the value for the `storage.engine` setting.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Embedded => "embedded",
@@ -38,82 +38,82 @@ impl Storage {
     }
 }
 
-/// What a cluster is to be like.
+/// The configuration of a cluster.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
+pub(crate) struct ClusterConfig {
     pub(crate) nodes: usize,
     pub(crate) storage: Storage,
     pub(crate) program: PathBuf,
-    /// `KEY=VALUE` of settings, for all nodes.
+    /// `KEY=VALUE` settings that apply to all nodes.
     pub(crate) settings: Vec<String>,
 }
 
-/// A cluster of processes.
+/// A cluster of node processes.
 pub(crate) struct Cluster {
-    pub(crate) plan: Plan,
+    pub(crate) config: ClusterConfig,
     pub(crate) log: Log,
-    folder: PathBuf,
-    agents: Vec<Option<Child>>,
-    redises: Vec<Option<Child>>,
-    /// When each node was started last.
+    dir: PathBuf,
+    processes: Vec<Option<Child>>,
+    redis_servers: Vec<Option<Child>>,
+    /// The time at which each node was last started.
     started: Vec<Instant>,
 }
 
 impl Cluster {
-    /// Prepares files; nothing is started yet.
+    /// Creates the certificates and configuration files. Starts no process.
     ///
     /// # Errors
-    /// What could not be made.
-    pub(crate) fn new(plan: Plan, folder: &Path) -> Result<Self, String> {
-        let nodes = plan.nodes;
-        let (agents, redises) = ((0..nodes).map(|_| None).collect(), (0..nodes).map(|_| None).collect());
-        let (log, folder, started) = (Log::default(), folder.to_owned(), vec![Instant::now(); nodes]);
-        let cluster = Self { plan, log, folder, agents, redises, started };
-        cluster.certify()?;
+    /// Fails if a file cannot be created.
+    pub(crate) fn new(config: ClusterConfig, dir: &Path) -> Result<Self, String> {
+        let nodes = config.nodes;
+        let (processes, redis_servers) = ((0..nodes).map(|_| None).collect(), (0..nodes).map(|_| None).collect());
+        let (log, dir, started) = (Log::default(), dir.to_owned(), vec![Instant::now(); nodes]);
+        let cluster = Self { config, log, dir, processes, redis_servers, started };
+        cluster.create_certificates()?;
         for node in 0..nodes {
-            let path = cluster.folder.join(groups::name(node));
+            let path = cluster.dir.join(groups::name(node));
             std::fs::create_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-            cluster.write(&format!("{}.toml", groups::name(node)), &cluster.settings(node))?;
+            cluster.write(&format!("{}.toml", groups::name(node)), &cluster.node_toml(node))?;
         }
-        cluster.write("client.toml", &cluster.client())?;
+        cluster.write("client.toml", &cluster.client_toml())?;
         Ok(cluster)
     }
 
-    fn certify(&self) -> Result<(), String> {
+    fn create_certificates(&self) -> Result<(), String> {
         let certs = |arguments: &[&str]| {
-            let mut command = Command::new(&self.plan.program);
-            command.args(["certs", "--dir"]).arg(self.folder.join("certs")).args(arguments);
-            shell::feed(command, "").map(drop)
+            let mut command = Command::new(&self.config.program);
+            command.args(["certs", "--dir"]).arg(self.dir.join("certs")).args(arguments);
+            shell::run_with_input(command, "").map(drop)
         };
         certs(&["init", "--name", "lab"])?;
         certs(&["admin", ADMIN])?;
-        (0..self.plan.nodes).try_for_each(|node| certs(&["node", &groups::name(node)]))
+        (0..self.config.nodes).try_for_each(|node| certs(&["node", &groups::name(node)]))
     }
 
     fn write(&self, name: &str, text: &str) -> Result<(), String> {
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Of the certificate of this name.
-    fn identity(&self, name: &str) -> String {
-        let folder = self.folder.join("certs");
-        let folder = folder.display();
-        format!("[tls]\nca = \"{folder}/ca.crt\"\ncert = \"{folder}/{name}.crt\"\nkey = \"{folder}/{name}.key\"\n")
+    /// Returns the `[tls]` section for the certificate with this name.
+    fn tls_section(&self, name: &str) -> String {
+        let dir = self.dir.join("certs");
+        let dir = dir.display();
+        format!("[tls]\nca = \"{dir}/ca.crt\"\ncert = \"{dir}/{name}.crt\"\nkey = \"{dir}/{name}.key\"\n")
     }
 
-    fn settings(&self, node: usize) -> String {
-        let (name, engine) = (groups::name(node), self.plan.storage.name());
-        let folder = self.folder.join(&name);
-        // On all addresses, so that a node that moves is reached where its name points.
+    fn node_toml(&self, node: usize) -> String {
+        let (name, engine) = (groups::name(node), self.config.storage.name());
+        let dir = self.dir.join(&name);
+        // Listen on all addresses, so that a node stays reachable after its address changes.
         let mut text = format!(
             "[cluster]\nname = \"lab\"\n[node]\nname = \"{name}\"\ndata_dir = \"{}\"\n[listen]\nquic = \"[::]:7400\"\n\
              gossip = \"[::]:7401\"\n[storage]\nengine = \"{engine}\"\n[namespaces.default]\nn = {}\n{}",
-            folder.display(),
-            self.plan.nodes.min(3),
-            self.identity(&name)
+            dir.display(),
+            self.config.nodes.min(3),
+            self.tls_section(&name)
         );
-        for other in (0..self.plan.nodes).map(groups::name) {
+        for other in (0..self.config.nodes).map(groups::name) {
             // Writing to a String does not fail.
             let _ =
                 write!(text, "[[members]]\nname = \"{other}\"\nquic = \"{other}:7400\"\ngossip = \"{other}:7401\"\n");
@@ -121,31 +121,31 @@ impl Cluster {
         text
     }
 
-    fn client(&self) -> String {
-        let nodes: Vec<String> = (0..self.plan.nodes).map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
+    fn client_toml(&self) -> String {
+        let nodes: Vec<String> = (0..self.config.nodes).map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
         let nodes = nodes.join(", ");
-        format!("nodes = [{nodes}]\n[cluster]\nname = \"lab\"\n{}", self.identity(ADMIN))
+        format!("nodes = [{nodes}]\n[cluster]\nname = \"lab\"\n{}", self.tls_section(ADMIN))
     }
 
-    /// The client's configuration.
+    /// Returns the path of the client configuration.
     pub(crate) fn client_file(&self) -> PathBuf {
-        self.folder.join("client.toml")
+        self.dir.join("client.toml")
     }
 
-    /// Starts a node, and its Redis unless that runs.
+    /// Starts a node, and its Redis server if one is needed and not yet running.
     ///
     /// # Errors
-    /// When a process could not be started.
+    /// Fails if the node is already running or a process cannot be started.
     pub(crate) fn start(&mut self, node: usize) -> Result<(), String> {
-        if self.agents[node].is_some() {
-            return Err(format!("{} runs already", groups::name(node)));
+        if self.processes[node].is_some() {
+            return Err(format!("{} is already running", groups::name(node)));
         }
-        if self.plan.storage == Storage::Redis && self.redises[node].is_none() {
-            self.redises[node] = Some(self.start_redis(node)?);
+        if self.config.storage == Storage::Redis && self.redis_servers[node].is_none() {
+            self.redis_servers[node] = Some(self.start_redis(node)?);
         }
-        let mut command = inside(node, &self.plan.program);
-        command.args(["node", "--config"]).arg(self.folder.join(format!("{}.toml", groups::name(node))));
-        command.args(self.plan.settings.iter().flat_map(|setting| ["--set", setting]));
+        let mut command = inside(node, &self.config.program);
+        command.args(["node", "--config"]).arg(self.dir.join(format!("{}.toml", groups::name(node))));
+        command.args(self.config.settings.iter().flat_map(|setting| ["--set", setting]));
         self.started[node] = Instant::now();
         let mut child = command
             .stdin(Stdio::null())
@@ -154,147 +154,148 @@ impl Cluster {
             .spawn()
             .map_err(|error| format!("{command:?}: {error}"))?;
         let stderr = child.stderr.take();
-        self.agents[node] = Some(child);
+        self.processes[node] = Some(child);
         let path = self.log_file(node);
         let file = File::options().create(true).append(true).open(&path);
         let mut file = file.map_err(|error| format!("{}: {error}", path.display()))?;
         let log = self.log.clone();
         std::thread::spawn(move || {
             for line in stderr.into_iter().flat_map(|stderr| BufReader::new(stderr).lines()).map_while(Result::ok) {
-                log.take(node, &line);
+                log.record(node, &line);
                 if writeln!(file, "{line}").is_err() {
-                    eprintln!("a log cannot be written");
+                    eprintln!("failed to write a node's log file");
                 }
             }
         });
         Ok(())
     }
 
-    /// A Redis of the node's own, in its namespace, where nobody else has its port. It syncs as the node's
-    /// acknowledgements need it.
+    /// Starts a node's Redis server in the node's namespace, where the default port is free. The server syncs every
+    /// write, as the node's durability guarantee requires.
     fn start_redis(&self, node: usize) -> Result<Child, String> {
-        let folder = self.folder.join(groups::name(node)).join("redis");
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let child = redis(node, &folder, &["--appendonly", "yes", "--appendfsync", "always"])?;
-        let asked = || {
+        let dir = self.dir.join(groups::name(node)).join("redis");
+        std::fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        let child = spawn_redis(node, &dir, &["--appendonly", "yes", "--appendfsync", "always"])?;
+        let is_ready = || {
             let mut command = inside(node, Path::new("redis-cli"));
             command.arg("ping");
-            shell::feed(command, "").is_ok_and(|answer| answer.trim() == "PONG")
+            shell::run_with_input(command, "").is_ok_and(|output| output.trim() == "PONG")
         };
-        within(PATIENCE, asked)
+        poll_until(TIMEOUT, is_ready)
             .map(|_| child)
-            .ok_or_else(|| format!("the Redis of {} did not start", groups::name(node)))
+            .ok_or_else(|| format!("the Redis server of {} did not start", groups::name(node)))
     }
 
-    /// Starts all nodes and waits until all see all.
+    /// Starts all nodes, and waits until they all see each other.
     ///
     /// # Errors
-    /// When that does not come about, at once where a node ends by itself, as after a wrong setting.
+    /// Fails on timeout, or immediately if a node exits, for example because of an invalid setting.
     pub(crate) fn start_all(&mut self) -> Result<Duration, String> {
         let began = Instant::now();
-        (0..self.plan.nodes).try_for_each(|node| self.start(node))?;
-        let mut ended = None;
-        let settled = within(PATIENCE, || {
-            ended = self.ended();
-            ended.is_some() || self.is_whole()
+        (0..self.config.nodes).try_for_each(|node| self.start(node))?;
+        let mut exited = None;
+        let settled = poll_until(TIMEOUT, || {
+            exited = self.exited();
+            exited.is_some() || self.has_converged()
         });
-        match (ended, settled) {
-            (Some(node), _) => Err(format!("{} ended by itself\n{}", groups::name(node), self.ends_of_logs())),
+        match (exited, settled) {
+            (Some(node), _) => Err(format!("{} exited unexpectedly\n{}", groups::name(node), self.log_tails())),
             (None, Some(_)) => Ok(began.elapsed()),
-            (None, None) => Err(self.not_whole()),
+            (None, None) => Err(self.convergence_timeout()),
         }
     }
 
-    /// A node whose process has ended without being told to.
-    fn ended(&mut self) -> Option<usize> {
-        self.agents
+    /// Returns a node whose process has exited on its own.
+    fn exited(&mut self) -> Option<usize> {
+        self.processes
             .iter_mut()
             .position(|agent| agent.as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(Some(_)))))
     }
 
-    fn not_whole(&self) -> String {
-        format!("in {PATIENCE:?} not all came to see all\n{}", self.ends_of_logs())
+    fn convergence_timeout(&self) -> String {
+        format!("membership did not converge within {TIMEOUT:?}\n{}", self.log_tails())
     }
 
-    /// Waits until all nodes hold all alive.
+    /// Waits until every node considers every other node alive.
     ///
     /// # Errors
-    /// When that does not come about.
-    pub(crate) fn until_whole(&self) -> Result<Duration, String> {
-        within(PATIENCE, || self.is_whole()).ok_or_else(|| self.not_whole())
+    /// Fails on timeout.
+    pub(crate) fn wait_for_convergence(&self) -> Result<Duration, String> {
+        poll_until(TIMEOUT, || self.has_converged()).ok_or_else(|| self.convergence_timeout())
     }
 
-    /// Whether each node that runs has said last of each other that it is alive.
-    pub(crate) fn is_whole(&self) -> bool {
-        let nodes = self.plan.nodes;
+    /// Returns whether every node considers every other node alive, according to its log or its status.
+    pub(crate) fn has_converged(&self) -> bool {
+        let nodes = self.config.nodes;
         (0..nodes).all(|observer| {
-            let said = self.log.since(self.started[observer]);
-            let is_alive = |about: usize| {
-                let of_it = said.iter().rev().find(|event| (event.observer, event.about) == (observer, about));
-                of_it.is_some_and(|event| event.state == State::Alive)
+            let events = self.log.since(self.started[observer]);
+            let is_alive = |subject: usize| {
+                let latest = events.iter().rev().find(|event| (event.observer, event.subject) == (observer, subject));
+                latest.is_some_and(|event| event.state == State::Alive)
             };
-            (0..nodes).all(|about| about == observer || is_alive(about) || self.asked(observer))
+            (0..nodes).all(|subject| subject == observer || is_alive(subject) || self.reports_all_alive(observer))
         })
     }
 
-    /// Whether a node says on being asked that all are alive: one that remembers the others from before does not log
-    /// it.
-    fn asked(&self, node: usize) -> bool {
-        let mut command = inside(node, &self.plan.program);
+    /// Returns whether a node's status reports all members as alive. A node that restored its peers from disk does not
+    /// log them as alive.
+    fn reports_all_alive(&self, node: usize) -> bool {
+        let mut command = inside(node, &self.config.program);
         command.args(["status", "--json", "--config"]).arg(self.client_file());
-        let wanted = format!("{0}/{0} alive", self.plan.nodes);
+        let expected = format!("{0}/{0} alive", self.config.nodes);
         command.args(["--node", &groups::name(node)]);
-        shell::feed(command, "").is_ok_and(|answer| answer.contains(&wanted))
+        shell::run_with_input(command, "").is_ok_and(|output| output.contains(&expected))
     }
 
-    /// Kills a node without warning; its Redis goes on.
+    /// Kills a node with SIGKILL. Its Redis server keeps running.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the node is not running.
     pub(crate) fn kill(&mut self, node: usize) -> Result<(), String> {
-        let mut child = self.agents[node].take().ok_or_else(|| format!("{} does not run", groups::name(node)))?;
+        let mut child = self.processes[node].take().ok_or_else(|| format!("{} is not running", groups::name(node)))?;
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| error.to_string())
     }
 
     /// Sends a node a signal, such as STOP.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the node is not running.
     pub(crate) fn signal(&self, node: usize, signal: &str) -> Result<(), String> {
-        let child = self.agents[node].as_ref().ok_or_else(|| format!("{} does not run", groups::name(node)))?;
+        let child = self.processes[node].as_ref().ok_or_else(|| format!("{} is not running", groups::name(node)))?;
         shell::run("kill", &[&format!("-{signal}"), &child.id().to_string()]).map(drop)
     }
 
-    /// Waits until all others have said since a moment that a node has failed: when the first and when the last did.
-    pub(crate) fn until_failed(&self, node: usize, since: Instant) -> Option<(Duration, Duration)> {
-        let others: Vec<usize> = (0..self.plan.nodes).filter(|other| *other != node).collect();
-        let said = || others.iter().all(|other| self.log.last(*other, node, since) == Some(State::Failed));
-        within(PATIENCE, said)?;
+    /// Waits until all other nodes have declared `node` dead. Returns the times from `since` to the first and the last
+    /// declaration.
+    pub(crate) fn wait_until_dead(&self, node: usize, since: Instant) -> Option<(Duration, Duration)> {
+        let others: Vec<usize> = (0..self.config.nodes).filter(|other| *other != node).collect();
+        let all_declared = || others.iter().all(|other| self.log.last(*other, node, since) == Some(State::Dead));
+        poll_until(TIMEOUT, all_declared)?;
         let events = self.log.since(since).into_iter();
-        let times = events.filter(|event| event.about == node && event.state == State::Failed);
+        let times = events.filter(|event| event.subject == node && event.state == State::Dead);
         let times: Vec<Duration> = times.map(|event| event.at - since).collect();
         times.iter().min().copied().zip(times.iter().max().copied())
     }
 
-    /// How often a node was suspected, and how often held failed, since a moment.
+    /// Returns the numbers of suspicions and deaths logged after `since`.
     pub(crate) fn accusations(&self, since: Instant) -> (usize, usize) {
-        let said = self.log.since(since);
-        let count = |state| said.iter().filter(|event| event.state == state).count();
-        (count(State::Suspect), count(State::Failed))
+        let events = self.log.since(since);
+        let count = |state| events.iter().filter(|event| event.state == state).count();
+        (count(State::Suspect), count(State::Dead))
     }
 
     fn log_file(&self, node: usize) -> PathBuf {
-        self.folder.join(format!("{}.log", groups::name(node)))
+        self.dir.join(format!("{}.log", groups::name(node)))
     }
 
-    /// The ends of the nodes' logs, for when something went wrong.
-    pub(crate) fn ends_of_logs(&self) -> String {
+    /// Returns the last lines of every node's log, for error messages.
+    pub(crate) fn log_tails(&self) -> String {
         let mut text = String::new();
-        for node in 0..self.plan.nodes {
+        for node in 0..self.config.nodes {
             let log = std::fs::read_to_string(self.log_file(node)).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let end = lines[lines.len().saturating_sub(8)..].join("\n");
-            text += &format!("-- {}\n{end}\n", groups::name(node));
+            let tail = lines[lines.len().saturating_sub(8)..].join("\n");
+            text += &format!("-- {}\n{tail}\n", groups::name(node));
         }
         text
     }
@@ -302,23 +303,23 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let children = self.agents.iter_mut().chain(&mut self.redises);
+        let children = self.processes.iter_mut().chain(&mut self.redis_servers);
         for mut child in children.filter_map(Option::take) {
-            // It may have ended by itself; either way it is waited for.
+            // Killing fails if the process has already exited. It must be reaped in either case.
             drop(child.kill());
             drop(child.wait());
         }
     }
 }
 
-/// Starts a redis-server in the namespace of a node.
+/// Starts `redis-server` in a node's namespace.
 ///
 /// # Errors
-/// When it is not installed.
-pub(crate) fn redis(node: usize, folder: &Path, more: &[&str]) -> Result<Child, String> {
+/// Fails if `redis-server` cannot be started.
+pub(crate) fn spawn_redis(node: usize, dir: &Path, extra_arguments: &[&str]) -> Result<Child, String> {
     let mut command = inside(node, Path::new("redis-server"));
-    command.args(["--port", "6379", "--protected-mode", "no", "--save", "", "--daemonize", "no", "--dir"]).arg(folder);
-    command.args(["--logfile", "log"]).args(more);
+    command.args(["--port", "6379", "--protected-mode", "no", "--save", "", "--daemonize", "no", "--dir"]).arg(dir);
+    command.args(["--logfile", "log"]).args(extra_arguments);
     command
         .stdin(Stdio::null())
         .spawn()

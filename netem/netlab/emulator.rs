@@ -1,8 +1,8 @@
-//! The link emulator at work: devices, the clock, and orders that come as datagrams.
+//! The link emulator's event loop, which connects the pure `Fabric` to TUN devices, the clock and a control socket.
 //!
-//! The thin edge around the fabric, in one thread that waits for packets, orders and due times at once. It makes no
-//! namespaces: whoever started it moves the devices there. What it could not do as it should is counted and told: how
-//! late packets were, and what the kernel took no more.
+//! One thread polls for packets, control commands and deadlines. The parent process creates the namespaces and moves
+//! the devices into them. The emulator reports its own inaccuracy: how late it delivered packets, and how many the
+//! kernel rejected.
 
 use std::io::{ErrorKind, Write as _};
 use std::os::fd::AsFd as _;
@@ -18,20 +18,20 @@ use crate::fabric::{Counts, Fabric};
 use crate::words::Impairment;
 use crate::{groups, table};
 
-/// Packets that a device holds before the kernel drops them.
-const QUEUE: u32 = 10_000;
-/// The largest packet; that of Ethernet, so that path discovery finds what it would find there.
+/// Length of a device's transmit queue, in packets.
+const QUEUE_LENGTH: u32 = 10_000;
+/// The Ethernet MTU, so that path MTU discovery behaves as on a real network.
 const MTU: u16 = 1_500;
-/// Packets that are read from one device before others, and what is due, have their turn.
-const TURN: usize = 32;
-/// The longest datagram of orders.
-const ORDERS_MAX: usize = 262_144;
-/// The latest that is told apart, in microseconds.
+/// Maximum number of packets read from one device before other devices and due packets are served.
+const READ_BATCH: usize = 32;
+/// Maximum size of a control datagram.
+const COMMAND_BYTES_MAX: usize = 262_144;
+/// Upper bound of the lateness histogram, in microseconds.
 const LATE_MAX: u64 = 60_000_000;
-/// The longest sleep, so that nothing depends on a wakeup that was missed.
-const SLEEP: Duration = Duration::from_secs(1);
+/// Maximum poll timeout, which limits the effect of a missed wakeup.
+const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
-/// How late packets were passed on, in microseconds.
+/// The delay between a packet's scheduled and actual delivery, in microseconds.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Lateness {
     pub(crate) packets: u64,
@@ -40,9 +40,9 @@ pub(crate) struct Lateness {
     pub(crate) max: u64,
 }
 
-/// One direction of a link, as it is and as it was used.
+/// The configuration and counters of one link direction.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Way {
+pub(crate) struct LinkReport {
     pub(crate) from: usize,
     pub(crate) to: usize,
     pub(crate) words: String,
@@ -50,16 +50,16 @@ pub(crate) struct Way {
     pub(crate) counts: Counts,
 }
 
-/// What the emulator tells of itself.
+/// The emulator's statistics.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Report {
-    pub(crate) ways: Vec<Way>,
+    pub(crate) ways: Vec<LinkReport>,
     pub(crate) late_us: Lateness,
-    /// Packets that the kernel did not take.
+    /// Packets that the kernel rejected.
     pub(crate) refused: u64,
-    /// Packets to addresses that nobody has.
+    /// Packets to unassigned addresses.
     pub(crate) strays: u64,
-    /// Whether it runs before all other work of the machine.
+    /// Whether the emulator runs with real-time priority.
     pub(crate) is_realtime: bool,
 }
 
@@ -72,27 +72,27 @@ struct Emulator {
     refused: u64,
 }
 
-/// The name of a node's device before it is moved.
+/// Returns the name that a node's device has before it is moved into the node's namespace.
 pub(crate) fn device(node: usize) -> String {
     format!("lab-{}", groups::name(node))
 }
 
-/// Emulates for ever. Says `ready` on standard output once the devices are there.
+/// Runs the emulator indefinitely. Prints `ready` once the devices exist.
 ///
 /// # Errors
-/// When the devices cannot be made, or not be waited for.
+/// Fails if the devices or the control socket cannot be created or polled.
 pub(crate) fn run(nodes: usize, seed: u64, control: &Path) -> Result<(), String> {
     let open = |node| -> std::io::Result<SyncDevice> {
-        let builder = DeviceBuilder::new().name(device(node)).mtu(MTU).tx_queue_len(QUEUE).enable(false);
-        let made = builder.build_sync()?;
-        made.set_nonblocking(true)?;
-        Ok(made)
+        let builder = DeviceBuilder::new().name(device(node)).mtu(MTU).tx_queue_len(QUEUE_LENGTH).enable(false);
+        let tun = builder.build_sync()?;
+        tun.set_nonblocking(true)?;
+        Ok(tun)
     };
     let devices = (0..nodes).map(|node| open(node).map_err(|error| format!("{}: {error}", device(node))));
     let devices = devices.collect::<Result<Vec<_>, String>>()?;
     let socket = UnixDatagram::bind(control).map_err(|error| format!("{}: {error}", control.display()))?;
     socket.set_nonblocking(true).map_err(|error| error.to_string())?;
-    // The kernel may otherwise let sleeps end 50 microseconds late.
+    // With the default timer slack, sleeps can overshoot by 50 microseconds.
     rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1)).map_err(|error| error.to_string())?;
     let late = Histogram::new_with_bounds(1, LATE_MAX, 3).map_err(|error| error.to_string())?;
     let (fabric, began) = (Fabric::new(nodes, seed), Instant::now());
@@ -100,27 +100,27 @@ pub(crate) fn run(nodes: usize, seed: u64, control: &Path) -> Result<(), String>
     let mut out = std::io::stdout();
     writeln!(out, "ready").and_then(|()| out.flush()).map_err(|error| error.to_string())?;
     loop {
-        emulator.turn()?;
+        emulator.poll_once()?;
     }
 }
 
 impl Emulator {
-    fn turn(&mut self) -> Result<(), String> {
+    fn poll_once(&mut self) -> Result<(), String> {
         self.deliver();
-        let (ordered, ready) = self.wait()?;
+        let (has_commands, ready) = self.wait()?;
         let mut buffer = [0; MTU as usize + 64];
         for node in ready {
             self.read(node, &mut buffer);
         }
-        if ordered {
-            self.obey();
+        if has_commands {
+            self.handle_commands();
         }
         Ok(())
     }
 
-    /// Passes on all that is due.
+    /// Delivers all packets that are due.
     fn deliver(&mut self) {
-        while let Some(arrival) = self.fabric.due(self.began.elapsed()) {
+        while let Some(arrival) = self.fabric.pop_due(self.began.elapsed()) {
             let late = u64::try_from(arrival.late.as_micros()).unwrap_or(u64::MAX);
             self.late.saturating_record(late);
             if self.devices[arrival.to].send(&arrival.packet).is_err() {
@@ -129,9 +129,10 @@ impl Emulator {
         }
     }
 
-    /// Waits until something is due, or comes: whether orders did, and which devices have packets.
+    /// Waits for the next deadline or for input. Returns whether the control socket is readable, and the readable
+    /// devices.
     fn wait(&self) -> Result<(bool, Vec<usize>), String> {
-        let due = self.fabric.next().map_or(SLEEP, |at| at.saturating_sub(self.began.elapsed()).min(SLEEP));
+        let due = self.fabric.next_due().map_or(POLL_TIMEOUT_MAX, |at| at.saturating_sub(self.began.elapsed()).min(POLL_TIMEOUT_MAX));
         let timeout =
             Timespec { tv_sec: i64::try_from(due.as_secs()).unwrap_or(1), tv_nsec: i64::from(due.subsec_nanos()) };
         let descriptors = std::iter::once(self.control.as_fd()).chain(self.devices.iter().map(|device| device.as_fd()));
@@ -142,81 +143,81 @@ impl Emulator {
             Err(error) => return Err(format!("poll: {error}")),
         }
         let mut ready = waiting.iter().map(|one| one.revents().contains(PollFlags::IN));
-        let ordered = ready.next().unwrap_or(false);
-        Ok((ordered, ready.enumerate().filter(|(_, is)| *is).map(|(node, _)| node).collect()))
+        let has_commands = ready.next().unwrap_or(false);
+        Ok((has_commands, ready.enumerate().filter(|(_, is_ready)| *is_ready).map(|(node, _)| node).collect()))
     }
 
     fn read(&mut self, node: usize, buffer: &mut [u8]) {
-        for _ in 0..TURN {
-            // Nothing more, or the device is down for a moment: in both cases the next wait tells.
+        for _ in 0..READ_BATCH {
+            // The queue is empty or the device is briefly down. In both cases, the next poll shows when to retry.
             let Ok(length) = self.devices[node].recv(buffer) else { return };
             self.fabric.offer(self.began.elapsed(), node, &buffer[..length]);
         }
     }
 
-    fn obey(&mut self) {
-        let mut buffer = vec![0; ORDERS_MAX];
+    fn handle_commands(&mut self) {
+        let mut buffer = vec![0; COMMAND_BYTES_MAX];
         loop {
             let (length, from) = match self.control.recv_from(&mut buffer) {
                 Ok(received) => received,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(_) => return,
             };
-            let orders = String::from_utf8_lossy(&buffer[..length]).into_owned();
-            let answer = self.carry_out(&orders).unwrap_or_else(|why| format!("error: {why}"));
+            let commands = String::from_utf8_lossy(&buffer[..length]).into_owned();
+            let response = self.execute_all(&commands).unwrap_or_else(|reason| format!("error: {reason}"));
             if let Some(path) = from.as_pathname()
-                && let Err(error) = self.control.send_to(answer.as_bytes(), path)
+                && let Err(error) = self.control.send_to(response.as_bytes(), path)
             {
-                eprintln!("emulator: no answer to {}: {error}", path.display());
+                eprintln!("emulator: failed to reply to {}: {error}", path.display());
             }
         }
     }
 
-    /// Carries out orders, a line each; the answer to the last.
-    fn carry_out(&mut self, orders: &str) -> Result<String, String> {
-        let mut answer = "ok".to_owned();
-        for order in orders.lines() {
-            answer = self.order(order).map_err(|why| format!("{order}: {why}"))?;
+    /// Executes one command per line, and returns the response to the last.
+    fn execute_all(&mut self, commands: &str) -> Result<String, String> {
+        let mut response = "ok".to_owned();
+        for command in commands.lines() {
+            response = self.execute(command).map_err(|reason| format!("{command}: {reason}"))?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn order(&mut self, order: &str) -> Result<String, String> {
-        let words: Vec<&str> = order.split_whitespace().collect();
+    fn execute(&mut self, command: &str) -> Result<String, String> {
+        let arguments: Vec<&str> = command.split_whitespace().collect();
         let node = |text: &str| groups::node(text, self.fabric.nodes());
-        match words.as_slice() {
+        match arguments.as_slice() {
             ["shape", from, to, rest @ ..] => self.shape(node(from)?, node(to)?, &rest.join(" "))?,
             ["cut", from, to] => self.fabric.cut(node(from)?, node(to)?, true),
-            ["mend", from, to] => self.fabric.cut(node(from)?, node(to)?, false),
-            ["place", address, at] => {
-                let address = address.parse().map_err(|_| format!("{address} is no address"))?;
-                self.fabric.place(address, node(at)?);
+            ["heal", from, to] => self.fabric.cut(node(from)?, node(to)?, false),
+            ["assign", address, at] => {
+                let address = address.parse().map_err(|_| format!("invalid address {address}"))?;
+                self.fabric.assign(address, node(at)?);
             }
-            ["vacate", address] => {
-                self.fabric.vacate(address.parse().map_err(|_| format!("{address} is no address"))?);
+            ["unassign", address] => {
+                self.fabric.unassign(address.parse().map_err(|_| format!("invalid address {address}"))?);
             }
-            ["forget"] => {
-                self.fabric.forget();
+            ["reset"] => {
+                self.fabric.reset_counters();
                 self.late.reset();
                 self.refused = 0;
             }
             ["report"] => return serde_json::to_string(&self.report()).map_err(|error| error.to_string()),
-            _ => return Err("no order".to_owned()),
+            _ => return Err("unknown command".to_owned()),
         }
         Ok("ok".to_owned())
     }
 
-    fn shape(&mut self, from: usize, to: usize, words: &str) -> Result<(), String> {
-        let read = if words.is_empty() { Impairment::default() } else { Impairment::parse(words)? };
-        let table = read.distribution.as_deref().map(table::load).transpose()?;
-        self.fabric.change(from, to, words, read, table);
+    fn shape(&mut self, from: usize, to: usize, spec: &str) -> Result<(), String> {
+        let impairment = if spec.is_empty() { Impairment::default() } else { Impairment::parse(spec)? };
+        let table = impairment.distribution.as_deref().map(table::load).transpose()?;
+        self.fabric.set_impairment(from, to, spec, impairment, table);
         Ok(())
     }
 
     fn report(&self) -> Report {
-        let ways = self.fabric.ways().map(|(from, to, words, is_cut, counts)| {
+        let ways = self.fabric.directions().map(|(from, to, words, is_cut, counts)| {
             let words = words.to_owned();
-            Way { from, to, words, is_cut, counts }
+            LinkReport { from, to, words, is_cut, counts }
         });
         let late_us = Lateness {
             packets: self.late.len(),
@@ -229,10 +230,10 @@ impl Emulator {
     }
 }
 
-/// Whether this process runs by a policy of real time: the 41st field of what the kernel tells of it.
+/// Returns whether this process has a real-time scheduling policy, which is field 41 of `/proc/self/stat`.
 fn is_realtime() -> bool {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name in the second field may hold anything; the third begins after its bracket.
+    // The process name in field 2 may contain any character, so count from its closing parenthesis.
     let policy = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(38));
     matches!(policy, Some("1" | "2"))
 }

@@ -1,6 +1,6 @@
-//! All links of a lab: which packet goes where, when, and what is counted on the way.
+//! Routes packets over the emulated links, queues them until they are due, and counts what happens to them.
 //!
-//! Pure: packets and times in, packets out when they are due. It opens no device and reads no clock.
+//! This module is pure: the caller supplies packets and the time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -8,49 +8,49 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::link::{Fate, Link};
-use crate::table::Table;
+use crate::table::Distribution;
 use crate::words::Impairment;
 
-/// What one direction of a link did to its packets.
+/// The packet counters of one link direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Counts {
     pub(crate) offered: u64,
     pub(crate) arrived: u64,
-    /// As the words have it.
+    /// Dropped by the configured loss model.
     pub(crate) lost: u64,
-    /// The link held as many as its limit.
+    /// Dropped because the link's queue was at its limit.
     pub(crate) full: u64,
-    /// Dropped because the way was cut, before or during the journey.
+    /// Dropped because the link was cut when the packet was sent or due.
     pub(crate) cut: u64,
     pub(crate) duplicated: u64,
     pub(crate) corrupted: u64,
     pub(crate) reordered: u64,
 }
 
-/// A packet that waits for its time.
+/// A packet in flight.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Waiting {
+struct QueuedPacket {
     at: Duration,
-    /// In which order packets of one time leave.
+    /// Orders packets that are due at the same time.
     number: u64,
     from: usize,
     to: usize,
     packet: Vec<u8>,
 }
 
-/// A packet that has arrived.
+/// A packet that is ready for delivery.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Arrival {
     pub(crate) to: usize,
     pub(crate) packet: Vec<u8>,
-    /// How long after its time.
+    /// Time since the packet was due.
     pub(crate) late: Duration,
 }
 
-struct Way {
+struct Direction {
     link: Link,
-    /// As it was asked for, to be shown.
-    words: String,
+    /// The netem parameters as they were given, for display.
+    spec: String,
     is_cut: bool,
     counts: Counts,
 }
@@ -58,98 +58,98 @@ struct Way {
 /// The links between all pairs of nodes.
 pub(crate) struct Fabric {
     nodes: usize,
-    places: BTreeMap<IpAddr, usize>,
-    ways: Vec<Way>,
-    waiting: BinaryHeap<Reverse<Waiting>>,
+    addresses: BTreeMap<IpAddr, usize>,
+    directions: Vec<Direction>,
+    queue: BinaryHeap<Reverse<QueuedPacket>>,
     number: u64,
-    /// Packets to addresses that nobody has.
+    /// Packets to unassigned addresses.
     strays: u64,
 }
 
 impl Fabric {
-    /// Clean links between so many nodes. Each link draws from a stream of its own, which follows from the seed.
+    /// Creates unimpaired links between all nodes. Each link has its own random stream, derived from `seed`.
     pub(crate) fn new(nodes: usize, seed: u64) -> Self {
-        let way = |number: usize| {
-            // Neighbouring seeds give unrelated streams: they are hashed by the generator's setup.
-            let own = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number as u64);
-            let link = Link::new(Impairment::default(), None, own);
-            Way { link, words: String::new(), is_cut: false, counts: Counts::default() }
+        let direction = |number: usize| {
+            // The generator hashes its seed, so consecutive seeds give unrelated streams.
+            let link_seed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number as u64);
+            let link = Link::new(Impairment::default(), None, link_seed);
+            Direction { link, spec: String::new(), is_cut: false, counts: Counts::default() }
         };
-        let ways = (0..nodes * nodes).map(way).collect();
-        Self { nodes, places: BTreeMap::new(), ways, waiting: BinaryHeap::new(), number: 0, strays: 0 }
+        let directions = (0..nodes * nodes).map(direction).collect();
+        Self { nodes, addresses: BTreeMap::new(), directions, queue: BinaryHeap::new(), number: 0, strays: 0 }
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     pub(crate) fn nodes(&self) -> usize {
         self.nodes
     }
 
-    /// A node is reached at this address from now on, beside those it has.
-    pub(crate) fn place(&mut self, address: IpAddr, node: usize) {
-        self.places.insert(address, node);
+    /// Assigns an additional address to a node.
+    pub(crate) fn assign(&mut self, address: IpAddr, node: usize) {
+        self.addresses.insert(address, node);
     }
 
-    /// Nobody is reached at this address any more.
-    pub(crate) fn vacate(&mut self, address: IpAddr) {
-        self.places.remove(&address);
+    /// Removes an address.
+    pub(crate) fn unassign(&mut self, address: IpAddr) {
+        self.addresses.remove(&address);
     }
 
-    fn way(&mut self, from: usize, to: usize) -> &mut Way {
-        &mut self.ways[from * self.nodes + to]
+    fn direction(&mut self, from: usize, to: usize) -> &mut Direction {
+        &mut self.directions[from * self.nodes + to]
     }
 
-    /// Changes one direction.
-    pub(crate) fn change(&mut self, from: usize, to: usize, words: &str, read: Impairment, table: Option<Table>) {
-        let way = self.way(from, to);
-        way.link.change(read, table);
-        words.clone_into(&mut way.words);
+    /// Sets the impairment of one link direction.
+    pub(crate) fn set_impairment(&mut self, from: usize, to: usize, spec: &str, impairment: Impairment, table: Option<Distribution>) {
+        let direction = self.direction(from, to);
+        direction.link.set_impairment(impairment, table);
+        spec.clone_into(&mut direction.spec);
     }
 
-    /// Cuts one direction, or ends the cut.
+    /// Cuts or restores one link direction.
     pub(crate) fn cut(&mut self, from: usize, to: usize, is_cut: bool) {
-        self.way(from, to).is_cut = is_cut;
+        self.direction(from, to).is_cut = is_cut;
     }
 
-    /// What each direction is and has counted: from, to, words, whether it is cut.
-    pub(crate) fn ways(&self) -> impl Iterator<Item = (usize, usize, &str, bool, Counts)> {
-        self.ways.iter().enumerate().filter_map(|(at, way)| {
+    /// Returns the sender, receiver, netem parameters, cut flag and counters of each link direction.
+    pub(crate) fn directions(&self) -> impl Iterator<Item = (usize, usize, &str, bool, Counts)> {
+        self.directions.iter().enumerate().filter_map(|(at, direction)| {
             let (from, to) = (at / self.nodes, at % self.nodes);
-            (from != to).then_some((from, to, way.words.as_str(), way.is_cut, way.counts))
+            (from != to).then_some((from, to, direction.spec.as_str(), direction.is_cut, direction.counts))
         })
     }
 
-    /// Packets to nobody.
+    /// Returns the number of packets sent to unassigned addresses.
     pub(crate) fn strays(&self) -> u64 {
         self.strays
     }
 
-    /// Begins to count anew.
-    pub(crate) fn forget(&mut self) {
-        self.ways.iter_mut().for_each(|way| way.counts = Counts::default());
+    /// Resets all counters.
+    pub(crate) fn reset_counters(&mut self) {
+        self.directions.iter_mut().for_each(|direction| direction.counts = Counts::default());
         self.strays = 0;
     }
 
-    /// A node has sent a packet.
+    /// Accepts a packet that a node has sent.
     pub(crate) fn offer(&mut self, now: Duration, from: usize, packet: &[u8]) {
-        let Some(to) = destination(packet).and_then(|address| self.places.get(&address).copied()) else {
+        let Some(to) = destination(packet).and_then(|address| self.addresses.get(&address).copied()) else {
             self.strays += 1;
             return;
         };
-        let way = self.way(from, to);
-        way.counts.offered += 1;
-        if way.is_cut {
-            way.counts.cut += 1;
+        let direction = self.direction(from, to);
+        direction.counts.offered += 1;
+        if direction.is_cut {
+            direction.counts.cut += 1;
             return;
         }
-        let (one, two) = way.link.offer(now, packet.len());
-        // The copy goes in front, as in the kernel.
-        for fate in two.into_iter().chain(Some(one)) {
+        let (original, duplicate) = direction.link.offer(now, packet.len());
+        // As in the kernel, the duplicate is queued first.
+        for fate in duplicate.into_iter().chain(Some(original)) {
             self.send(fate, from, to, packet);
         }
     }
 
     fn send(&mut self, fate: Fate, from: usize, to: usize, packet: &[u8]) {
-        let counts = &mut self.way(from, to).counts;
+        let counts = &mut self.direction(from, to).counts;
         match fate {
             Fate::Lost => counts.lost += 1,
             Fate::Full => counts.full += 1,
@@ -158,38 +158,38 @@ impl Fabric {
                 counts.reordered += u64::from(overtakes);
                 counts.corrupted += u64::from(flip.is_some());
                 let mut packet = packet.to_vec();
-                if let Some(drawn) = flip {
-                    invert(&mut packet, drawn);
+                if let Some(random) = flip {
+                    flip_bit(&mut packet, random);
                 }
                 self.number += 1;
-                self.waiting.push(Reverse(Waiting { at, number: self.number, from, to, packet }));
+                self.queue.push(Reverse(QueuedPacket { at, number: self.number, from, to, packet }));
             }
         }
     }
 
-    /// The next packet whose time has come.
-    pub(crate) fn due(&mut self, now: Duration) -> Option<Arrival> {
-        while self.next()? <= now {
-            let Reverse(Waiting { at, from, to, packet, .. }) = self.waiting.pop()?;
-            let way = self.way(from, to);
-            way.link.arrived();
-            if way.is_cut {
-                way.counts.cut += 1;
+    /// Removes and returns the next packet that is due.
+    pub(crate) fn pop_due(&mut self, now: Duration) -> Option<Arrival> {
+        while self.next_due()? <= now {
+            let Reverse(QueuedPacket { at, from, to, packet, .. }) = self.queue.pop()?;
+            let direction = self.direction(from, to);
+            direction.link.arrived();
+            if direction.is_cut {
+                direction.counts.cut += 1;
                 continue;
             }
-            way.counts.arrived += 1;
+            direction.counts.arrived += 1;
             return Some(Arrival { to, packet, late: now.saturating_sub(at) });
         }
         None
     }
 
-    /// When the next packet is due.
-    pub(crate) fn next(&self) -> Option<Duration> {
-        self.waiting.peek().map(|Reverse(waiting)| waiting.at)
+    /// Returns the time at which the next packet is due.
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        self.queue.peek().map(|Reverse(waiting)| waiting.at)
     }
 }
 
-/// Where a packet of IP goes.
+/// Returns the destination address of an IPv4 or IPv6 packet.
 fn destination(packet: &[u8]) -> Option<IpAddr> {
     match packet.first()? >> 4 {
         4 => Some(Ipv4Addr::from(<[u8; 4]>::try_from(packet.get(16..20)?).ok()?).into()),
@@ -198,10 +198,10 @@ fn destination(packet: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// Inverts one bit behind the first byte, without which the receiver's kernel would not take the packet at all.
-fn invert(packet: &mut [u8], drawn: u64) {
+/// Flips one bit. The first byte is spared, because the receiving kernel rejects a packet with an invalid IP version.
+fn flip_bit(packet: &mut [u8], random: u64) {
     let bits = (packet.len() as u64).saturating_sub(1) * 8;
-    if let Some(bit) = drawn.checked_rem(bits)
+    if let Some(bit) = random.checked_rem(bits)
         && let Some(byte) = usize::try_from(bit / 8 + 1).ok().and_then(|at| packet.get_mut(at))
     {
         *byte ^= 1 << (bit % 8);
@@ -222,80 +222,80 @@ mod tests {
 
     fn fabric() -> Fabric {
         let mut fabric = Fabric::new(3, 1);
-        (0..3).for_each(|node| fabric.place(IpAddr::from([10, 0, 0, u8::try_from(node).unwrap()]), node));
+        (0..3).for_each(|node| fabric.assign(IpAddr::from([10, 0, 0, u8::try_from(node).unwrap()]), node));
         fabric
     }
 
-    fn change(fabric: &mut Fabric, from: usize, to: usize, words: &str) {
-        fabric.change(from, to, words, Impairment::parse(words).unwrap(), None);
+    fn set_impairment(fabric: &mut Fabric, from: usize, to: usize, spec: &str) {
+        fabric.set_impairment(from, to, spec, Impairment::parse(spec).unwrap(), None);
     }
 
     fn counts(fabric: &Fabric, from: usize, to: usize) -> Counts {
-        fabric.ways().find(|way| (way.0, way.1) == (from, to)).unwrap().4
+        fabric.directions().find(|direction| (direction.0, direction.1) == (from, to)).unwrap().4
     }
 
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn packets_arrive_in_the_order_of_their_times_and_only_where_they_belong() {
+    fn packets_reach_their_destination_in_time_order() {
         let mut fabric = fabric();
-        change(&mut fabric, 0, 1, "delay 5ms");
+        set_impairment(&mut fabric, 0, 1, "delay 5ms");
         fabric.offer(MS, 0, &packet(1, 1));
         fabric.offer(MS, 0, &packet(2, 2));
         fabric.offer(2 * MS, 0, &packet(1, 3));
-        assert_eq!(fabric.due(3 * MS), Some(Arrival { to: 2, packet: packet(2, 2), late: 2 * MS }));
-        assert_eq!((fabric.due(5 * MS), fabric.next()), (None, Some(6 * MS)));
-        assert_eq!(fabric.due(10 * MS).unwrap().packet, packet(1, 1));
-        assert_eq!(fabric.due(10 * MS).unwrap().packet, packet(1, 3));
-        assert_eq!((fabric.due(10 * MS), fabric.next()), (None, None));
+        assert_eq!(fabric.pop_due(3 * MS), Some(Arrival { to: 2, packet: packet(2, 2), late: 2 * MS }));
+        assert_eq!((fabric.pop_due(5 * MS), fabric.next_due()), (None, Some(6 * MS)));
+        assert_eq!(fabric.pop_due(10 * MS).unwrap().packet, packet(1, 1));
+        assert_eq!(fabric.pop_due(10 * MS).unwrap().packet, packet(1, 3));
+        assert_eq!((fabric.pop_due(10 * MS), fabric.next_due()), (None, None));
     }
 
     #[test]
-    fn packets_of_one_time_keep_their_order() {
+    fn simultaneous_packets_keep_their_order() {
         let mut fabric = fabric();
         (0..100).for_each(|body| fabric.offer(MS, 0, &packet(1, body)));
-        let bodies: Vec<u8> = std::iter::from_fn(|| fabric.due(MS)).map(|arrival| arrival.packet[59]).collect();
+        let bodies: Vec<u8> = std::iter::from_fn(|| fabric.pop_due(MS)).map(|arrival| arrival.packet[59]).collect();
         assert_eq!(bodies, (0..100).collect::<Vec<u8>>());
     }
 
     #[test]
-    fn a_cut_is_one_way_and_takes_what_is_under_way() {
+    fn cut_is_one_way_and_drops_packets_in_flight() {
         let mut fabric = fabric();
-        change(&mut fabric, 0, 1, "delay 5ms");
+        set_impairment(&mut fabric, 0, 1, "delay 5ms");
         fabric.offer(MS, 0, &packet(1, 1));
         fabric.cut(0, 1, true);
         fabric.offer(2 * MS, 0, &packet(1, 2));
         fabric.offer(2 * MS, 1, &packet(0, 3));
-        assert_eq!(fabric.due(10 * MS).unwrap().packet, packet(0, 3));
-        assert_eq!(fabric.due(10 * MS), None);
+        assert_eq!(fabric.pop_due(10 * MS).unwrap().packet, packet(0, 3));
+        assert_eq!(fabric.pop_due(10 * MS), None);
         assert_eq!(counts(&fabric, 0, 1), Counts { offered: 2, cut: 2, ..Counts::default() });
         fabric.cut(0, 1, false);
         fabric.offer(11 * MS, 0, &packet(1, 4));
-        assert!(fabric.due(20 * MS).is_some());
+        assert!(fabric.pop_due(20 * MS).is_some());
     }
 
     #[test]
     fn every_packet_is_accounted_for() {
         let mut fabric = fabric();
-        change(&mut fabric, 0, 1, "delay 5ms 4ms loss 10% duplicate 10% corrupt 10% limit 20");
+        set_impairment(&mut fabric, 0, 1, "delay 5ms 4ms loss 10% duplicate 10% corrupt 10% limit 20");
         for step in 1..=2_000 {
             fabric.offer(step * MS / 4, 0, &packet(1, 0));
-            while fabric.due(step * MS / 4).is_some() {}
+            while fabric.pop_due(step * MS / 4).is_some() {}
         }
-        while fabric.due(MS * 10_000).is_some() {}
+        while fabric.pop_due(MS * 10_000).is_some() {}
         let Counts { offered, arrived, lost, full, duplicated, corrupted, .. } = counts(&fabric, 0, 1);
         assert_eq!(offered, 2_000);
         assert!(lost > 100 && full > 0 && duplicated > 100 && corrupted > 100);
-        // A copy that was lost or found no room is counted as lost or full and not as duplicated.
+        // A duplicate that is dropped counts as lost or full, not as duplicated.
         assert!(offered + duplicated <= arrived + lost + full);
     }
 
     #[test]
-    fn a_flip_changes_one_bit() {
+    fn corruption_flips_one_bit() {
         let mut fabric = fabric();
-        change(&mut fabric, 0, 1, "corrupt 100%");
+        set_impairment(&mut fabric, 0, 1, "corrupt 100%");
         fabric.offer(MS, 0, &packet(1, 0));
-        let arrived = fabric.due(MS).unwrap().packet;
+        let arrived = fabric.pop_due(MS).unwrap().packet;
         let bits: u32 = arrived.iter().zip(packet(1, 0)).map(|(one, two)| (one ^ two).count_ones()).sum();
         assert_eq!(bits, 1);
     }
@@ -307,11 +307,11 @@ mod tests {
         fabric.offer(MS, 0, &[0x60, 0]);
         fabric.offer(MS, 0, &[]);
         assert_eq!(fabric.strays(), 3);
-        fabric.place(IpAddr::from([10, 0, 0, 9]), 1);
-        fabric.vacate(IpAddr::from([10, 0, 0, 1]));
+        fabric.assign(IpAddr::from([10, 0, 0, 9]), 1);
+        fabric.unassign(IpAddr::from([10, 0, 0, 1]));
         fabric.offer(MS, 0, &packet(9, 7));
         fabric.offer(MS, 0, &packet(1, 8));
-        assert_eq!(fabric.due(MS).unwrap().packet[59], 7);
-        assert_eq!((fabric.due(MS), fabric.strays()), (None, 4));
+        assert_eq!(fabric.pop_due(MS).unwrap().packet[59], 7);
+        assert_eq!((fabric.pop_due(MS), fabric.strays()), (None, 4));
     }
 }

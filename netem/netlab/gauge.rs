@@ -1,9 +1,9 @@
-//! What links really do to packets: datagrams with numbers and times, sent from one node to another, and counted.
+//! The `measure` subcommand: measures a link's actual loss, duplication, reordering and delay with numbered, timestamped
+//! datagrams.
 //!
-//! The same for both ways of making links, so that the emulator can be compared with the kernel. Sender and receiver
-//! are threads of one process, and so have one clock. A machine that stands still for a while sends late, all at once,
-//! and what that does to the order and to queues is not the link's doing: such a case is tried again, a few times, and
-//! it is told how many were late in the calmest try.
+//! It works with both backends, so that the emulator can be compared with the kernel. The sender and receiver are
+//! threads of one process and share a clock. If the machine stalls, datagrams are sent late and in a burst, which
+//! distorts ordering and queueing. Such a case is retried, and the attempt with the fewest late datagrams is reported.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -14,11 +14,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::cluster::Storage;
 use crate::lab::Lab;
-use crate::place::say;
-use crate::{Common, actions, groups};
+use crate::place::print_line;
+use crate::{CommonArgs, actions, groups};
 
-/// What is tried unless something else is asked for: each word once, and those whose mixtures the kernel has an opinion
-/// on.
+/// The default cases: each netem parameter once, and the combinations in which parameters interact.
 const CASES: [&str; 18] = [
     "none",
     "delay 1ms",
@@ -39,48 +38,48 @@ const CASES: [&str; 18] = [
     "rate 1mbit limit 200",
     "rate 1mbit delay 50ms limit 1000",
 ];
-/// A datagram that is sent so much later than it should be is late.
-const LATE: Duration = Duration::from_millis(10);
-/// The share of datagrams that may be late: with more, the machine stood still.
+/// A datagram counts as late if it is sent this long after its scheduled time.
+const LATE_THRESHOLD: Duration = Duration::from_millis(10);
+/// Maximum share of late datagrams. A larger share means that the machine stalled.
 const LATE_MAX: f64 = 0.02;
-/// How long the receiver waits for the last packets.
-const LAST: Duration = Duration::from_secs(2);
-/// Datagrams of each pair that are to show who hears whom, and how long they may take.
-const TRIES: usize = 10;
-const HEARD: Duration = Duration::from_secs(1);
-/// Bytes of a datagram: packets of 228 bytes at the default rate are below 1 Mbit/s, and with the larger ones are
-/// above.
+/// Time for which the receiver waits for the last packets.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
+/// Number of datagrams that `matrix` sends per pair of nodes, and the time that it waits for them.
+const MATRIX_DATAGRAMS: usize = 10;
+const MATRIX_WAIT: Duration = Duration::from_secs(1);
+/// Datagram sizes. At the default rate, small datagrams (228-byte packets) stay below 1 Mbit/s and large ones exceed
+/// it.
 const SMALL: usize = 200;
 const LARGE: usize = 1_000;
 const PORT: u16 = 9_000;
 
-/// What is to be tried.
+/// Arguments of `measure`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
-    /// Words of a link, each set as one argument; by default one after the other all that the emulator does.
+    /// Netem parameters to measure, one quoted argument per case. By default, a list that covers every parameter.
     cases: Vec<String>,
-    /// Datagrams of each case.
+    /// Datagrams per case.
     #[arg(long, default_value_t = 5_000)]
     packets: u32,
-    /// Datagrams a second.
+    /// Datagrams per second.
     #[arg(long, default_value_t = 500)]
     rate: u32,
-    /// How often a case is tried while the machine stands still.
+    /// Maximum attempts per case. A case is repeated if the machine stalls.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=20))]
     tries: u8,
-    /// Print results as JSON, a line each.
+    /// Print one line of JSON per case.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
 }
 
-/// What became of the datagrams of one case; times in milliseconds, shares from 0 to 1.
+/// The results of one case. Times are in milliseconds, and shares are from 0 to 1.
 #[derive(Debug, Clone, serde::Serialize)]
-struct Gauged {
+struct CaseResult {
     case: String,
     sent: u32,
-    /// The share of those that were sent late, since the machine stood still.
+    /// Share of datagrams that were sent late because the machine stalled.
     late: f64,
     lost: f64,
     doubled: f64,
@@ -90,108 +89,109 @@ struct Gauged {
     p50: f64,
     p99: f64,
     max: f64,
-    /// Lost on no account; the case counts only when there are none.
+    /// Packets dropped outside the link model. The result is valid only if there are none.
     unmodelled: u64,
     late_p99_us: Option<u64>,
 }
 
-/// A datagram that arrived: its number, and how long it took.
-type Arrived = (u32, Duration);
+/// The sequence number and latency of a received datagram.
+type Received = (u32, Duration);
 
 impl Args {
-    /// Tries all cases and prints what came of them.
+    /// Measures all cases and prints the results.
     ///
     /// # Errors
-    /// What went wrong.
-    pub(crate) fn run(&self, folder: &Path) -> Result<(), String> {
+    /// Fails if a case is invalid, or the lab or its sockets cannot be created.
+    pub(crate) fn run(&self, dir: &Path) -> Result<(), String> {
         let cases: Vec<String> = match self.cases.as_slice() {
             [] => CASES.iter().map(|&case| case.to_owned()).collect(),
-            asked => asked.to_vec(),
+            given => given.to_vec(),
         };
-        let mut wanted = self.common.wanted(2, Storage::Memory)?;
-        wanted.bare = true;
-        let mut lab = Lab::new(&wanted, &folder.join("gauge"))?;
+        let mut config = self.common.lab_config(2, Storage::Memory)?;
+        config.bare = true;
+        let mut lab = Lab::new(&config, &dir.join("gauge"))?;
         for case in &cases {
-            let gauged = self.calmest(&mut lab, case)?;
-            let shown = serde_json::to_string(&gauged).map_err(|error| error.to_string())?;
-            say(&if self.json { shown } else { gauged.line() });
+            let result = self.best_attempt(&mut lab, case)?;
+            let json = serde_json::to_string(&result).map_err(|error| error.to_string())?;
+            print_line(&if self.json { json } else { result.to_text() });
         }
         Ok(())
     }
 
-    /// Tries a case until the machine did not stand still meanwhile, or as often as may be: the try with the fewest
+    /// Repeats a case until the machine does not stall or the attempts are used up. Returns the attempt with the fewest
     /// late datagrams.
-    fn calmest(&self, lab: &mut Lab, case: &str) -> Result<Gauged, String> {
-        let mut calmest = self.gauge(lab, case)?;
+    fn best_attempt(&self, lab: &mut Lab, case: &str) -> Result<CaseResult, String> {
+        let mut best = self.measure(lab, case)?;
         for _ in 1..self.tries {
-            if calmest.late <= LATE_MAX {
+            if best.late <= LATE_MAX {
                 break;
             }
-            let again = self.gauge(lab, case)?;
-            if again.late < calmest.late {
-                calmest = again;
+            let retry = self.measure(lab, case)?;
+            if retry.late < best.late {
+                best = retry;
             }
         }
-        Ok(calmest)
+        Ok(best)
     }
 
-    fn gauge(&self, lab: &mut Lab, case: &str) -> Result<Gauged, String> {
+    fn measure(&self, lab: &mut Lab, case: &str) -> Result<CaseResult, String> {
         lab.perform(&actions::parse("clear", 2, &[])?)?;
         lab.perform(&actions::parse(&format!("link n1 n2 one-way {case}"), 2, &[])?)?;
-        lab.net.forget()?;
+        lab.net.reset_counters()?;
         let length = if case.contains("limit 200") { LARGE } else { SMALL };
-        let step = Duration::from_secs(1) / self.rate.max(1);
-        let (arrived, late) = exchange(lab, self.packets, step, length)?;
-        let account = lab.net.account()?;
-        let mut gauged = Gauged::new(case, self.packets, &arrived);
-        gauged.late = f64::from(late) / f64::from(self.packets.max(1));
-        gauged.unmodelled = account.unmodelled;
-        gauged.late_p99_us = account.emulator.map(|report| report.late_us.p99);
-        Ok(gauged)
+        let interval = Duration::from_secs(1) / self.rate.max(1);
+        let (arrived, late) = exchange(lab, self.packets, interval, length)?;
+        let stats = lab.net.stats()?;
+        let mut result = CaseResult::new(case, self.packets, &arrived);
+        result.late = f64::from(late) / f64::from(self.packets.max(1));
+        result.unmodelled = stats.unmodelled;
+        result.late_p99_us = stats.emulator.map(|report| report.late_us.p99);
+        Ok(result)
     }
 }
 
-/// Sends datagrams from the first node to the second; those that arrived, in their order, and how many were sent late.
-fn exchange(lab: &Lab, packets: u32, step: Duration, length: usize) -> Result<(Vec<Arrived>, u32), String> {
+/// Sends datagrams from the first node to the second. Returns the received datagrams in arrival order, and the number
+/// that were sent late.
+fn exchange(lab: &Lab, packets: u32, interval: Duration, length: usize) -> Result<(Vec<Received>, u32), String> {
     let receiver = socket(1, PORT)?;
     let sender = socket(0, 0)?;
     let [to, _] = lab.net.addresses(1);
     sender.connect((to, PORT)).map_err(|error| error.to_string())?;
     let began = Instant::now();
-    let taking = std::thread::spawn(move || take(&receiver, began, step * packets + LAST));
+    let receiver_thread = std::thread::spawn(move || receive(&receiver, began, interval * packets + DRAIN_TIME));
     let (mut datagram, mut late) = (vec![0; length.max(20)], 0);
     for number in 0..packets {
-        let due = step * number;
+        let due = interval * number;
         std::thread::sleep(due.saturating_sub(began.elapsed()));
-        late += u32::from(began.elapsed() > due + LATE);
+        late += u32::from(began.elapsed() > due + LATE_THRESHOLD);
         datagram[..4].copy_from_slice(&number.to_be_bytes());
         datagram[4..20].copy_from_slice(&began.elapsed().as_nanos().to_be_bytes());
-        sender.send(&datagram).map_err(|error| format!("sending: {error}"))?;
+        sender.send(&datagram).map_err(|error| format!("failed to send: {error}"))?;
     }
-    let arrived = taking.join().map_err(|_| "the receiver failed".to_owned())??;
+    let arrived = receiver_thread.join().map_err(|_| "the receiver thread panicked".to_owned())??;
     Ok((arrived, late))
 }
 
-/// Who hears whom: a line for each node that listens, a column for each that speaks, `1` where at least one datagram
-/// came.
+/// Returns the connectivity matrix, with a row per receiver and a column per sender. `1` means that at least one
+/// datagram arrived.
 ///
 /// # Errors
-/// When there can be no sockets.
+/// Fails if the sockets cannot be created or used.
 pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
     let nodes = lab.net.nodes();
     let sockets = (0..nodes).map(|node| socket(node, PORT)).collect::<Result<Vec<_>, _>>()?;
     for (from, socket) in sockets.iter().enumerate() {
         for to in 0..nodes {
             let [address, _] = lab.net.addresses(to);
-            // Again and again, since links may lose some. A node speaks to itself, too.
-            for _ in 0..TRIES {
+            // Send several datagrams, because links may be lossy. Each node also sends to itself.
+            for _ in 0..MATRIX_DATAGRAMS {
                 let name = u8::try_from(from).unwrap_or(u8::MAX);
-                socket.send_to(&[name], (address.as_str(), PORT)).map_err(|error| format!("sending: {error}"))?;
+                socket.send_to(&[name], (address.as_str(), PORT)).map_err(|error| format!("failed to send: {error}"))?;
             }
         }
     }
-    std::thread::sleep(HEARD);
-    let heard = |socket: &UdpSocket| -> Result<String, String> {
+    std::thread::sleep(MATRIX_WAIT);
+    let row = |socket: &UdpSocket| -> Result<String, String> {
         socket.set_nonblocking(true).map_err(|error| error.to_string())?;
         let mut from = std::collections::BTreeSet::new();
         let mut name = [0];
@@ -200,10 +200,10 @@ pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
         }
         Ok((0..nodes).map(|node| if from.contains(&node) { '1' } else { '0' }).collect())
     };
-    Ok(sockets.iter().map(heard).collect::<Result<Vec<_>, _>>()?.join("\n"))
+    Ok(sockets.iter().map(row).collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
-/// A socket in the namespace of a node. Only the thread that makes it goes there.
+/// Binds a socket in a node's namespace. Only a temporary thread enters the namespace.
 fn socket(node: usize, port: u16) -> Result<UdpSocket, String> {
     let make = move || -> Result<UdpSocket, String> {
         let path = format!("/run/netns/{}", groups::name(node));
@@ -212,10 +212,10 @@ fn socket(node: usize, port: u16) -> Result<UdpSocket, String> {
             .map_err(|error| format!("{path}: {error}"))?;
         UdpSocket::bind(("0.0.0.0", port)).map_err(|error| error.to_string())
     };
-    std::thread::spawn(make).join().map_err(|_| "a thread failed".to_owned())?
+    std::thread::spawn(make).join().map_err(|_| "the socket thread panicked".to_owned())?
 }
 
-fn take(socket: &UdpSocket, began: Instant, until: Duration) -> Result<Vec<Arrived>, String> {
+fn receive(socket: &UdpSocket, began: Instant, until: Duration) -> Result<Vec<Received>, String> {
     let mut arrived = Vec::new();
     let mut buffer = [0; 2_000];
     while let Some(left) = until.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
@@ -232,8 +232,8 @@ fn take(socket: &UdpSocket, began: Instant, until: Duration) -> Result<Vec<Arriv
     Ok(arrived)
 }
 
-impl Gauged {
-    fn new(case: &str, sent: u32, arrived: &[Arrived]) -> Self {
+impl CaseResult {
+    fn new(case: &str, sent: u32, arrived: &[Received]) -> Self {
         let mut seen = std::collections::BTreeSet::new();
         let (mut highest, mut overtaken, mut doubled) = (None, 0, 0);
         for (number, _) in arrived {
@@ -244,46 +244,46 @@ impl Gauged {
             }
             highest = highest.max(Some(*number));
         }
-        let mut took: Vec<f64> = arrived.iter().map(|(_, took)| took.as_secs_f64() * 1e3).collect();
-        took.sort_by(f64::total_cmp);
-        let count = f64::from(u32::try_from(took.len()).unwrap_or(u32::MAX));
-        let mean = took.iter().sum::<f64>() / count.max(1.0);
-        let square = took.iter().map(|one| (one - mean).powi(2)).sum::<f64>() / count.max(1.0);
-        let at = |per_cent: usize| took.get(took.len() * per_cent / 100).copied().unwrap_or(f64::NAN);
+        let mut latencies: Vec<f64> = arrived.iter().map(|(_, latencies)| latencies.as_secs_f64() * 1e3).collect();
+        latencies.sort_by(f64::total_cmp);
+        let count = f64::from(u32::try_from(latencies.len()).unwrap_or(u32::MAX));
+        let mean = latencies.iter().sum::<f64>() / count.max(1.0);
+        let variance = latencies.iter().map(|one| (one - mean).powi(2)).sum::<f64>() / count.max(1.0);
+        let percentile = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or(f64::NAN);
         let all = f64::from(sent.max(1));
-        let got = f64::from(u32::try_from(seen.len()).unwrap_or(u32::MAX));
+        let received = f64::from(u32::try_from(seen.len()).unwrap_or(u32::MAX));
         Self {
             case: case.to_owned(),
             sent,
             late: 0.0,
-            lost: 1.0 - got / all,
+            lost: 1.0 - received / all,
             doubled: f64::from(doubled) / all,
-            reordered: f64::from(overtaken) / got.max(1.0),
+            reordered: f64::from(overtaken) / received.max(1.0),
             mean,
-            deviation: square.sqrt(),
-            p50: at(50),
-            p99: at(99),
-            max: took.last().copied().unwrap_or(f64::NAN),
+            deviation: variance.sqrt(),
+            p50: percentile(50),
+            p99: percentile(99),
+            max: latencies.last().copied().unwrap_or(f64::NAN),
             unmodelled: 0,
             late_p99_us: None,
         }
     }
 
-    fn line(&self) -> String {
+    fn to_text(&self) -> String {
         let Self { case, late, lost, doubled, reordered, mean, deviation, p50, p99, max, unmodelled, .. } = self;
-        let per_cent = |share: &f64| share * 100.0;
-        let mut void = String::new();
+        let percent = |share: &f64| share * 100.0;
+        let mut caveat = String::new();
         if *unmodelled > 0 {
-            void += &format!("; {unmodelled} lost on no account: does not count");
+            caveat += &format!("; invalid: {unmodelled} packets dropped outside the link model");
         }
         if *late > LATE_MAX {
-            void += &format!("; the machine stood still, {:.1} % sent late: says little", late * 100.0);
+            caveat += &format!("; unreliable: the machine stalled and {:.1} % were sent late", late * 100.0);
         }
         format!(
-            "{case}\tlost {:.2} %\tdoubled {:.2} %\treordered {:.1} %\tmean {mean:.2}\tsd {deviation:.2}\tp50 {p50:.2}\tp99 {p99:.2}\tmax {max:.1} ms{void}",
-            per_cent(lost),
-            per_cent(doubled),
-            per_cent(reordered)
+            "{case}\tlost {:.2} %\tduplicated {:.2} %\treordered {:.1} %\tmean {mean:.2}\tsd {deviation:.2}\tp50 {p50:.2}\tp99 {p99:.2}\tmax {max:.1} ms{caveat}",
+            percent(lost),
+            percent(doubled),
+            percent(reordered)
         )
     }
 }
@@ -293,17 +293,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn losses_doubles_and_overtaken_ones_are_told_apart() {
+    fn distinguishes_loss_duplication_and_reordering() {
         let ms = Duration::from_millis;
-        let gauged = Gauged::new("x", 10, &[(0, ms(1)), (2, ms(2)), (1, ms(3)), (1, ms(4)), (9, ms(10))]);
-        assert_eq!((gauged.lost, gauged.doubled, gauged.reordered), (0.6, 0.1, 0.25));
-        assert_eq!((gauged.mean, gauged.p50, gauged.max), (4.0, 3.0, 10.0));
-        let none = Gauged::new("x", 10, &[]);
+        let result = CaseResult::new("x", 10, &[(0, ms(1)), (2, ms(2)), (1, ms(3)), (1, ms(4)), (9, ms(10))]);
+        assert_eq!((result.lost, result.doubled, result.reordered), (0.6, 0.1, 0.25));
+        assert_eq!((result.mean, result.p50, result.max), (4.0, 3.0, 10.0));
+        let none = CaseResult::new("x", 10, &[]);
         assert!(none.lost == 1.0 && none.p50.is_nan());
     }
 
     #[test]
-    fn every_case_is_understood() {
+    fn all_default_cases_parse() {
         for case in CASES {
             assert!(actions::parse(&format!("link n1 n2 one-way {case}"), 2, &[]).is_ok(), "{case}");
         }

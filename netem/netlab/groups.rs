@@ -1,74 +1,74 @@
-//! Who hears whom: sets of nodes, groups that may overlap, and the shapes that have names.
+//! Parses node sets and network partitions into the link directions to cut.
 //!
-//! Pure. Two nodes hear each other when a group has both; nodes that no group names form one together. netem/README.md
-//! describes it, and netem/test/groups.tsv are its examples.
+//! Two nodes can communicate if some group contains both. Groups may overlap, and the nodes that are in no group form
+//! one more group. `netem/README.md` describes the syntax, and `netem/test/groups.tsv` has examples.
 
 use std::collections::BTreeSet;
 
-/// Nodes, counted from 0.
-pub(crate) type Set = BTreeSet<usize>;
+/// A set of zero-based node indexes.
+pub(crate) type NodeSet = BTreeSet<usize>;
 
-/// The name of a node: the first is `n1`.
+/// Returns a node's name. Node 0 is `n1`.
 pub(crate) fn name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-/// The node of a name.
+/// Returns the index of the node with this name.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if there is no such node.
 pub(crate) fn node(text: &str, nodes: usize) -> Result<usize, String> {
     (0..nodes)
         .find(|node| name(*node) == text)
-        .ok_or_else(|| format!("there is no node {text:?}: they are n1 to n{nodes}"))
+        .ok_or_else(|| format!("unknown node {text:?}: the nodes are n1 to n{nodes}"))
 }
 
-/// The nodes of `n1,n2`, or `all`.
+/// Parses a set such as `n1,n2` or `all`.
 ///
 /// # Errors
-/// When one is none.
-pub(crate) fn set(text: &str, nodes: usize) -> Result<Set, String> {
+/// Fails if a node is unknown.
+pub(crate) fn set(text: &str, nodes: usize) -> Result<NodeSet, String> {
     match text {
         "all" => Ok((0..nodes).collect()),
         names => names.split(',').map(|name| node(name, nodes)).collect(),
     }
 }
 
-/// What is cut so that `to` does not hear `from`: pairs of sender and receiver.
+/// Parses the sender and receiver sets of a one-way cut, and returns the (sender, receiver) pairs to cut.
 ///
 /// # Errors
-/// When there are not two sets.
-pub(crate) fn one_way(words: &[&str], nodes: usize) -> Result<BTreeSet<(usize, usize)>, String> {
-    let [from, to] = words else {
-        return Err("a one-way cut takes two sets: who is not heard, and by whom: n1 n2,n3".to_owned());
+/// Fails unless the arguments are two valid sets.
+pub(crate) fn one_way(arguments: &[&str], nodes: usize) -> Result<BTreeSet<(usize, usize)>, String> {
+    let [from, to] = arguments else {
+        return Err("a one-way cut takes two sets, the senders and the receivers: n1 n2,n3".to_owned());
     };
     let (from, to) = (set(from, nodes)?, set(to, nodes)?);
     Ok(pairs(&from, &to).collect())
 }
 
-/// All pairs of different nodes of two sets.
-pub(crate) fn pairs<'a>(from: &'a Set, to: &'a Set) -> impl Iterator<Item = (usize, usize)> + 'a {
+/// Returns all pairs of distinct nodes with one node from each set.
+pub(crate) fn pairs<'a>(from: &'a NodeSet, to: &'a NodeSet) -> impl Iterator<Item = (usize, usize)> + 'a {
     from.iter().flat_map(move |one| to.iter().map(move |other| (*one, *other))).filter(|(one, other)| one != other)
 }
 
-/// All that a partition cuts: pairs of sender and receiver.
+/// Parses a partition, and returns the (sender, receiver) pairs to cut.
 ///
 /// # Errors
-/// A sentence that names the word at fault.
-pub(crate) fn partition(words: &[&str], nodes: usize) -> Result<BTreeSet<(usize, usize)>, String> {
-    let groups = match words {
+/// Returns a message that names the invalid argument.
+pub(crate) fn partition(arguments: &[&str], nodes: usize) -> Result<BTreeSet<(usize, usize)>, String> {
+    let groups = match arguments {
         ["one-way", sets @ ..] => return one_way(sets, nodes),
         [] => {
             return Err("partition takes groups (n1,n2 n3,n4,n5) or halves, isolate, bridge, ring, one-way".to_owned());
         }
-        ["halves" | "isolate" | "bridge" | "ring", ..] => shape(words, nodes)?,
+        ["halves" | "isolate" | "bridge" | "ring", ..] => shape(arguments, nodes)?,
         groups => {
             let named = groups.iter().filter(|group| **group != "rest");
-            let no_shape = |why| format!("{why}; shapes are halves, isolate, bridge, ring, one-way");
-            named.map(|group| set(group, nodes)).collect::<Result<_, _>>().map_err(no_shape)?
+            let with_hint = |reason| format!("{reason}; shapes are halves, isolate, bridge, ring, one-way");
+            named.map(|group| set(group, nodes)).collect::<Result<_, _>>().map_err(with_hint)?
         }
     };
-    let all: Set = (0..nodes).collect();
+    let all: NodeSet = (0..nodes).collect();
     let rest = groups.iter().fold(all.clone(), |rest, group| &rest - group);
     let together = |(one, other): &(usize, usize)| {
         groups.iter().chain([&rest]).any(|group| group.contains(one) && group.contains(other))
@@ -76,23 +76,23 @@ pub(crate) fn partition(words: &[&str], nodes: usize) -> Result<BTreeSet<(usize,
     Ok(pairs(&all, &all).filter(|pair| !together(pair)).collect())
 }
 
-/// The groups that a shape stands for.
-fn shape(words: &[&str], nodes: usize) -> Result<Vec<Set>, String> {
-    match words {
+/// Expands a named partition shape into groups.
+fn shape(arguments: &[&str], nodes: usize) -> Result<Vec<NodeSet>, String> {
+    match arguments {
         ["halves"] => Ok(vec![(0..nodes.div_ceil(2)).collect(), (nodes.div_ceil(2)..nodes).collect()]),
-        ["isolate", alone] => Ok(set(alone, nodes)?.into_iter().map(|one| Set::from([one])).collect()),
+        ["isolate", isolated] => Ok(set(isolated, nodes)?.into_iter().map(|one| NodeSet::from([one])).collect()),
         ["bridge"] => Ok(bridge(nodes / 2, nodes)),
         ["bridge", middle] => Ok(bridge(node(middle, nodes)?, nodes)),
-        ["ring"] => Ok((0..nodes).map(|one| Set::from([one, (one + 1) % nodes])).collect()),
+        ["ring"] => Ok((0..nodes).map(|one| NodeSet::from([one, (one + 1) % nodes])).collect()),
         ["isolate", ..] => Err("isolate takes one set: isolate n1,n2".to_owned()),
-        ["bridge", ..] => Err("bridge takes one node, or none: bridge n3".to_owned()),
-        [shape, ..] => Err(format!("{shape} takes nothing more")),
+        ["bridge takes at most one node: bridge n3", ..] => Err("bridge takes one node, or none: bridge n3".to_owned()),
+        [shape, ..] => Err(format!("{shape} takes no arguments")),
         [] => Ok(Vec::new()),
     }
 }
 
-/// One node hears both halves of the others.
-fn bridge(middle: usize, nodes: usize) -> Vec<Set> {
+/// Splits the other nodes into two halves, both of which can reach `middle`.
+fn bridge(middle: usize, nodes: usize) -> Vec<NodeSet> {
     let others: Vec<usize> = (0..nodes).filter(|other| *other != middle).collect();
     let (left, right) = others.split_at((nodes / 2).min(others.len()));
     [left, right].map(|side| side.iter().copied().chain([middle]).collect()).into()
@@ -103,19 +103,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_of_the_vocabulary_cut_what_they_say() {
+    fn shared_examples_produce_the_expected_cuts() {
         let examples = include_str!("../test/groups.tsv").lines().filter(|line| !line.starts_with('#'));
         let mut count = 0;
         for line in examples {
-            let [names, words, expected] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
-            let words: Vec<&str> = words.split_whitespace().collect();
-            match partition(&words, names.split_whitespace().count()) {
+            let [names, arguments, expected] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
+            let arguments: Vec<&str> = arguments.split_whitespace().collect();
+            match partition(&arguments, names.split_whitespace().count()) {
                 Ok(cuts) => {
                     let cuts: Vec<String> =
                         cuts.iter().map(|(from, to)| format!("{}>{}", name(*from), name(*to))).collect();
                     assert_eq!(cuts.join(" "), expected, "{line}");
                 }
-                Err(why) => assert!(expected == "refused" && !why.is_empty(), "{line}: {why}"),
+                Err(reason) => assert!(expected == "refused" && !reason.is_empty(), "{line}: {reason}"),
             }
             count += 1;
         }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_named() {
+    fn unknown_nodes_are_rejected() {
         assert!(set("n1,n6", 5).unwrap_err().contains("n1 to n5"));
         assert!(node("n0", 5).is_err() && node("n01", 5).is_err() && set("", 5).is_err());
     }

@@ -1,129 +1,128 @@
-//! A lab: its network and its cluster, and all that can be done to both.
+//! A lab: a network and, optionally, a cluster running on it.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::actions::{Action, Deed};
-use crate::cluster::{Cluster, Plan};
-use crate::net::{Account, Net, Way};
-use crate::place::say;
+use crate::actions::{Action, NodeOp};
+use crate::cluster::{Cluster, ClusterConfig};
+use crate::net::{LinkStats, Net, Backend};
+use crate::place::print_line;
 use crate::{groups, net};
 
-/// Time that connections get to get used to a link: only after twenty seconds do they take a path that was near for a
-/// far one.
-pub(crate) const SETTLE: Duration = Duration::from_secs(21);
+/// Time for connections to adapt to a new link. They take twenty seconds to accept that a path's latency has risen.
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(21);
 
-/// What a lab is to be like.
+/// The configuration of a lab.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
-    pub(crate) plan: Plan,
-    /// `None` takes the kernel's netem where it is there, and says what it takes.
-    pub(crate) way: Option<Way>,
+pub(crate) struct LabConfig {
+    pub(crate) cluster: ClusterConfig,
+    /// The link backend. `None` selects the kernel's netem if it is available, and the emulator otherwise.
+    pub(crate) backend: Option<Backend>,
     pub(crate) seed: u64,
-    pub(crate) six: bool,
-    /// Nodes alone, without processes.
+    pub(crate) ipv6: bool,
+    /// Whether to create only the network, without node processes.
     pub(crate) bare: bool,
 }
 
-/// A lab.
+/// A running lab.
 pub(crate) struct Lab {
-    // Before the network, so that processes end before their addresses.
+    // Declared before the network, so that the processes are killed before their addresses disappear.
     pub(crate) cluster: Option<Cluster>,
     pub(crate) net: Net,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Lab {
-    /// Makes it, in the namespaces of this process.
+    /// Creates the lab in the namespaces of this process, and starts the cluster.
     ///
     /// # Errors
-    /// What could not be made.
-    pub(crate) fn new(wanted: &Wanted, folder: &Path) -> Result<Self, String> {
-        let nodes = wanted.plan.nodes;
+    /// Fails if the network cannot be created or the cluster does not start.
+    pub(crate) fn new(config: &LabConfig, dir: &Path) -> Result<Self, String> {
+        let nodes = config.cluster.nodes;
         if !(2..=net::NODES_MAX).contains(&nodes) {
-            return Err(format!("2 to {} nodes are possible", net::NODES_MAX));
+            return Err(format!("a lab needs 2 to {} nodes", net::NODES_MAX));
         }
-        let way = wanted.way.unwrap_or_else(Way::of_this_kernel);
-        let why = match (wanted.way, way) {
-            (Some(_), _) => "as asked for",
-            (None, Way::Kernel) => "the kernel has netem",
-            (None, Way::Emulator) => "the kernel has no netem (sch_netem)",
+        let backend = config.backend.unwrap_or_else(Backend::detect);
+        let reason = match (config.backend, backend) {
+            (Some(_), _) => "as requested",
+            (None, Backend::Kernel) => "because the kernel supports it",
+            (None, Backend::Emulator) => "because the kernel has no sch_netem",
         };
-        let name = match way {
-            Way::Kernel => "the kernel's netem",
-            Way::Emulator => "the emulator",
+        let name = match backend {
+            Backend::Kernel => "kernel netem",
+            Backend::Emulator => "emulator",
         };
-        say(&format!("links: by {name}, {why}"));
-        let programs = programs(folder);
-        std::fs::create_dir_all(&programs)
-            .and_then(|()| symlink(&wanted.plan.program, programs.join("dynamomini")))
-            .map_err(|error| format!("{}: {error}", programs.display()))?;
-        let net = Net::new(nodes, way, folder, wanted.seed, wanted.six)?;
-        let cluster = if wanted.bare { None } else { Some(Cluster::new(wanted.plan.clone(), folder)?) };
-        let mut lab = Self { cluster, net, folder: folder.to_owned() };
+        print_line(&format!("links: {name}, {reason}"));
+        let bin_dir = bin_dir(dir);
+        std::fs::create_dir_all(&bin_dir)
+            .and_then(|()| symlink(&config.cluster.program, bin_dir.join("dynamomini")))
+            .map_err(|error| format!("{}: {error}", bin_dir.display()))?;
+        let net = Net::new(nodes, backend, dir, config.seed, config.ipv6)?;
+        let cluster = if config.bare { None } else { Some(Cluster::new(config.cluster.clone(), dir)?) };
+        let mut lab = Self { cluster, net, dir: dir.to_owned() };
         if let Some(cluster) = &mut lab.cluster {
             let took = cluster.start_all()?;
-            say(&format!("{nodes} nodes see each other after {:.1} s", took.as_secs_f64()));
+            print_line(&format!("{nodes} nodes converged after {:.1} s", took.as_secs_f64()));
         }
         Ok(lab)
     }
 
-    /// Does something to it.
+    /// Executes an action.
     ///
     /// # Errors
-    /// What could not be done.
+    /// Fails if a command fails, or if a node is not in the state that the action needs.
     pub(crate) fn perform(&mut self, action: &Action) -> Result<(), String> {
         match action {
-            Action::Do(Deed::Move, set) => self.net.move_nodes(set),
-            Action::Do(deed, set) => {
+            Action::Node(NodeOp::Move, set) => self.net.move_nodes(set),
+            Action::Node(op, set) => {
                 let cluster = self.cluster.as_mut().ok_or("this lab runs no nodes (--bare)")?;
-                set.iter().try_for_each(|node| match deed {
-                    Deed::Kill => cluster.kill(*node),
-                    Deed::Start => cluster.start(*node),
-                    Deed::Freeze => cluster.signal(*node, "STOP"),
-                    Deed::Thaw => cluster.signal(*node, "CONT"),
-                    Deed::Move => Ok(()),
+                set.iter().try_for_each(|node| match op {
+                    NodeOp::Kill => cluster.kill(*node),
+                    NodeOp::Start => cluster.start(*node),
+                    NodeOp::Freeze => cluster.signal(*node, "STOP"),
+                    NodeOp::Thaw => cluster.signal(*node, "CONT"),
+                    NodeOp::Move => Ok(()),
                 })
             }
             Action::Note(text) => {
-                say(text);
+                print_line(text);
                 Ok(())
             }
             links => self.net.perform(links),
         }
     }
 
-    /// A command with this program that runs beside a node, as a client of the cluster.
+    /// Returns a `dynamomini` command that runs in a node's namespace, configured as a client of the cluster.
     pub(crate) fn client(&self, node: usize) -> Result<std::process::Command, String> {
         let cluster = self.cluster.as_ref().ok_or("this lab runs no nodes (--bare)")?;
-        let mut command = net::inside(node, &cluster.plan.program);
+        let mut command = net::inside(node, &cluster.config.program);
         command.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_file()).stdin(Stdio::null());
         Ok(command)
     }
 
-    /// Its folder.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    /// Returns the lab's directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 }
 
-/// Where `exec` finds the program that the nodes of a lab run.
-pub(crate) fn programs(folder: &Path) -> PathBuf {
-    folder.join("bin")
+/// Returns the directory that `exec` adds to `PATH`. It links to the binary that the nodes run.
+pub(crate) fn bin_dir(dir: &Path) -> PathBuf {
+    dir.join("bin")
 }
 
-/// What was counted, for people.
-pub(crate) fn told(account: &Account) -> String {
+/// Formats the link statistics as text.
+pub(crate) fn format_stats(stats: &LinkStats) -> String {
     let mut text = String::new();
-    if let Some(report) = &account.emulator {
-        for way in report.ways.iter().filter(|way| way.counts.offered > 0) {
-            let counts = &way.counts;
+    if let Some(report) = &stats.emulator {
+        for link in report.ways.iter().filter(|link| link.counts.offered > 0) {
+            let counts = &link.counts;
             text += &format!(
-                "{} > {}: {} sent, {} arrived, {} lost, {} cut, {} over the limit, {} doubled, {} corrupted, {} reordered\n",
-                groups::name(way.from),
-                groups::name(way.to),
+                "{} > {}: {} sent, {} arrived, {} lost, {} cut, {} over the limit, {} duplicated, {} corrupted, {} reordered\n",
+                groups::name(link.from),
+                groups::name(link.to),
                 counts.offered,
                 counts.arrived,
                 counts.lost,
@@ -137,14 +136,9 @@ pub(crate) fn told(account: &Account) -> String {
         let late = &report.late_us;
         let policy = if report.is_realtime { "at real-time priority" } else { "at normal priority" };
         text += &format!(
-            "emulator {policy}: {} packets passed on {:.0} us late on average, p99 {} us, at most {} us; {} to nobody\n",
+            "emulator {policy}: {} packets delivered {:.0} us late on average, p99 {} us, max {} us; {} to unknown addresses\n",
             late.packets, late.mean, late.p99, late.max, report.strays
         );
     }
-    text + &format!("lost on no account of what was asked for: {}\n", account.unmodelled)
-}
-
-/// Sleeps.
-pub(crate) fn pause(span: Duration) {
-    std::thread::sleep(span);
+    text + &format!("packets dropped outside the link model: {}\n", stats.unmodelled)
 }

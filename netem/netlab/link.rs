@@ -1,46 +1,46 @@
-//! One direction of one link: when each packet arrives, if at all.
+//! The model of one link direction, which decides whether and when each packet arrives.
 //!
-//! Pure: the time of each packet and a seed in, fates out. It follows the kernel's netem step by step (duplicate, loss,
-//! corruption, limit, reordering, delay, rate), and holds no packet: that is the fabric's work.
+//! It follows the steps of the kernel's netem in order: duplication, loss, corruption, queue limit, reordering, delay
+//! and rate. The model is deterministic for a given seed. The packets themselves are held by the `Fabric`.
 
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
-use crate::table::Table;
+use crate::table::Distribution;
 use crate::words::{Impairment, Loss};
 
-/// The kernel counts the header of Ethernet against the rate; packets of TUN have none.
-const HEADER: usize = 14;
+/// Size of the Ethernet header. The kernel counts it against the rate, but TUN packets do not have one.
+const ETHERNET_HEADER: usize = 14;
 
-/// What becomes of one copy of a packet.
+/// The outcome for one copy of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It is lost as the words have it.
+    /// Dropped by the loss model.
     Lost,
-    /// It found the link full.
+    /// Dropped because the queue is at its limit.
     Full,
-    /// It arrives.
+    /// Delivered.
     Arrives {
-        /// When, on the clock of the packets' times.
+        /// The delivery time, on the caller's clock.
         at: Duration,
-        /// The bit that is flipped on the way, drawn from all numbers.
+        /// If the packet is corrupted, a random number that selects the bit to flip.
         flip: Option<u64>,
-        /// It skipped the delay.
+        /// Whether the packet is reordered by skipping the delay.
         overtakes: bool,
-        /// It is the second of two.
+        /// Whether this is the duplicate.
         is_copy: bool,
     },
 }
 
-/// Numbers from 0 to 1, each of which takes over a part of the one before.
+/// A source of random numbers from 0 to 1, each correlated with the previous one.
 #[derive(Debug, Default)]
-struct Draws {
+struct CorrelatedRandom {
     last: f64,
 }
 
-impl Draws {
+impl CorrelatedRandom {
     fn draw(&mut self, correlation: f64, rng: &mut StdRng) -> f64 {
         let fresh: f64 = rng.random();
         if correlation == 0.0 {
@@ -58,51 +58,52 @@ impl Draws {
 /// One direction of a link.
 #[derive(Debug)]
 pub(crate) struct Link {
-    words: Impairment,
-    table: Option<Table>,
+    impairment: Impairment,
+    table: Option<Distribution>,
     rng: StdRng,
-    delays: Draws,
-    reorders: Draws,
-    /// Whether the model of bursts is in its bad state.
+    delays: CorrelatedRandom,
+    reorders: CorrelatedRandom,
+    /// Whether the Gilbert-Elliott model is in its bad state.
     is_bad: bool,
-    /// Packets since the last one that overtook.
-    since: u32,
-    /// When the last of the packets under way arrives.
-    last: Duration,
-    under_way: usize,
+    /// Number of packets since the last reordered one.
+    since_reorder: u32,
+    /// The latest delivery time of the packets in flight.
+    last_arrival: Duration,
+    in_flight: usize,
 }
 
 impl Link {
-    /// A link as the words have it. `table` is that of their distribution.
-    pub(crate) fn new(words: Impairment, table: Option<Table>, seed: u64) -> Self {
+    /// Creates a link. `table` is the table for the impairment's jitter distribution.
+    pub(crate) fn new(impairment: Impairment, table: Option<Distribution>, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut draws = || Draws { last: rng.random() };
+        let mut draws = || CorrelatedRandom { last: rng.random() };
         let (delays, reorders) = (draws(), draws());
-        let (is_bad, since, last, under_way) = (false, 0, Duration::ZERO, 0);
-        Self { words, table, rng, delays, reorders, is_bad, since, last, under_way }
+        let (is_bad, since_reorder, last_arrival, in_flight) = (false, 0, Duration::ZERO, 0);
+        Self { impairment, table, rng, delays, reorders, is_bad, since_reorder, last_arrival, in_flight }
     }
 
-    /// Other words; what is under way arrives as it would have.
-    pub(crate) fn change(&mut self, words: Impairment, table: Option<Table>) {
-        (self.words, self.table, self.is_bad, self.since) = (words, table, false, 0);
+    /// Replaces the impairment. Packets in flight keep their delivery times.
+    pub(crate) fn set_impairment(&mut self, impairment: Impairment, table: Option<Distribution>) {
+        (self.impairment, self.table, self.is_bad, self.since_reorder) = (impairment, table, false, 0);
     }
 
-    /// A packet that was said to arrive has arrived.
+    /// Records that a packet in flight has left the queue.
     pub(crate) fn arrived(&mut self) {
-        self.under_way = self.under_way.saturating_sub(1);
+        self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// The fates of a packet of so many bytes: one, or two of a duplicated one.
+    /// Returns the fate of a packet of `length` bytes, and the fate of its duplicate if there is one.
     pub(crate) fn offer(&mut self, now: Duration, length: usize) -> (Fate, Option<Fate>) {
-        let doubled = self.hits(self.words.duplicate);
+        let duplicated = self.hits(self.impairment.duplicate);
         let lost = self.loses();
-        match (doubled, lost) {
+        match (duplicated, lost) {
+            // As in the kernel, a duplication and a loss cancel each other out.
             (false, true) => (Fate::Lost, None),
-            (false, false) | (true, true) => (self.pass(now, length, false), None),
+            (false, false) | (true, true) => (self.enqueue(now, length, false), None),
             (true, false) => {
-                // The copy goes through the same link once more, and is not doubled again.
-                let copy = if self.loses() { Fate::Lost } else { self.pass(now, length, true) };
-                (self.pass(now, length, false), Some(copy))
+                // The duplicate passes through the link again, but cannot be duplicated itself.
+                let copy = if self.loses() { Fate::Lost } else { self.enqueue(now, length, true) };
+                (self.enqueue(now, length, false), Some(copy))
             }
         }
     }
@@ -112,80 +113,80 @@ impl Link {
     }
 
     fn loses(&mut self) -> bool {
-        match self.words.loss {
+        match self.impairment.loss {
             Loss::None => false,
             Loss::Random(share) => self.hits(share),
-            Loss::Gemodel { worsens, improves, bad, good } => {
-                let (moves, loses) = if self.is_bad { (improves, bad) } else { (worsens, good) };
-                self.is_bad ^= self.hits(moves);
+            Loss::Gemodel { to_bad: worsens, to_good: improves, bad, good } => {
+                let (transition, loses) = if self.is_bad { (improves, bad) } else { (worsens, good) };
+                self.is_bad ^= self.hits(transition);
                 self.hits(loses)
             }
         }
     }
 
-    fn pass(&mut self, now: Duration, length: usize, is_copy: bool) -> Fate {
-        let flips = self.hits(self.words.corrupt);
+    fn enqueue(&mut self, now: Duration, length: usize, is_copy: bool) -> Fate {
+        let flips = self.hits(self.impairment.corrupt);
         let flip = flips.then(|| self.rng.next_u64());
-        if self.under_way >= self.words.limit {
+        if self.in_flight >= self.impairment.limit {
             return Fate::Full;
         }
-        self.under_way += 1;
+        self.in_flight += 1;
         let overtakes = self.overtakes();
-        let at = if overtakes { now } else { self.time(now, length) };
+        let at = if overtakes { now } else { self.arrival_time(now, length) };
         Fate::Arrives { at, flip, overtakes, is_copy }
     }
 
     fn overtakes(&mut self) -> bool {
-        let due = self.words.gap > 0 && self.since + 1 >= self.words.gap;
-        let overtakes = due && self.reorders.hits(self.words.reorder, self.words.reorder_correlation, &mut self.rng);
-        self.since = if overtakes { 0 } else { self.since.saturating_add(1) };
+        let due = self.impairment.gap > 0 && self.since_reorder + 1 >= self.impairment.gap;
+        let overtakes = due && self.reorders.hits(self.impairment.reorder, self.impairment.reorder_correlation, &mut self.rng);
+        self.since_reorder = if overtakes { 0 } else { self.since_reorder.saturating_add(1) };
         overtakes
     }
 
-    /// When a packet arrives that overtakes none.
-    fn time(&mut self, now: Duration, length: usize) -> Duration {
+    /// Returns the delivery time of a packet that is not reordered.
+    fn arrival_time(&mut self, now: Duration, length: usize) -> Duration {
         let mut from = now;
         let mut delay = self.delay();
-        if let Some(rate) = self.words.rate {
-            if self.under_way > 1 && self.last > now {
-                // Behind the last one, with which it shares the delay: the link is a line, not a wait for each.
-                delay = (delay - (self.last - now).as_secs_f64()).max(0.0);
-                from = self.last;
+        if let Some(rate) = self.impairment.rate {
+            if self.in_flight > 1 && self.last_arrival > now {
+                // Queue behind the previous packet. Time spent waiting for it counts towards the delay.
+                delay = (delay - (self.last_arrival - now).as_secs_f64()).max(0.0);
+                from = self.last_arrival;
             }
-            let bytes = u32::try_from(length.saturating_add(HEADER)).unwrap_or(u32::MAX);
+            let bytes = u32::try_from(length.saturating_add(ETHERNET_HEADER)).unwrap_or(u32::MAX);
             delay += f64::from(bytes) * 8.0 / rate;
         }
         let at = from + Duration::try_from_secs_f64(delay.max(0.0)).unwrap_or_default();
-        self.last = self.last.max(at);
+        self.last_arrival = self.last_arrival.max(at);
         at
     }
 
-    /// A delay in seconds, which jitter may make negative.
+    /// Draws a delay in seconds. Jitter can make it negative.
     fn delay(&mut self) -> f64 {
-        let (mean, jitter) = (self.words.delay.as_secs_f64(), self.words.jitter.as_secs_f64());
+        let (mean, jitter) = (self.impairment.delay.as_secs_f64(), self.impairment.jitter.as_secs_f64());
         if jitter == 0.0 {
             return mean;
         }
-        let drawn = self.delays.draw(self.words.delay_correlation, &mut self.rng);
+        let random = self.delays.draw(self.impairment.delay_correlation, &mut self.rng);
         let deviation = match &self.table {
-            Some(table) => table[place(drawn, table.len())],
-            None => drawn * 2.0 - 1.0,
+            Some(table) => table[table_index(random, table.len())],
+            None => random * 2.0 - 1.0,
         };
         mean + jitter * deviation
     }
 }
 
-/// Where in so many places a number from 0 to 1 points.
-fn place(drawn: f64, places: usize) -> usize {
-    // By halves: no conversion between floating and whole numbers that could be off at the ends.
-    let (mut low, mut high, mut drawn) = (0, places, drawn);
+/// Maps a number from 0 to 1 to an index in `0..len`.
+fn table_index(random: f64, len: usize) -> usize {
+    // Bisection avoids a float-to-integer cast, which could round out of range.
+    let (mut low, mut high, mut random) = (0, len, random);
     while high - low > 1 {
         let middle = low.midpoint(high);
         let share = ratio(middle - low, high - low);
-        if drawn < share {
-            (high, drawn) = (middle, drawn / share);
+        if random < share {
+            (high, random) = (middle, random / share);
         } else {
-            (low, drawn) = (middle, (drawn - share) / (1.0 - share));
+            (low, random) = (middle, (random - share) / (1.0 - share));
         }
     }
     low

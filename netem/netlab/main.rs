@@ -1,7 +1,9 @@
-//! A lab of bad networks on one machine: nodes in network namespaces, links as `tc-netem` words say, scenarios,
-//! measured runs.
+//! A network test lab on one machine: runs nodes in network namespaces, impairs the links between them with `tc-netem`
+//! parameters, and runs scenarios and benchmarks. `netem/netlab/README.md` explains its use.
 //!
-//! Here is the command line only. netem/README.md says what can be done with it.
+//! This file has the command line. Start reading at `lab`, which combines the network (`net`) with the node processes
+//! (`cluster`). Links are shaped by the kernel (`kernel`) or in user space (`emulator`). `sandbox` manages the
+//! namespaces and the directory.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]
 
 mod actions;
@@ -16,7 +18,7 @@ mod lab;
 mod ladder;
 mod link;
 #[path = "../membership/log.rs"]
-#[allow(dead_code, reason = "the test of membership uses more of it")]
+#[allow(dead_code, reason = "the membership test uses the rest of this module")]
 mod log;
 mod net;
 mod peer;
@@ -37,70 +39,70 @@ use std::time::Duration;
 
 use clap::Parser as _;
 
-use crate::cluster::{Plan, Storage};
-use crate::lab::Wanted;
-use crate::net::Way;
-use crate::place::Place;
-use crate::remote::Remote;
+use crate::cluster::{ClusterConfig, Storage};
+use crate::lab::LabConfig;
+use crate::net::Backend;
+use crate::place::Sandbox;
+use crate::remote::ControlClient;
 
-/// How long a lab may take to do something.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for a request to a running lab.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Nodes in network namespaces of this machine, and bad links between them.
+/// Runs nodes in network namespaces on this machine, with impaired links between them.
 #[derive(Debug, clap::Parser)]
 #[command(name = "netem/lab", after_help = HELP)]
 struct Arguments {
-    /// The folder of the lab, removed with it.
+    /// The lab's directory, which is removed when the lab exits.
     #[arg(long, global = true, default_value = ".netlab", overrides_with = "dir")]
     dir: PathBuf,
-    /// Inside the namespaces already.
+    /// Set when this process is already running inside the lab's namespaces.
     #[arg(long, hide = true)]
     inside: bool,
     #[command(subcommand)]
-    verb: Verb,
+    command: LabCommand,
 }
 
-const HELP: &str = "While a lab is up, actions are given as they stand in scenarios (netem/README.md), for example:
+const HELP: &str = "A running lab accepts the same actions as scenario files (see netem/README.md), for example:
   netem/lab apply wan
   netem/lab link n1 n3 one-way delay 50ms 5ms loss 1%
   netem/lab partition n1,n2 n3        cut n2 n1        heal        clear
   netem/lab kill n3                   start n3         freeze n2   thaw n2        move n2";
 
 #[derive(Debug, clap::Subcommand)]
-enum Verb {
-    /// Make a lab, and keep it until ^C or `down`.
+enum LabCommand {
+    /// Start a lab, and keep it running until Ctrl-C or `down`.
     Up(UpArgs),
-    /// Make a lab, play a scenario in it, and tell what was counted.
+    /// Start a lab, run a scenario in it, and print the link statistics.
     Play {
-        /// The scenario.
+        /// The scenario file.
         file: PathBuf,
         #[command(flatten)]
         up: UpArgs,
     },
-    /// Run a program in the namespace of a node, as a client of the cluster.
+    /// Run a program in a node's namespace, configured as a client of the cluster.
     Exec {
         node: String,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         program: Vec<String>,
     },
-    /// Say who is where, and what links are like.
+    /// Show the nodes' addresses and the links' impairments.
     Show,
-    /// Say what was counted, and how late the emulator was.
+    /// Show the packet counters and the emulator's timing accuracy.
     Report {
         #[arg(long)]
         json: bool,
     },
-    /// Say who hears whom: a line for each that listens, a column for each that speaks.
+    /// Show which nodes can reach each other, with a row per receiver and a column per sender.
     Matrix,
-    /// Begin to count anew.
+    /// Reset the packet counters.
     Forget,
-    /// End the lab, or take away what a killed one has left.
+    /// Stop the lab, or clean up after one that was killed.
     Down,
-    /// Measure a cluster under each profile: the whole ladder, as a table and a picture.
+    /// Benchmark a cluster under each profile, and write a table and a chart.
     Run(ladder::Args),
-    /// Measure what links do to packets, case by case.
+    /// Measure the actual loss, duplication, reordering and delay of a link.
     Gauge(gauge::Args),
-    /// Measure puts and gets in round trips of a lossy link, beside Redis over TCP.
+    /// Measure put and get latency on lossy links in round trips, compared with Redis over TCP.
     Trips(trips::Args),
     #[command(hide = true)]
     Emulate { nodes: usize, seed: u64, control: PathBuf },
@@ -110,67 +112,67 @@ enum Verb {
     Action(Vec<String>),
 }
 
-/// What a lab is to be like.
+/// Arguments of `up` and `play`.
 #[derive(Debug, Clone, clap::Args)]
 struct UpArgs {
-    /// How many nodes.
+    /// Number of nodes.
     #[arg(default_value_t = 3)]
     nodes: usize,
     #[command(flatten)]
-    common: Common,
-    /// What all links are like at first: a profile, `none`, `regions`, or words.
+    common: CommonArgs,
+    /// Initial impairment of all links: a profile, `none`, `regions` or netem parameters.
     #[arg(long, value_name = "SPEC", default_value = "none")]
     apply: String,
-    /// Regions of the nodes for `apply regions`, the first again after the last. By default all of regions.tsv.
+    /// The nodes' regions for `apply regions`, repeated as needed. By default, all regions in regions.tsv.
     #[arg(long, value_delimiter = ',')]
     regions: Vec<String>,
-    /// Namespaces and links alone, without nodes.
+    /// Create only the namespaces and links, and start no nodes.
     #[arg(long)]
     bare: bool,
-    /// Where nodes keep their records.
+    /// The nodes' storage engine.
     #[arg(long, default_value = "embedded")]
     storage: Storage,
 }
 
-/// What all that make labs ask.
+/// Arguments shared by all subcommands that start a lab.
 #[derive(Debug, Clone, clap::Args)]
-struct Common {
-    /// How links are made. By default by the kernel where it has netem, else by the emulator.
+struct CommonArgs {
+    /// Link backend. By default, the kernel if it has netem, and the emulator otherwise.
     #[arg(long)]
-    links: Option<Way>,
-    /// What losses and jitter follow from.
+    links: Option<Backend>,
+    /// Random seed for the emulator's loss and jitter.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Names of nodes are those of IPv6 addresses.
+    /// Resolve node names to IPv6 addresses.
     #[arg(long)]
     ipv6: bool,
-    /// A setting of all nodes.
+    /// A setting that applies to all nodes. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// The program; by default the one built beside this.
+    /// Path of the dynamomini binary. By default, the one in the same directory as this program.
     #[arg(long)]
     program: Option<PathBuf>,
 }
 
-impl Common {
-    /// A lab of so many nodes.
-    fn wanted(&self, nodes: usize, storage: Storage) -> Result<Wanted, String> {
-        let beside = || std::env::current_exe().ok().map(|own| own.with_file_name("dynamomini"));
-        let program = self.program.clone().or_else(beside).filter(|path| path.exists());
-        let program = program.ok_or("the program dynamomini is not there: cargo build, or --program")?;
+impl CommonArgs {
+    /// Returns the configuration for a lab with `nodes` nodes.
+    fn lab_config(&self, nodes: usize, storage: Storage) -> Result<LabConfig, String> {
+        let sibling = || std::env::current_exe().ok().map(|path| path.with_file_name("dynamomini"));
+        let program = self.program.clone().or_else(sibling).filter(|path| path.exists());
+        let program = program.ok_or("the dynamomini binary was not found: run `cargo build`, or pass --program")?;
         let program = program.canonicalize().map_err(|error| error.to_string())?;
-        let plan = Plan { nodes, storage, program, settings: self.settings.clone() };
-        Ok(Wanted { plan, way: self.links, seed: self.seed, six: self.ipv6, bare: false })
+        let cluster = ClusterConfig { nodes, storage, program, settings: self.settings.clone() };
+        Ok(LabConfig { cluster, backend: self.links, seed: self.seed, ipv6: self.ipv6, bare: false })
     }
 }
 
 impl UpArgs {
-    fn run(&self, folder: &Path, scenario: Option<&Path>) -> Result<(), String> {
-        let mut wanted = self.common.wanted(self.nodes, self.storage)?;
-        wanted.bare = self.bare;
+    fn run(&self, dir: &Path, scenario: Option<&Path>) -> Result<(), String> {
+        let mut config = self.common.lab_config(self.nodes, self.storage)?;
+        config.bare = self.bare;
         let all = || actions::regions().into_iter().map(str::to_owned).collect();
-        let home: Vec<String> = if self.regions.is_empty() { all() } else { self.regions.clone() };
-        serve::run(&wanted, folder, &self.apply, &home, scenario)
+        let node_regions: Vec<String> = if self.regions.is_empty() { all() } else { self.regions.clone() };
+        serve::run(&config, dir, &self.apply, &node_regions, scenario)
     }
 }
 
@@ -178,8 +180,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     match arguments.run() {
         Ok(code) => code,
-        Err(why) => {
-            eprintln!("error: {why}");
+        Err(error) => {
+            eprintln!("error: {error}");
             ExitCode::FAILURE
         }
     }
@@ -187,54 +189,54 @@ fn main() -> ExitCode {
 
 impl Arguments {
     fn run(self) -> Result<ExitCode, String> {
-        let folder = self.dir;
+        let dir = self.dir;
         let done = |()| ExitCode::SUCCESS;
-        match self.verb {
-            Verb::Up(_) | Verb::Play { .. } | Verb::Run(_) | Verb::Trips(_) | Verb::Gauge(_) if !self.inside => {
-                outside(&folder)
+        match self.command {
+            LabCommand::Up(_) | LabCommand::Play { .. } | LabCommand::Run(_) | LabCommand::Trips(_) | LabCommand::Gauge(_) if !self.inside => {
+                run_in_sandbox(&dir)
             }
-            Verb::Up(up) => up.run(&folder, None).map(done),
-            Verb::Play { file, up } => up.run(&folder, Some(&file)).map(done),
-            Verb::Run(run) => run.run(&folder).map(done),
-            Verb::Trips(trips) => trips.run(&folder).map(done),
-            Verb::Gauge(gauge) => gauge.run(&folder).map(done),
-            Verb::Exec { node, program } => exec(&folder, &node, &program),
-            Verb::Show => ask(&folder, "show"),
-            Verb::Report { json: false } => ask(&folder, "report"),
-            Verb::Report { json: true } => ask(&folder, "report json"),
-            Verb::Matrix => ask(&folder, "matrix"),
-            Verb::Forget => ask(&folder, "forget"),
-            Verb::Down => place::down(&folder).map(done),
-            Verb::Emulate { nodes, seed, control } => emulator::run(nodes, seed, &control).map(done),
-            Verb::RedisLoad(load) => load.run().map(done),
-            Verb::Action(words) => ask(&folder, &words.join(" ")),
+            LabCommand::Up(up) => up.run(&dir, None).map(done),
+            LabCommand::Play { file, up } => up.run(&dir, Some(&file)).map(done),
+            LabCommand::Run(run) => run.run(&dir).map(done),
+            LabCommand::Trips(trips) => trips.run(&dir).map(done),
+            LabCommand::Gauge(gauge) => gauge.run(&dir).map(done),
+            LabCommand::Exec { node, program } => exec(&dir, &node, &program),
+            LabCommand::Show => send_request(&dir, "show"),
+            LabCommand::Report { json: false } => send_request(&dir, "report"),
+            LabCommand::Report { json: true } => send_request(&dir, "report json"),
+            LabCommand::Matrix => send_request(&dir, "matrix"),
+            LabCommand::Forget => send_request(&dir, "forget"),
+            LabCommand::Down => place::down(&dir).map(done),
+            LabCommand::Emulate { nodes, seed, control } => emulator::run(nodes, seed, &control).map(done),
+            LabCommand::RedisLoad(load) => load.run().map(done),
+            LabCommand::Action(arguments) => send_request(&dir, &arguments.join(" ")),
         }
     }
 }
 
-/// Makes the place, and does the same again inside it.
-fn outside(folder: &Path) -> Result<ExitCode, String> {
-    let place = Place::take(folder)?;
+/// Creates the sandbox, and runs this program again inside it with the same arguments.
+fn run_in_sandbox(dir: &Path) -> Result<ExitCode, String> {
+    let sandbox = Sandbox::create(dir)?;
     let mut arguments = vec!["--inside".to_owned()];
     arguments.extend(std::env::args().skip(1));
-    // Last, so that it goes over one that was given; the folder is known by its whole path inside.
-    arguments.extend(["--dir".to_owned(), place.folder().display().to_string()]);
-    place::enter(&place, &arguments)
+    // Pass the absolute path last, so that it overrides any earlier `--dir`.
+    arguments.extend(["--dir".to_owned(), sandbox.dir().display().to_string()]);
+    place::enter(&sandbox, &arguments)
 }
 
-fn ask(folder: &Path, question: &str) -> Result<ExitCode, String> {
-    let remote = Remote::connect(&serve::control(folder), PATIENCE)
-        .map_err(|why| format!("no lab answers in {}: {why}", folder.display()))?;
-    place::say(remote.ask(question)?.trim_end());
+fn send_request(dir: &Path, request: &str) -> Result<ExitCode, String> {
+    let control = ControlClient::connect(&serve::control_socket(dir), REQUEST_TIMEOUT)
+        .map_err(|error| format!("failed to connect to a lab in {}: {error}", dir.display()))?;
+    place::print_line(control.call(request)?.trim_end());
     Ok(ExitCode::SUCCESS)
 }
 
-fn exec(folder: &Path, node: &str, program: &[String]) -> Result<ExitCode, String> {
-    let mut command = place::command(folder, node, program)?;
-    let folder = folder.canonicalize().map_err(|error| error.to_string())?;
-    command.env("DYNAMOMINI_CLIENT_CONFIG", folder.join("client.toml"));
+fn exec(dir: &Path, node: &str, program: &[String]) -> Result<ExitCode, String> {
+    let mut command = place::command(dir, node, program)?;
+    let dir = dir.canonicalize().map_err(|error| error.to_string())?;
+    command.env("DYNAMOMINI_CLIENT_CONFIG", dir.join("client.toml"));
     let path = std::env::var("PATH").unwrap_or_default();
-    command.env("PATH", format!("{}:{path}", lab::programs(&folder).display()));
+    command.env("PATH", format!("{}:{path}", lab::bin_dir(&dir).display()));
     let status = command.status().map_err(|error| format!("nsenter: {error}"))?;
     Ok(ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }

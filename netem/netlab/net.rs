@@ -1,9 +1,7 @@
-//! The lab's network: a namespace for each node, and links between them by one of two ways, with the same names and
-//! addresses.
+//! The lab's network: one namespace per node, connected by either of two backends with the same names and addresses.
 //!
-//! By the emulator, each node's `eth0` is a TUN device whose other end the emulator holds. By the kernel, it is a cable
-//! into a bridge, whose far end shapes what the node receives, sender by sender. Which way is the caller's choice: none
-//! is taken instead of the other.
+//! With the emulator, a node's `eth0` is a TUN device that the emulator holds. With the kernel backend, it is a veth
+//! device on a bridge. The caller chooses the backend, and there is no fallback from one to the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,45 +12,45 @@ use std::time::Duration;
 
 use crate::actions::Action;
 use crate::emulator::Report;
-use crate::groups::Set;
-use crate::remote::Remote;
+use crate::groups::NodeSet;
+use crate::remote::ControlClient;
 use crate::{emulator, groups, kernel, shell};
 
-/// The longest wait for the emulator's answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// What a node's address grows by when it moves.
-const MOVE: usize = 32;
-/// Most nodes of a lab: what a report of all links finds room in, and what keeps moved addresses apart.
+/// Timeout for a request to the emulator.
+const EMULATOR_TIMEOUT: Duration = Duration::from_secs(10);
+/// Amount added to the last byte of a node's address on each move.
+const ADDRESS_STEP: usize = 32;
+/// Maximum number of nodes. It keeps the report within one datagram, and moved addresses from colliding.
 pub(crate) const NODES_MAX: usize = 24;
 
-/// How links are made.
+/// The mechanism that shapes the links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Way {
-    /// The kernel's netem, on cables of a bridge.
+pub(crate) enum Backend {
+    /// The kernel's netem, on veth devices attached to a bridge.
     Kernel,
-    /// This program's emulator, on TUN devices.
+    /// The built-in emulator, on TUN devices.
     Emulator,
 }
 
-impl Way {
-    /// Whether the kernel has netem, tried on a device of this namespace.
-    pub(crate) fn of_this_kernel() -> Self {
-        let tried = shell::tc("qdisc add dev lo root netem delay 1ms\nqdisc del dev lo root\n");
-        if tried.is_ok() { Self::Kernel } else { Self::Emulator }
+impl Backend {
+    /// Selects the kernel backend if a netem qdisc can be added to the loopback device, and the emulator otherwise.
+    pub(crate) fn detect() -> Self {
+        let probe = shell::tc("qdisc add dev lo root netem delay 1ms\nqdisc del dev lo root\n");
+        if probe.is_ok() { Self::Kernel } else { Self::Emulator }
     }
 }
 
 enum Links {
     Kernel,
-    Emulator { remote: Remote, _process: Process },
+    Emulator { control: ControlClient, _process: Process },
 }
 
-/// A process that ends with its owner.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself; either way it is waited for.
+        // Killing fails if the process has already exited. It must be reaped in either case.
         drop(self.0.kill());
         drop(self.0.wait());
     }
@@ -62,26 +60,26 @@ impl Drop for Process {
 pub(crate) struct Net {
     nodes: usize,
     links: Links,
-    /// How often each node has moved.
+    /// Number of times that each node has changed its address.
     moves: Vec<usize>,
     cuts: BTreeSet<(usize, usize)>,
-    words: BTreeMap<(usize, usize), String>,
-    /// Packets that each node's device had dropped when counting began.
+    specs: BTreeMap<(usize, usize), String>,
+    /// The drop counter of each node's device when the counters were last reset.
     dropped: Vec<u64>,
     hosts: PathBuf,
-    six: bool,
+    ipv6: bool,
 }
 
-/// What a lab's links did, and whether that can be relied on.
+/// The link statistics of a lab.
 #[derive(Debug, Clone, serde::Serialize)]
-pub(crate) struct Account {
-    /// `None` when the kernel makes the links: it counts otherwise (`tc -s qdisc`).
+pub(crate) struct LinkStats {
+    /// `None` with the kernel backend, whose counters are shown by `tc -s qdisc`.
     pub(crate) emulator: Option<Report>,
-    /// Packets lost on no account of what was asked for; a run counts only when there are none.
+    /// Packets dropped outside the link model. A run is valid only if there are none.
     pub(crate) unmodelled: u64,
 }
 
-/// A command that runs in the namespace of a node.
+/// Returns a command that runs in a node's namespace.
 pub(crate) fn inside(node: usize, program: &Path) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &groups::name(node)]).arg(program);
@@ -89,222 +87,222 @@ pub(crate) fn inside(node: usize, program: &Path) -> Command {
 }
 
 impl Net {
-    /// Makes namespaces with clean links. `folder` takes what must have a place in a file system; names are resolved to
-    /// IPv6 addresses if `six` says so.
+    /// Creates the namespaces with unimpaired links. The hosts file and the control socket are placed in `dir`. If
+    /// `ipv6` is set, node names resolve to IPv6 addresses.
     ///
     /// # Errors
-    /// What could not be made.
-    pub(crate) fn new(nodes: usize, way: Way, folder: &Path, seed: u64, six: bool) -> Result<Self, String> {
-        let text = |error: std::io::Error| format!("{}: {error}", folder.display());
-        std::fs::create_dir_all("/run/netns").map_err(text)?;
-        let hosts = folder.join("hosts");
-        std::fs::write(&hosts, "").map_err(text)?;
-        let shown = hosts.display().to_string();
-        shell::run("mount", &["--bind", &shown, "/etc/hosts"])?;
+    /// Fails if a namespace, a device or a file cannot be created.
+    pub(crate) fn new(nodes: usize, backend: Backend, dir: &Path, seed: u64, ipv6: bool) -> Result<Self, String> {
+        let with_path = |error: std::io::Error| format!("{}: {error}", dir.display());
+        std::fs::create_dir_all("/run/netns").map_err(with_path)?;
+        let hosts = dir.join("hosts");
+        std::fs::write(&hosts, "").map_err(with_path)?;
+        let hosts_path = hosts.display().to_string();
+        shell::run("mount", &["--bind", &hosts_path, "/etc/hosts"])?;
         let names: String = (0..nodes).map(|node| format!("netns add {}\n", groups::name(node))).collect();
         shell::ip(None, &format!("link set lo up\n{names}"))?;
-        let links = match way {
-            Way::Kernel => {
-                kernel::lay(nodes)?;
+        let links = match backend {
+            Backend::Kernel => {
+                kernel::create_links(nodes)?;
                 Links::Kernel
             }
-            Way::Emulator => emulate(nodes, seed, folder)?,
+            Backend::Emulator => start_emulator(nodes, seed, dir)?,
         };
         let (moves, dropped) = (vec![0; nodes], vec![0; nodes]);
-        let (cuts, words) = (BTreeSet::new(), BTreeMap::new());
-        let mut net = Self { nodes, links, moves, cuts, words, dropped, hosts, six };
-        (0..nodes).try_for_each(|node| net.settle(node, None))?;
+        let (cuts, specs) = (BTreeSet::new(), BTreeMap::new());
+        let mut net = Self { nodes, links, moves, cuts, specs, dropped, hosts, ipv6 };
+        (0..nodes).try_for_each(|node| net.assign_addresses(node, None))?;
         Ok(net)
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     pub(crate) fn nodes(&self) -> usize {
         self.nodes
     }
 
-    /// The IPv4 and the IPv6 address of a node.
+    /// Returns a node's IPv4 and IPv6 addresses.
     pub(crate) fn addresses(&self, node: usize) -> [String; 2] {
         addresses(node, self.moves[node])
     }
 
-    /// Gives a node its addresses, instead of those before.
-    fn settle(&mut self, node: usize, before: Option<[String; 2]>) -> Result<(), String> {
+    /// Assigns a node's current addresses, replacing those in `before`.
+    fn assign_addresses(&mut self, node: usize, before: Option<[String; 2]>) -> Result<(), String> {
         let name = groups::name(node);
-        let [four, six] = self.addresses(node);
+        let [ipv4, ipv6] = self.addresses(node);
         let mut lines = String::new();
-        // First the old ones: with the first address of a network go all that came to it later.
-        for gone in before.iter().flatten() {
-            let length = if gone.contains(':') { 64 } else { 24 };
-            writeln!(lines, "addr del {gone}/{length} dev eth0").map_err(|error| error.to_string())?;
+        // Remove the old addresses first, because deleting a primary address also deletes its secondary addresses.
+        for old in before.iter().flatten() {
+            let length = if old.contains(':') { 64 } else { 24 };
+            writeln!(lines, "addr del {old}/{length} dev eth0").map_err(|error| error.to_string())?;
         }
-        lines += &format!("addr add {four}/24 dev eth0\naddr add {six}/64 dev eth0 nodad\n");
+        lines += &format!("addr add {ipv4}/24 dev eth0\naddr add {ipv6}/64 dev eth0 nodad\n");
         shell::ip(Some(&name), &lines)?;
         match &self.links {
-            Links::Kernel => kernel::settle(node, self.nodes, &[four, six])?,
-            Links::Emulator { remote, .. } => {
-                let mut orders = format!("place {four} {name}\nplace {six} {name}\n");
-                orders.extend(before.iter().flatten().map(|gone| format!("vacate {gone}\n")));
-                remote.ask(&orders)?;
+            Links::Kernel => kernel::register_addresses(node, self.nodes, &[ipv4, ipv6])?,
+            Links::Emulator { control, .. } => {
+                let mut commands = format!("assign {ipv4} {name}\nassign {ipv6} {name}\n");
+                commands.extend(before.iter().flatten().map(|old| format!("unassign {old}\n")));
+                control.call(&commands)?;
             }
         }
-        self.tell_names()
+        self.write_hosts_file()
     }
 
-    /// Writes whose name has which address.
-    fn tell_names(&self) -> Result<(), String> {
+    /// Writes the hosts file that resolves node names.
+    fn write_hosts_file(&self) -> Result<(), String> {
         let mut text = String::from("127.0.0.1 localhost\n::1 localhost\n");
         for node in 0..self.nodes {
-            let address = &self.addresses(node)[usize::from(self.six)];
+            let address = &self.addresses(node)[usize::from(self.ipv6)];
             writeln!(text, "{address} {}", groups::name(node)).map_err(|error| error.to_string())?;
         }
         std::fs::write(&self.hosts, text).map_err(|error| format!("{}: {error}", self.hosts.display()))
     }
 
-    /// Does what concerns links and addresses; other actions are nothing to it.
+    /// Executes an action that concerns links, and ignores all other actions.
     ///
     /// # Errors
-    /// What could not be done.
+    /// Fails if `tc` or the emulator rejects the change.
     pub(crate) fn perform(&mut self, action: &Action) -> Result<(), String> {
         match action {
-            Action::Shape(ways) => {
-                let changed = ways.iter().map(|(from, to, words)| ((*from, *to), words.clone()));
-                self.words.extend(changed);
-                self.shape(&ways.iter().map(|(from, to, _)| (*from, *to)).collect())
+            Action::Shape(directions) => {
+                let changed = directions.iter().map(|(from, to, spec)| ((*from, *to), spec.clone()));
+                self.specs.extend(changed);
+                self.shape(&directions.iter().map(|(from, to, _)| (*from, *to)).collect())
             }
             Action::Partition(cuts) => self.cut(cuts.clone()),
             Action::Cut(cuts) => self.cut(&self.cuts | cuts),
             Action::Heal => self.cut(BTreeSet::new()),
             Action::Clear => {
                 self.cut(BTreeSet::new())?;
-                let shaped = std::mem::take(&mut self.words).into_keys().collect();
+                let shaped = std::mem::take(&mut self.specs).into_keys().collect();
                 self.shape(&shaped)
             }
-            Action::Note(_) | Action::End | Action::Do(..) => Ok(()),
+            Action::Note(_) | Action::End | Action::Node(..) => Ok(()),
         }
     }
 
-    fn shape(&self, ways: &BTreeSet<(usize, usize)>) -> Result<(), String> {
+    fn shape(&self, directions: &BTreeSet<(usize, usize)>) -> Result<(), String> {
         match &self.links {
-            Links::Kernel => kernel::shape(ways, &self.words, &self.cuts),
-            Links::Emulator { remote, .. } => {
-                let order = |way: &(usize, usize)| {
-                    let words = self.words.get(way).map_or("", String::as_str);
-                    order("shape", way) + " " + words + "\n"
+            Links::Kernel => kernel::shape(directions, &self.specs, &self.cuts),
+            Links::Emulator { control, .. } => {
+                let command = |direction: &(usize, usize)| {
+                    let spec = self.specs.get(direction).map_or("", String::as_str);
+                    link_command("shape", direction) + " " + spec + "\n"
                 };
-                remote.ask(&ways.iter().map(order).collect::<String>()).map(drop)
+                control.call(&directions.iter().map(command).collect::<String>()).map(drop)
             }
         }
     }
 
-    /// Cuts exactly these.
+    /// Replaces the set of cut link directions.
     fn cut(&mut self, cuts: BTreeSet<(usize, usize)>) -> Result<(), String> {
         let before = std::mem::replace(&mut self.cuts, cuts);
         let changed = &before ^ &self.cuts;
         match &self.links {
-            Links::Kernel => kernel::shape(&changed, &self.words, &self.cuts),
-            Links::Emulator { remote, .. } => {
-                let verb = |way| if self.cuts.contains(way) { "cut" } else { "mend" };
-                let orders: String = changed.iter().map(|way| order(verb(way), way) + "\n").collect();
-                if orders.is_empty() { Ok(()) } else { remote.ask(&orders).map(drop) }
+            Links::Kernel => kernel::shape(&changed, &self.specs, &self.cuts),
+            Links::Emulator { control, .. } => {
+                let operation = |direction| if self.cuts.contains(direction) { "cut" } else { "heal" };
+                let commands: String = changed.iter().map(|direction| link_command(operation(direction), direction) + "\n").collect();
+                if commands.is_empty() { Ok(()) } else { control.call(&commands).map(drop) }
             }
         }
     }
 
-    /// Gives nodes other addresses, which their names then have.
+    /// Assigns new addresses to nodes, and updates the hosts file.
     ///
     /// # Errors
-    /// What could not be done.
-    pub(crate) fn move_nodes(&mut self, set: &Set) -> Result<(), String> {
+    /// Fails if an address cannot be changed.
+    pub(crate) fn move_nodes(&mut self, set: &NodeSet) -> Result<(), String> {
         for node in set {
             let before = self.addresses(*node);
             self.moves[*node] = (self.moves[*node] + 1) % 6;
-            self.settle(*node, Some(before))?;
+            self.assign_addresses(*node, Some(before))?;
         }
         Ok(())
     }
 
-    /// What the links are like, for people.
+    /// Describes the addresses, impairments and cuts as text.
     pub(crate) fn show(&self) -> String {
         let mut text = String::new();
         for node in 0..self.nodes {
             text += &format!("{} {}\n", groups::name(node), self.addresses(node).join(" "));
         }
-        for (way, words) in self.words.iter().filter(|(_, words)| !words.is_empty()) {
-            text += &format!("{}\n", order("", way).trim_start().replace(' ', " > ") + ": " + words);
+        for (direction, spec) in self.specs.iter().filter(|(_, spec)| !spec.is_empty()) {
+            text += &format!("{}\n", link_command("", direction).trim_start().replace(' ', " > ") + ": " + spec);
         }
-        let cuts = self.cuts.iter().map(|way| order("", way).trim_start().replace(' ', " > ") + ": cut\n");
+        let cuts = self.cuts.iter().map(|direction| link_command("", direction).trim_start().replace(' ', " > ") + ": cut\n");
         text.extend(cuts);
         text
     }
 
-    /// Begins to count anew.
+    /// Resets the packet counters.
     ///
     /// # Errors
-    /// When somebody does not answer.
-    pub(crate) fn forget(&mut self) -> Result<(), String> {
-        if let Links::Emulator { remote, .. } = &self.links {
-            remote.ask("forget")?;
+    /// Fails if the emulator or `ip` does not respond.
+    pub(crate) fn reset_counters(&mut self) -> Result<(), String> {
+        if let Links::Emulator { control, .. } = &self.links {
+            control.call("reset")?;
         }
         self.dropped = self.all_dropped()?;
         Ok(())
     }
 
-    /// What was counted.
+    /// Returns the statistics since the last reset.
     ///
     /// # Errors
-    /// When somebody does not answer.
-    pub(crate) fn account(&self) -> Result<Account, String> {
+    /// Fails if the emulator or `ip` does not respond.
+    pub(crate) fn stats(&self) -> Result<LinkStats, String> {
         let emulator = match &self.links {
             Links::Kernel => None,
-            Links::Emulator { remote, .. } => {
-                let report: Report = serde_json::from_str(&remote.ask("report")?).map_err(|error| error.to_string())?;
+            Links::Emulator { control, .. } => {
+                let report: Report = serde_json::from_str(&control.call("report")?).map_err(|error| error.to_string())?;
                 Some(report)
             }
         };
         let now: u64 = self.all_dropped()?.iter().sum();
         let refused = emulator.as_ref().map_or(0, |report| report.refused);
         let unmodelled = now.saturating_sub(self.dropped.iter().sum()) + refused;
-        Ok(Account { emulator, unmodelled })
+        Ok(LinkStats { emulator, unmodelled })
     }
 
-    /// What each node's device has dropped: of what it sent; and of what it received, unless the kernel's netem may
-    /// have made it such that nobody wants it.
+    /// Returns the number of packets that each node's device has dropped. Receive drops count only with the emulator,
+    /// because the kernel's netem can cause them by corrupting frames.
     fn all_dropped(&self) -> Result<Vec<u64>, String> {
-        let both = matches!(self.links, Links::Emulator { .. });
+        let count_received = matches!(self.links, Links::Emulator { .. });
         (0..self.nodes)
-            .map(|node| dropped(node).map(|(sent, received)| sent + if both { received } else { 0 }))
+            .map(|node| dropped(node).map(|(sent, received)| sent + if count_received { received } else { 0 }))
             .collect()
     }
 }
 
-fn order(verb: &str, (from, to): &(usize, usize)) -> String {
-    format!("{verb} {} {}", groups::name(*from), groups::name(*to))
+fn link_command(operation: &str, (from, to): &(usize, usize)) -> String {
+    format!("{operation} {} {}", groups::name(*from), groups::name(*to))
 }
 
 fn addresses(node: usize, moves: usize) -> [String; 2] {
-    let host = node + 1 + moves * MOVE;
+    let host = node + 1 + moves * ADDRESS_STEP;
     [format!("10.77.0.{host}"), format!("fd77::{host:x}")]
 }
 
-/// What a node's device has dropped so far of what it sent and of what it received.
+/// Returns the numbers of outgoing and incoming packets that a node's device has dropped.
 fn dropped(node: usize) -> Result<(u64, u64), String> {
-    let listed = shell::run("ip", &["-n", &groups::name(node), "-s", "-j", "link", "show", "eth0"])?;
-    let listed: serde_json::Value = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
-    let of = |side: &str| listed[0]["stats64"][side]["dropped"].as_u64();
-    of("tx").zip(of("rx")).ok_or_else(|| "ip does not say what was dropped".to_owned())
+    let output = shell::run("ip", &["-n", &groups::name(node), "-s", "-j", "link", "show", "eth0"])?;
+    let output: serde_json::Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
+    let counter = |side: &str| output[0]["stats64"][side]["dropped"].as_u64();
+    counter("tx").zip(counter("rx")).ok_or_else(|| "the output of ip has no drop counters".to_owned())
 }
 
-/// Starts the emulator, before all other work of the machine where that is allowed, and moves its devices to the nodes.
-fn emulate(nodes: usize, seed: u64, folder: &Path) -> Result<Links, String> {
-    let control = folder.join("emulator");
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
+/// Starts the emulator, with real-time priority if permitted, and moves its devices into the nodes' namespaces.
+fn start_emulator(nodes: usize, seed: u64, dir: &Path) -> Result<Links, String> {
+    let control = dir.join("emulator");
+    let executable = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new("chrt");
-    // Its children, if it had any, would not inherit it.
+    // Child processes must not inherit the real-time priority.
     command.args(["--reset-on-fork", "--fifo", "10"]);
     if shell::run("chrt", &["--fifo", "10", "true"]).is_err() {
         command = Command::new("env");
     }
-    command.arg(own).args(["emulate", &nodes.to_string(), &seed.to_string()]).arg(&control);
+    command.arg(executable).args(["emulate", &nodes.to_string(), &seed.to_string()]).arg(&control);
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut process = Process(spawned.map_err(|error| format!("{command:?}: {error}"))?);
     let mut line = String::new();
@@ -312,7 +310,7 @@ fn emulate(nodes: usize, seed: u64, folder: &Path) -> Result<Links, String> {
         BufReader::new(out).read_line(&mut line).map_err(|error| error.to_string())?;
     }
     if line.trim() != "ready" {
-        return Err("the emulator did not start: it needs /dev/net/tun, and the right to make devices".to_owned());
+        return Err("the emulator failed to start: it needs /dev/net/tun and permission to create devices".to_owned());
     }
     for node in 0..nodes {
         let (name, device) = (groups::name(node), emulator::device(node));
@@ -320,14 +318,14 @@ fn emulate(nodes: usize, seed: u64, folder: &Path) -> Result<Links, String> {
         let lines = format!("link set dev {device} name eth0\nlink set dev eth0 addrgenmode none up\nlink set lo up\n");
         shell::ip(Some(&name), &lines)?;
     }
-    Ok(Links::Emulator { remote: Remote::connect(&control, PATIENCE)?, _process: process })
+    Ok(Links::Emulator { control: ControlClient::connect(&control, EMULATOR_TIMEOUT)?, _process: process })
 }
 
-/// Takes namespaces of a network that is gone away, so that another can be made by the same names.
+/// Deletes the namespaces of a network that has been dropped, so that a new network can reuse their names.
 ///
 /// # Errors
-/// When one cannot be.
-pub(crate) fn take_down(nodes: usize) -> Result<(), String> {
+/// Fails if a namespace or the hosts file mount cannot be removed.
+pub(crate) fn delete_namespaces(nodes: usize) -> Result<(), String> {
     let mut lines: String = (0..nodes).map(|node| format!("netns del {}\n", groups::name(node))).collect();
     if shell::run("ip", &["link", "show", "br0"]).is_ok() {
         lines += "link del br0\n";

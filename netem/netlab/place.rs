@@ -1,9 +1,9 @@
-//! Where a lab lives: namespaces that end with its first process however that ends, and a folder that is removed with
-//! it.
+//! The lab's sandbox: namespaces that disappear when the lab's first process exits for any reason, and a directory that
+//! is removed with them.
 //!
-//! The outer process holds a lock in the folder and waits; all else happens in an inner one. Whatever ends the outer
-//! process ends the inner one, and with it all processes, devices and namespaces. What a killed one leaves is the
-//! folder, which the next lab there, or `down`, takes away.
+//! The outer process holds a lock file in the directory and waits, while an inner process does all the work. When the
+//! outer process dies, so does the inner one, along with all processes, devices and namespaces. A killed lab leaves
+//! only its directory, which the next lab or `down` removes.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -12,102 +12,103 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use crate::shell;
-use crate::wait::within;
+use crate::wait::poll_until;
 
-/// How long a lab may take to end.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// What takes a namespace and a device to find out whether a lab can be made.
-const TRIAL: &str = "ip link add t0 type veth peer name t1 && mount -t tmpfs none /run";
-/// Enters a node's namespace, in the folder one is in: that must be entered once more, since mounts are others there.
-const ENTER: &str = r#"
+/// Time to wait for a lab to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// A script that checks for permission to create devices and mounts.
+const PROBE_SCRIPT: &str = "ip link add t0 type veth peer name t1 && mount -t tmpfs none /run";
+/// A script that enters a node's namespace. It restores the working directory first, because joining the mount
+/// namespace resets it.
+const ENTER_SCRIPT: &str = r#"
 cd "$1" && shift || exit
-[ -e "/run/netns/$1" ] || { echo "error: there is no node '$1':" $(ls /run/netns) >&2; exit 1; }
+[ -e "/run/netns/$1" ] || { echo "error: unknown node '$1'; the nodes are" $(ls /run/netns) >&2; exit 1; }
 exec ip netns exec "$@""#;
 
-/// A folder that is a lab's own while its lock is held.
-pub(crate) struct Place {
-    folder: PathBuf,
+/// A lab's directory, owned for as long as its lock file is held.
+pub(crate) struct Sandbox {
+    dir: PathBuf,
     _lock: File,
 }
 
-fn lock_file(folder: &Path) -> PathBuf {
-    folder.join("lock")
+fn lock_file(dir: &Path) -> PathBuf {
+    dir.join("lock")
 }
 
-fn text(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
+fn with_path(path: &Path) -> impl Fn(std::io::Error) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }
 
-/// Takes the folder of a lab that is gone away. `false` when one runs there.
-fn sweep(folder: &Path) -> Result<bool, String> {
-    let lock = lock_file(folder);
+/// Removes the directory of a lab that has exited. Returns `false` if a lab is still running there.
+fn remove_if_stale(dir: &Path) -> Result<bool, String> {
+    let lock = lock_file(dir);
     let file = match File::open(&lock) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(text(&lock)(error)),
+        Err(error) => return Err(with_path(&lock)(error)),
     };
     if file.try_lock().is_err() {
         return Ok(false);
     }
-    std::fs::remove_dir_all(folder).map_err(text(folder))?;
+    std::fs::remove_dir_all(dir).map_err(with_path(dir))?;
     Ok(true)
 }
 
-impl Place {
-    /// Makes the folder.
+impl Sandbox {
+    /// Creates and locks the directory.
     ///
     /// # Errors
-    /// When a lab runs there, or the folder is somebody else's.
-    pub(crate) fn take(folder: &Path) -> Result<Self, String> {
-        if !sweep(folder)? {
+    /// Fails if a lab is running there, or the directory has other contents.
+    pub(crate) fn create(dir: &Path) -> Result<Self, String> {
+        if !remove_if_stale(dir)? {
             return Err(format!(
-                "a lab runs in {}: end it with `netem/lab down`, or name another --dir",
-                folder.display()
+                "a lab is already running in {}: stop it with `netem/lab down`, or pass another --dir",
+                dir.display()
             ));
         }
-        std::fs::create_dir_all(folder).map_err(text(folder))?;
-        let mut entries = std::fs::read_dir(folder).map_err(text(folder))?;
+        std::fs::create_dir_all(dir).map_err(with_path(dir))?;
+        let mut entries = std::fs::read_dir(dir).map_err(with_path(dir))?;
         if entries.next().is_some() {
-            return Err(format!("{} holds what no lab has put there: name another --dir", folder.display()));
+            return Err(format!("{} is not empty and is not a lab directory: pass another --dir", dir.display()));
         }
-        let path = lock_file(folder);
-        let lock = File::create(&path).map_err(text(&path))?;
+        let path = lock_file(dir);
+        let lock = File::create(&path).map_err(with_path(&path))?;
         lock.try_lock().map_err(|error| format!("{}: {error}", path.display()))?;
-        let folder = folder.canonicalize().map_err(text(folder))?;
-        let place = Self { folder, _lock: lock };
-        if place.folder.starts_with("/run") {
-            return Err("inside a lab /run is another one: name a --dir elsewhere".to_owned());
+        let dir = dir.canonicalize().map_err(with_path(dir))?;
+        let sandbox = Self { dir, _lock: lock };
+        if sandbox.dir.starts_with("/run") {
+            return Err("a lab mounts its own /run: pass a --dir outside /run".to_owned());
         }
-        Ok(place)
+        Ok(sandbox)
     }
 
-    /// Where it is.
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    /// Returns the absolute path of the directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 }
 
-impl Drop for Place {
+impl Drop for Sandbox {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.folder) {
-            eprintln!("{} is left behind: {error}", self.folder.display());
+        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+            eprintln!("failed to remove {}: {error}", self.dir.display());
         }
     }
 }
 
-/// Why no lab can be made here; `None` when one can.
-pub(crate) fn obstacle() -> Option<String> {
-    let mut trial = namespaces();
-    trial.args(["sh", "-c", TRIAL]);
-    shell::feed(trial, "").err().map(|why| {
+/// Returns the reason that no lab can be created here, if there is one.
+pub(crate) fn missing_prerequisite() -> Option<String> {
+    let mut probe = namespaces();
+    probe.args(["sh", "-c", PROBE_SCRIPT]);
+    shell::run_with_input(probe, "").err().map(|reason| {
         format!(
-            "a lab takes root, and unshare, setpriv, nsenter, mount (util-linux) and ip, tc (iproute2): {}",
-            why.trim()
+            "a lab needs root, unshare, setpriv, nsenter and mount (util-linux), and ip and tc (iproute2): {}",
+            reason.trim()
         )
     })
 }
 
-/// A command in new namespaces, all of whose processes die with the one that started it.
+/// Returns a command that runs in new namespaces, whose processes are all killed when this process exits.
 fn namespaces() -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid", "--fork", "--kill-child"]);
@@ -115,91 +116,91 @@ fn namespaces() -> Command {
     command
 }
 
-/// Runs this program in new namespaces with these arguments, until it ends or somebody ends this one.
+/// Runs this program in new namespaces, until it exits or this process receives a termination signal.
 ///
 /// # Errors
-/// When it could not be started.
-pub(crate) fn enter(place: &Place, arguments: &[String]) -> Result<ExitCode, String> {
-    if let Some(why) = obstacle() {
-        return Err(why);
+/// Fails if the namespaces cannot be created.
+pub(crate) fn enter(sandbox: &Sandbox, arguments: &[String]) -> Result<ExitCode, String> {
+    if let Some(reason) = missing_prerequisite() {
+        return Err(reason);
     }
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
+    let executable = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = namespaces();
-    // The shell is the first process of its namespace, which is deaf to an interrupt; its child is not.
+    // PID 1 of a namespace ignores SIGINT, so a shell takes that role and this program runs as its child.
     command.args(["sh", "-c", "mount -t tmpfs none /run && \"$@\"; exit $?", "sh"]);
-    command.arg(own).args(arguments);
+    command.arg(executable).args(arguments);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| error.to_string())?.block_on(wait(place, command))
+    runtime.map_err(|error| error.to_string())?.block_on(wait(sandbox, command))
 }
 
-async fn wait(place: &Place, command: Command) -> Result<ExitCode, String> {
+async fn wait(sandbox: &Sandbox, command: Command) -> Result<ExitCode, String> {
     use tokio::signal::unix::{SignalKind, signal};
-    let say = |error: std::io::Error| error.to_string();
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(say)?;
-    let mut end = signal(SignalKind::terminate()).map_err(say)?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(say)?;
-    // In a group of its own, so that ^C reaches this process alone, which then ends the other.
+    let error_text = |error: std::io::Error| error.to_string();
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(error_text)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(error_text)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(error_text)?;
+    // Use a separate process group, so that Ctrl-C reaches only this process, which then kills the child.
     let mut command = tokio::process::Command::from(command);
-    let mut child = command.process_group(0).stdin(Stdio::null()).spawn().map_err(say)?;
+    let mut child = command.process_group(0).stdin(Stdio::null()).spawn().map_err(error_text)?;
     let pids = format!("{} {}\n", std::process::id(), child.id().unwrap_or(0));
-    std::fs::write(lock_file(place.folder()), pids).map_err(say)?;
+    std::fs::write(lock_file(sandbox.dir()), pids).map_err(error_text)?;
     tokio::select! {
         biased;
         status = child.wait() => {
-            let code = status.map_err(say)?.code().and_then(|code| u8::try_from(code).ok());
+            let code = status.map_err(error_text)?.code().and_then(|code| u8::try_from(code).ok());
             return Ok(ExitCode::from(code.unwrap_or(1)));
         }
         _ = interrupt.recv() => {}
-        _ = end.recv() => {}
+        _ = terminate.recv() => {}
         _ = hangup.recv() => {}
     }
-    child.kill().await.map_err(say)?;
+    child.kill().await.map_err(error_text)?;
     Ok(ExitCode::from(130))
 }
 
-/// The process ids of the outer process and of the one that holds the namespaces.
-fn pids(folder: &Path) -> Result<(String, String), String> {
-    let mut noted = String::new();
-    let path = lock_file(folder);
-    let nobody = |_| format!("no lab runs in {}", folder.display());
-    File::open(&path).map_err(nobody)?.read_to_string(&mut noted).map_err(text(&path))?;
-    let mut words = noted.split_whitespace().map(str::to_owned);
-    words.next().zip(words.next()).ok_or_else(|| format!("the lab in {} is just starting", folder.display()))
+/// Returns the IDs of the outer process and of the process that holds the namespaces.
+fn pids(dir: &Path) -> Result<(String, String), String> {
+    let mut contents = String::new();
+    let path = lock_file(dir);
+    let not_running = |_| format!("no lab is running in {}", dir.display());
+    File::open(&path).map_err(not_running)?.read_to_string(&mut contents).map_err(with_path(&path))?;
+    let mut words = contents.split_whitespace().map(str::to_owned);
+    words.next().zip(words.next()).ok_or_else(|| format!("the lab in {} is still starting", dir.display()))
 }
 
-/// Ends the lab of a folder, and takes away what a killed one has left.
+/// Stops the lab in `dir`, or removes the directory of a lab that was killed.
 ///
 /// # Errors
-/// When it does not end.
-pub(crate) fn down(folder: &Path) -> Result<(), String> {
-    if sweep(folder)? {
+/// Fails if the lab does not exit in time.
+pub(crate) fn down(dir: &Path) -> Result<(), String> {
+    if remove_if_stale(dir)? {
         return Ok(());
     }
-    let (outer, _) = pids(folder)?;
+    let (outer, _) = pids(dir)?;
     shell::run("kill", &["-TERM", &outer])?;
-    // The lock is the first to be removed; or the last, by this sweep, if the lab could not do it.
-    within(PATIENCE, || matches!(sweep(folder), Ok(true)) && !folder.exists())
+    // The lab normally removes its directory. If it could not, the removal is done here.
+    poll_until(EXIT_TIMEOUT, || matches!(remove_if_stale(dir), Ok(true)) && !dir.exists())
         .map(drop)
-        .ok_or_else(|| format!("the lab in {} does not end: process {outer}", folder.display()))
+        .ok_or_else(|| format!("the lab in {} did not exit (process {outer})", dir.display()))
 }
 
-/// A command that runs in the namespace of a node of the lab of a folder.
+/// Returns a command that runs in a node's namespace in the lab at `dir`.
 ///
 /// # Errors
-/// When no lab runs there.
-pub(crate) fn command(folder: &Path, node: &str, program: &[String]) -> Result<Command, String> {
-    let (_, inner) = pids(folder)?;
-    let here = std::env::current_dir().map_err(|error| error.to_string())?;
+/// Fails if no lab is running there.
+pub(crate) fn command(dir: &Path, node: &str, program: &[String]) -> Result<Command, String> {
+    let (_, inner) = pids(dir)?;
+    let working_dir = std::env::current_dir().map_err(|error| error.to_string())?;
     let mut command = Command::new("nsenter");
     command.args(["--target", &inner, "--net", "--mount"]).arg(format!("--pid=/proc/{inner}/ns/pid_for_children"));
-    command.args(["sh", "-c", ENTER, "sh"]).arg(here).arg(node);
+    command.args(["sh", "-c", ENTER_SCRIPT, "sh"]).arg(working_dir).arg(node);
     command.args(program);
     Ok(command)
 }
 
-/// Says something that a person may read while it runs on.
-pub(crate) fn say(line: &str) {
+/// Prints a line and flushes it, so that progress is visible through a pipe.
+pub(crate) fn print_line(line: &str) {
     let mut out = std::io::stdout();
-    // Whoever reads no more need not be told.
+    // A closed pipe must not stop the lab.
     drop(writeln!(out, "{line}").and_then(|()| out.flush()));
 }

@@ -1,27 +1,25 @@
-//! The ladder as a picture: for each profile and cluster a bar from p50 to p99 on a logarithmic scale, and a mark at
+//! Draws the ladder results as an SVG chart. Each row is a bar from p50 to p99 on a logarithmic scale, with a mark at
 //! p99.9.
-//!
-//! Plain SVG, made by hand.
 
 use crate::ladder::Row;
 
 const WIDTH: f64 = 960.0;
-/// Where bars begin and end.
+/// The left and right edges of the plot area.
 const LEFT: f64 = 240.0;
 const RIGHT: f64 = WIDTH - 130.0;
 const TOP: f64 = 60.0;
 /// Height of one bar with its gap.
 const STEP: f64 = 18.0;
-/// Decades of milliseconds: from a tenth to a hundred thousand.
+/// The axis range as powers of ten, from 0.1 ms to 100 s.
 const DECADES: (i32, i32) = (-1, 5);
 
 fn x(ms: f64) -> f64 {
     let (low, high) = (f64::from(DECADES.0), f64::from(DECADES.1));
-    let place = (ms.max(1e-3).log10().clamp(low, high) - low) / (high - low);
-    LEFT + (RIGHT - LEFT) * place
+    let fraction = (ms.max(1e-3).log10().clamp(low, high) - low) / (high - low);
+    LEFT + (RIGHT - LEFT) * fraction
 }
 
-/// Draws rows; those without latencies get their names alone.
+/// Draws the chart. Rows without latencies get a label but no bar.
 pub(crate) fn ladder(rows: &[Row]) -> String {
     let height = TOP + STEP * f64::from(u32::try_from(rows.len()).unwrap_or(u32::MAX)) + 20.0;
     let mut parts = vec![
@@ -33,7 +31,7 @@ pub(crate) fn ladder(rows: &[Row]) -> String {
             10.0,
             24.0,
             "start",
-            "latency by profile: bar from p50 to p99, mark at p99.9; operations a second on the right",
+            "latency by profile: bar from p50 to p99, mark at p99.9; operations per second on the right",
         ),
     ];
     for decade in DECADES.0..=DECADES.1 {
@@ -78,9 +76,9 @@ fn bar(row: &Row, y: f64) -> Vec<String> {
     parts
 }
 
-fn text(x: f64, y: f64, anchor: &str, words: &str) -> String {
-    let words = words.replace('&', "&amp;").replace('<', "&lt;");
-    format!("<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{words}</text>")
+fn text(x: f64, y: f64, anchor: &str, label: &str) -> String {
+    let label = label.replace('&', "&amp;").replace('<', "&lt;");
+    format!("<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{label}</text>")
 }
 
 #[cfg(test)]
@@ -88,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_become_bars_and_those_without_latencies_names() {
+    fn rows_without_latencies_have_no_bar() {
         let row = |p50: &str| {
             let fields = [("profile", "a<b"), ("nodes", "3"), ("engine", "redis"), ("p50_ms", p50), ("p99_ms", "900")];
             fields.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect::<Row>()

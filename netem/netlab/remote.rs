@@ -1,52 +1,53 @@
-//! Questions and answers as Unix datagrams, of the lab to its emulator, and of verbs to the lab.
+//! A request-response client over Unix datagrams. The lab uses it to control the emulator, and subcommands use it to
+//! control the lab.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The longest answer.
-const ANSWER_MAX: usize = 1 << 20;
+/// Maximum response size.
+const RESPONSE_MAX: usize = 1 << 20;
 
-/// One end that asks.
-pub(crate) struct Remote {
+/// A client of a control socket.
+pub(crate) struct ControlClient {
     socket: UnixDatagram,
-    own: PathBuf,
+    local_path: PathBuf,
 }
 
-impl Remote {
-    /// Connects to whoever answers at `path`; answers come to a socket beside it.
+impl ControlClient {
+    /// Connects to the control socket at `path`. Responses arrive at a temporary socket in the same directory.
     ///
     /// # Errors
-    /// When nobody is there.
-    pub(crate) fn connect(path: &Path, patience: Duration) -> Result<Self, String> {
-        let own = path.with_extension(format!("{}", std::process::id()));
-        let text = |error: std::io::Error| format!("{}: {error}", path.display());
-        let socket = UnixDatagram::bind(&own).map_err(text)?;
-        let remote = Self { socket, own };
-        remote.socket.connect(path).map_err(text)?;
-        remote.socket.set_read_timeout(Some(patience)).map_err(text)?;
-        Ok(remote)
+    /// Fails if nothing is listening at `path`.
+    pub(crate) fn connect(path: &Path, timeout: Duration) -> Result<Self, String> {
+        let local_path = path.with_extension(format!("{}", std::process::id()));
+        let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
+        let socket = UnixDatagram::bind(&local_path).map_err(with_path)?;
+        let control = Self { socket, local_path };
+        control.socket.connect(path).map_err(with_path)?;
+        control.socket.set_read_timeout(Some(timeout)).map_err(with_path)?;
+        Ok(control)
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
-    /// What the other end has against it, or that it does not answer.
-    pub(crate) fn ask(&self, question: &str) -> Result<String, String> {
-        self.socket.send(question.as_bytes()).map_err(|error| format!("asking: {error}"))?;
-        let mut buffer = vec![0; ANSWER_MAX];
-        let length = self.socket.recv(&mut buffer).map_err(|error| format!("no answer: {error}"))?;
-        let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        match answer.strip_prefix("error: ") {
-            Some(why) => Err(why.to_owned()),
-            None => Ok(answer),
+    /// Fails if the server returns an error or does not respond in time.
+    pub(crate) fn call(&self, request: &str) -> Result<String, String> {
+        self.socket.send(request.as_bytes()).map_err(|error| format!("failed to send the request: {error}"))?;
+        let mut buffer = vec![0; RESPONSE_MAX];
+        let length = self.socket.recv(&mut buffer).map_err(|error| format!("no response: {error}"))?;
+        let response = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        match response.strip_prefix("error: ") {
+            Some(reason) => Err(reason.to_owned()),
+            None => Ok(response),
         }
     }
 }
 
-impl Drop for Remote {
+impl Drop for ControlClient {
     fn drop(&mut self) {
-        // The folder is removed at the end in any case.
-        drop(std::fs::remove_file(&self.own));
+        // A failure is harmless, because the whole directory is removed when the lab exits.
+        drop(std::fs::remove_file(&self.local_path));
     }
 }

@@ -1,97 +1,98 @@
-//! A lab that runs until it is ended, and does what other processes ask of it by datagrams.
+//! The `up` and `play` subcommands: run a lab that serves requests on its control socket, or that follows a scenario.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::actions::Step;
-use crate::lab::{Lab, Wanted};
-use crate::place::say;
+use crate::lab::{Lab, LabConfig};
+use crate::place::print_line;
 use crate::{actions, gauge, groups, lab};
 
-/// The longest question.
-const QUESTION_MAX: usize = 4_096;
+/// Maximum request size.
+const REQUEST_MAX: usize = 4_096;
 
-/// Where the lab of a folder is asked.
-pub(crate) fn control(folder: &Path) -> PathBuf {
-    folder.join("control")
+/// Returns the path of a lab's control socket.
+pub(crate) fn control_socket(dir: &Path) -> PathBuf {
+    dir.join("control")
 }
 
-/// Makes a lab and serves it for ever, or until its scenario ends.
+/// Starts a lab, and runs it until its scenario ends or, without a scenario, indefinitely.
 ///
 /// # Errors
-/// What could not be made, or be done of the scenario.
+/// Fails if the input is invalid, the lab cannot be started or a scenario step fails.
 pub(crate) fn run(
-    wanted: &Wanted,
-    folder: &Path,
+    config: &LabConfig,
+    dir: &Path,
     apply: &str,
-    home: &[String],
+    node_regions: &[String],
     scenario: Option<&Path>,
 ) -> Result<(), String> {
-    let nodes = wanted.plan.nodes;
-    // Read before anything is made, so that a fault shows at once.
-    let first = actions::parse(&format!("apply {apply}"), nodes, home)?;
+    let nodes = config.cluster.nodes;
+    // Parse the input before starting the lab, so that errors are reported immediately.
+    let first = actions::parse(&format!("apply {apply}"), nodes, node_regions)?;
     let steps = scenario.map(|path| {
         let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        actions::scenario(&text, nodes, home).map_err(|why| format!("{}: {why}", path.display()))
+        actions::parse_scenario(&text, nodes, node_regions).map_err(|reason| format!("{}: {reason}", path.display()))
     });
     let steps = steps.transpose()?;
-    let mut lab = Lab::new(wanted, folder)?;
+    let mut lab = Lab::new(config, dir)?;
     lab.perform(&first)?;
     match steps {
         Some(steps) => play(&mut lab, &steps),
-        None => serve(&mut lab, home),
+        None => serve(&mut lab, node_regions),
     }
 }
 
-fn serve(lab: &mut Lab, home: &[String]) -> Result<(), String> {
-    let path = control(lab.folder());
+fn serve(lab: &mut Lab, node_regions: &[String]) -> Result<(), String> {
+    let path = control_socket(lab.dir());
     let socket = UnixDatagram::bind(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let last = groups::name(lab.net.nodes() - 1);
-    say(&format!(
-        "ready: n1 to {last}. Elsewhere, for example: netem/lab exec n1 dynamomini status; netem/lab link n1 n2 delay 50ms loss 1%"
+    print_line(&format!(
+        "ready: n1 to {last}. In another terminal, try: netem/lab exec n1 dynamomini status; netem/lab link n1 n2 \
+         delay 50ms loss 1%"
     ));
-    let mut buffer = [0; QUESTION_MAX];
+    let mut buffer = [0; REQUEST_MAX];
     loop {
         let (length, from) = socket.recv_from(&mut buffer).map_err(|error| error.to_string())?;
-        let question = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        let answer = answer(lab, home, &question).unwrap_or_else(|why| format!("error: {why}"));
+        let request = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        let response = handle_request(lab, node_regions, &request).unwrap_or_else(|reason| format!("error: {reason}"));
         if let Some(to) = from.as_pathname()
-            && let Err(error) = socket.send_to(answer.as_bytes(), to)
+            && let Err(error) = socket.send_to(response.as_bytes(), to)
         {
-            say(&format!("no answer to {question}: {error}"));
+            print_line(&format!("failed to reply to {request}: {error}"));
         }
     }
 }
 
-fn answer(lab: &mut Lab, home: &[String], question: &str) -> Result<String, String> {
-    match question.trim() {
+fn handle_request(lab: &mut Lab, node_regions: &[String], request: &str) -> Result<String, String> {
+    match request.trim() {
         "show" => Ok(lab.net.show()),
-        "report" => Ok(lab::told(&lab.net.account()?)),
-        "report json" => serde_json::to_string(&lab.net.account()?).map_err(|error| error.to_string()),
+        "report" => Ok(lab::format_stats(&lab.net.stats()?)),
+        "report json" => serde_json::to_string(&lab.net.stats()?).map_err(|error| error.to_string()),
         "matrix" => gauge::matrix(lab),
-        "forget" => lab.net.forget().map(|()| "ok".to_owned()),
+        "forget" => lab.net.reset_counters().map(|()| "ok".to_owned()),
         line => {
-            let action = actions::parse(line, lab.net.nodes(), home)?;
+            let action = actions::parse(line, lab.net.nodes(), node_regions)?;
             lab.perform(&action).map(|()| "ok".to_owned())
         }
     }
 }
 
-/// Does what a scenario says at its times, and tells what was counted.
+/// Executes each step of a scenario at its time, and prints the link statistics.
 fn play(lab: &mut Lab, steps: &[Step]) -> Result<(), String> {
     let began = Instant::now();
-    lab.net.forget()?;
+    lab.net.reset_counters()?;
     for step in steps {
-        lab::pause(step.at.saturating_sub(began.elapsed()));
-        say(&format!("t+{:.1}s {}", began.elapsed().as_secs_f64(), step.words));
+        std::thread::sleep(step.at.saturating_sub(began.elapsed()));
+        print_line(&format!("t+{:.1}s {}", began.elapsed().as_secs_f64(), step.text));
         lab.perform(&step.action)?;
     }
-    let account = lab.net.account()?;
-    say(&lab::told(&account));
-    if account.unmodelled == 0 {
+    let stats = lab.net.stats()?;
+    print_line(&lab::format_stats(&stats));
+    if stats.unmodelled == 0 {
         Ok(())
     } else {
-        Err("this run does not count: packets were lost on no account".to_owned())
+        Err("the run is invalid: packets were dropped outside the link model".to_owned())
     }
 }

@@ -1,64 +1,63 @@
-//! What a link does to packets, read from the words that tc-netem(8) takes.
+//! Parses link impairments from tc-netem(8) parameters.
 //!
-//! Pure: text in, a value or a sentence about the first fault out. It takes a part of tc's words, each with tc's
-//! meaning, and rejects the others by name, so that the same line never means two things to the kernel and to the
-//! emulator.
+//! A subset of the parameters is supported, each with the same meaning as in tc. All others are rejected, so that the
+//! kernel and the emulator never interpret the same line differently.
 
 use std::time::Duration;
 
-/// Packets that a link holds unless `limit` says otherwise, as in the kernel.
-const LIMIT: usize = 1_000;
-/// Most packets that `limit` may allow: what the emulator is willing to keep for one link.
+/// The default queue limit in packets, as in the kernel.
+const DEFAULT_LIMIT: usize = 1_000;
+/// Maximum queue limit, which bounds the emulator's memory per link.
 const LIMIT_MAX: usize = 1_000_000;
-/// The longest delay and jitter.
+/// Maximum delay and jitter.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// The slowest and the fastest rate, in bits a second; the fastest is what the kernel's way of shaping passes.
+/// Minimum and maximum rate in bits per second. The maximum is the rate of the kernel backend's token bucket.
 const RATE_MIN: f64 = 1e3;
 const RATE_MAX: f64 = 1e9;
-/// The most packets between two reordered ones.
+/// Maximum reordering gap, in packets.
 const GAP_MAX: u32 = 100_000;
 
-/// Which packets are lost.
+/// A packet loss model.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub(crate) enum Loss {
-    /// None.
+    /// No loss.
     #[default]
     None,
-    /// Each with this probability, whatever became of the others.
+    /// Each packet is lost independently with this probability.
     Random(f64),
-    /// As two states say between which the link moves with each packet.
+    /// The Gilbert-Elliott model, which may switch between a good and a bad state on each packet.
     Gemodel {
-        /// From good to bad.
-        worsens: f64,
-        /// From bad to good.
-        improves: f64,
-        /// Lost in the bad state.
+        /// Probability of switching from the good to the bad state.
+        to_bad: f64,
+        /// Probability of switching from the bad to the good state.
+        to_good: f64,
+        /// Loss probability in the bad state.
         bad: f64,
-        /// Lost in the good state.
+        /// Loss probability in the good state.
         good: f64,
     },
 }
 
-/// One direction of a link.
+/// The impairment of one link direction.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Impairment {
     pub(crate) delay: Duration,
     pub(crate) jitter: Duration,
-    /// Of each delay with the one before, from 0 to 1.
+    /// Correlation between consecutive delays, from 0 to 1.
     pub(crate) delay_correlation: f64,
-    /// The table of the jitter; uniform without one.
+    /// The name of the jitter distribution, or `None` for uniform.
     pub(crate) distribution: Option<String>,
     pub(crate) loss: Loss,
-    /// Shares of packets, from 0 to 1.
+    /// Probabilities from 0 to 1.
     pub(crate) duplicate: f64,
     pub(crate) corrupt: f64,
     pub(crate) reorder: f64,
     pub(crate) reorder_correlation: f64,
-    /// Every so many packets one may overtake the others; 0 when none ever does.
+    /// Minimum distance between reordered packets, or 0 if reordering is disabled.
     pub(crate) gap: u32,
-    /// Bits a second; `None` when there is no bound.
+    /// Bits per second, or `None` if unlimited.
     pub(crate) rate: Option<f64>,
-    /// Packets that are under way at most.
+    /// Maximum number of packets in flight.
     pub(crate) limit: usize,
 }
 
@@ -76,158 +75,158 @@ impl Default for Impairment {
             reorder_correlation: 0.0,
             gap: 0,
             rate: None,
-            limit: LIMIT,
+            limit: DEFAULT_LIMIT,
         }
     }
 }
 
-/// The words still to be read.
-struct Words<'a> {
+/// A cursor over the whitespace-separated tokens.
+struct Tokens<'a> {
     all: Vec<&'a str>,
-    at: usize,
+    position: usize,
 }
 
-impl<'a> Words<'a> {
+impl<'a> Tokens<'a> {
     fn next(&mut self) -> Option<&'a str> {
-        let word = self.all.get(self.at).copied();
-        self.at += 1;
+        let word = self.all.get(self.position).copied();
+        self.position += 1;
         word
     }
 
-    /// The value that a word must have.
-    fn value<T>(&mut self, of: &str, read: impl Fn(&str) -> Option<T>, such_as: &str) -> Result<T, String> {
-        let word = self.next().ok_or_else(|| format!("{of} takes a value, such as {such_as}"))?;
-        read(word).ok_or_else(|| format!("{of} {word}: write it as {such_as}"))
+    /// Parses the required value of a parameter.
+    fn value<T>(&mut self, parameter: &str, parse: impl Fn(&str) -> Option<T>, example: &str) -> Result<T, String> {
+        let word = self.next().ok_or_else(|| format!("{parameter} takes a value, such as {example}"))?;
+        parse(word).ok_or_else(|| format!("invalid {parameter} {word}: expected a value such as {example}"))
     }
 
-    /// The value that a word may have.
-    fn maybe<T>(&mut self, read: impl Fn(&str) -> Option<T>) -> Option<T> {
-        let found = read(self.all.get(self.at)?)?;
-        self.at += 1;
+    /// Consumes the next token if it parses as an optional value.
+    fn optional<T>(&mut self, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let found = parse(self.all.get(self.position)?)?;
+        self.position += 1;
         Some(found)
     }
 }
 
 impl Impairment {
-    /// Reads words such as `delay 50ms 5ms distribution normal loss 1%`.
+    /// Parses parameters such as `delay 50ms 5ms distribution normal loss 1%`.
     ///
     /// # Errors
-    /// A sentence that names the word at fault.
+    /// Returns a message that names the first invalid parameter.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut words = Words { all: text.split_whitespace().collect(), at: 0 };
+        let mut tokens = Tokens { all: text.split_whitespace().collect(), position: 0 };
         let mut link = Self::default();
         let mut seen: Vec<&str> = Vec::new();
-        while let Some(word) = words.next() {
+        while let Some(word) = tokens.next() {
             if seen.contains(&word) {
-                return Err(format!("{word} stands there twice"));
+                return Err(format!("{word} is given twice"));
             }
             seen.push(word);
-            link.take(word, &mut words)?;
+            link.parse_parameter(word, &mut tokens)?;
         }
         link.check(&seen)?;
         Ok(link)
     }
 
-    fn take(&mut self, word: &str, words: &mut Words<'_>) -> Result<(), String> {
+    fn parse_parameter(&mut self, word: &str, tokens: &mut Tokens<'_>) -> Result<(), String> {
         match word {
-            "delay" => self.take_delay(words)?,
+            "delay" => self.parse_delay(tokens)?,
             "distribution" => {
-                let name = words.value(word, distribution, "one of uniform, normal, pareto, paretonormal")?;
-                // Uniform is what there is without a table.
+                let name = tokens.value(word, distribution, "uniform, normal, pareto or paretonormal")?;
+                // The uniform distribution needs no table.
                 self.distribution = Some(name).filter(|name| name != "uniform");
             }
-            "loss" => self.loss = loss(words)?,
-            "duplicate" => self.duplicate = share(word, words)?,
-            "corrupt" => self.corrupt = share(word, words)?,
-            "reorder" => self.take_reorder(words)?,
-            "rate" => self.rate = Some(words.value(word, rate, "10mbit, from 1kbit to 1gbit")?),
+            "loss" => self.loss = loss(tokens)?,
+            "duplicate" => self.duplicate = share(word, tokens)?,
+            "corrupt" => self.corrupt = share(word, tokens)?,
+            "reorder" => self.parse_reorder(tokens)?,
+            "rate" => self.rate = Some(tokens.value(word, rate, "10mbit, from 1kbit to 1gbit")?),
             "limit" => {
-                let read = |text: &str| text.parse().ok().filter(|held| (1..=LIMIT_MAX).contains(held));
-                self.limit = words.value(word, read, "1000 packets")?;
+                let parse = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
+                self.limit = tokens.value(word, parse, "1000 packets")?;
             }
             "ecn" | "slot" | "seed" | "trace" => {
-                return Err(format!("{word} is a word of tc-netem's that is not done"));
+                return Err(format!("the tc-netem parameter {word} is not supported"));
             }
-            other => return Err(format!("{other} is no word of a link, or not at its place")),
+            other => return Err(format!("unknown or misplaced netem parameter {other}")),
         }
         Ok(())
     }
 
-    fn take_delay(&mut self, words: &mut Words<'_>) -> Result<(), String> {
-        self.delay = words.value("delay", span, "50ms, with a unit")?;
-        let jitter = words.maybe(span);
+    fn parse_delay(&mut self, tokens: &mut Tokens<'_>) -> Result<(), String> {
+        self.delay = tokens.value("delay", duration, "50ms, with a unit")?;
+        let jitter = tokens.optional(duration);
         self.jitter = jitter.unwrap_or_default();
-        match words.maybe(percent) {
+        match tokens.optional(percent) {
             Some(correlation) if jitter.is_some() => self.delay_correlation = correlation,
-            Some(_) => return Err("a correlation of delays takes a jitter: delay 50ms 5ms 25%".to_owned()),
+            Some(_) => return Err("a delay correlation needs a jitter: delay 50ms 5ms 25%".to_owned()),
             None => {}
         }
         Ok(())
     }
 
-    fn take_reorder(&mut self, words: &mut Words<'_>) -> Result<(), String> {
-        self.reorder = words.value("reorder", percent, "25%, a percentage")?;
-        self.reorder_correlation = words.maybe(percent).unwrap_or(0.0);
+    fn parse_reorder(&mut self, tokens: &mut Tokens<'_>) -> Result<(), String> {
+        self.reorder = tokens.value("reorder", percent, "25%, a percentage")?;
+        self.reorder_correlation = tokens.optional(percent).unwrap_or(0.0);
         self.gap = 1;
-        if words.maybe(|word| (word == "gap").then_some(())).is_some() {
-            let read = |text: &str| text.parse().ok().filter(|gap| (1..=GAP_MAX).contains(gap));
-            self.gap = words.value("gap", read, "5 packets")?;
+        if tokens.optional(|word| (word == "gap").then_some(())).is_some() {
+            let parse = |text: &str| text.parse().ok().filter(|gap| (1..=GAP_MAX).contains(gap));
+            self.gap = tokens.value("gap", parse, "5 packets")?;
         }
         Ok(())
     }
 
     fn check(&self, seen: &[&str]) -> Result<(), String> {
         if seen.is_empty() {
-            return Err("a link needs words, such as delay 50ms loss 1%".to_owned());
+            return Err("a link needs parameters, such as delay 50ms loss 1%".to_owned());
         }
         if seen.contains(&"distribution") && self.jitter.is_zero() {
-            return Err("distribution takes a jitter: delay 50ms 5ms distribution normal".to_owned());
+            return Err("distribution needs a jitter: delay 50ms 5ms distribution normal".to_owned());
         }
         if self.reorder > 0.0 && self.delay.is_zero() {
-            return Err("reorder takes a delay, which the reordered packets skip".to_owned());
+            return Err("reorder needs a delay, which the reordered packets skip".to_owned());
         }
         Ok(())
     }
 }
 
-fn loss(words: &mut Words<'_>) -> Result<Loss, String> {
-    const SUCH: &str = "1%, a percentage, or gemodel 1% 10% 70% 0.1%";
-    let first = words.next().ok_or_else(|| format!("loss takes a value, such as {SUCH}"))?;
-    let one = match first {
-        "random" => words.value("loss random", percent, "1%, a percentage")?,
+fn loss(tokens: &mut Tokens<'_>) -> Result<Loss, String> {
+    const EXAMPLE: &str = "1%, a percentage, or gemodel 1% 10% 70% 0.1%";
+    let first = tokens.next().ok_or_else(|| format!("loss takes a value, such as {EXAMPLE}"))?;
+    let probability = match first {
+        "random" => tokens.value("loss random", percent, "1%, a percentage")?,
         "gemodel" => {
-            let worsens = words.value("loss gemodel", percent, "1%")?;
-            let improves = words.maybe(percent).unwrap_or(1.0 - worsens);
-            let bad = words.maybe(percent).unwrap_or(1.0);
-            let good = words.maybe(percent).unwrap_or(0.0);
-            return Ok(Loss::Gemodel { worsens, improves, bad, good });
+            let to_bad = tokens.value("loss gemodel", percent, "1%")?;
+            let to_good = tokens.optional(percent).unwrap_or(1.0 - to_bad);
+            let bad = tokens.optional(percent).unwrap_or(1.0);
+            let good = tokens.optional(percent).unwrap_or(0.0);
+            return Ok(Loss::Gemodel { to_bad, to_good, bad, good });
         }
-        "state" => return Err("loss state is a word of tc-netem's that is not done; gemodel is".to_owned()),
-        share => percent(share).ok_or_else(|| format!("loss {share}: write it as {SUCH}"))?,
+        "state" => return Err("the state loss model is not supported: use gemodel".to_owned()),
+        share => percent(share).ok_or_else(|| format!("invalid loss {share}: expected a value such as {EXAMPLE}"))?,
     };
-    if words.maybe(percent).is_some() {
-        // Measured with the kernel's: `loss 20% 75%` loses 0.08 %.
-        return Err("correlated loss loses next to nothing, in the kernel too: take gemodel for bursts".to_owned());
+    if tokens.optional(percent).is_some() {
+        // Measured with the kernel's netem, `loss 20% 75%` drops only 0.08% of packets.
+        return Err("correlated loss drops far fewer packets than it states, in the kernel too: use gemodel for bursts".to_owned());
     }
-    Ok(if one > 0.0 { Loss::Random(one) } else { Loss::None })
+    Ok(if probability > 0.0 { Loss::Random(probability) } else { Loss::None })
 }
 
-fn share(of: &str, words: &mut Words<'_>) -> Result<f64, String> {
-    let share = words.value(of, percent, "1%, a percentage")?;
-    match words.maybe(percent) {
-        Some(_) => Err(format!("a correlation of {of} makes the share far smaller than it says: leave it out")),
+fn share(parameter: &str, tokens: &mut Tokens<'_>) -> Result<f64, String> {
+    let share = tokens.value(parameter, percent, "1%, a percentage")?;
+    match tokens.optional(percent) {
+        Some(_) => Err(format!("a correlation makes {parameter} far rarer than it states: omit the correlation")),
         None => Ok(share),
     }
 }
 
-/// A number and what follows it.
+/// Splits a token into a number and its unit.
 fn number(text: &str) -> Option<(f64, &str)> {
     let digits = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     Some((number.parse().ok()?, unit))
 }
 
-/// `0.5%`.
+/// Parses a percentage such as `0.5%` into a probability.
 fn percent(text: &str) -> Option<f64> {
     match number(text)? {
         (share, "%") if share <= 100.0 => Some(share / 100.0),
@@ -235,8 +234,8 @@ fn percent(text: &str) -> Option<f64> {
     }
 }
 
-/// `50ms`; tc would take a bare number as microseconds, which few mean.
-fn span(text: &str) -> Option<Duration> {
+/// Parses a duration such as `50ms`. The unit is required, because tc would read a bare number as microseconds.
+fn duration(text: &str) -> Option<Duration> {
     let (number, unit) = number(text)?;
     let seconds = match unit {
         "s" => number,
@@ -244,20 +243,20 @@ fn span(text: &str) -> Option<Duration> {
         "us" => number / 1e6,
         _ => return None,
     };
-    Duration::try_from_secs_f64(seconds).ok().filter(|span| *span <= DELAY_MAX)
+    Duration::try_from_secs_f64(seconds).ok().filter(|duration| *duration <= DELAY_MAX)
 }
 
-/// `10mbit`, in bits a second.
+/// Parses a rate such as `10mbit` into bits per second.
 fn rate(text: &str) -> Option<f64> {
     let (number, unit) = number(text)?;
-    let times = match unit {
+    let scale = match unit {
         "bit" => 1.0,
         "kbit" => 1e3,
         "mbit" => 1e6,
         "gbit" => 1e9,
         _ => return None,
     };
-    Some(number * times).filter(|rate| (RATE_MIN..=RATE_MAX).contains(rate))
+    Some(number * scale).filter(|rate| (RATE_MIN..=RATE_MAX).contains(rate))
 }
 
 fn distribution(text: &str) -> Option<String> {
@@ -269,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_word_is_read_with_the_meaning_that_tc_gives_it() {
+    fn parses_every_parameter() {
         let link = Impairment::parse(
             "delay 50ms 5ms 25% distribution pareto loss 0.5% duplicate 1% corrupt 2% reorder 25% 50% gap 5 rate 10mbit \
              limit 200",
@@ -302,9 +301,9 @@ mod tests {
     }
 
     #[test]
-    fn the_model_of_bursts_takes_one_to_four_shares() {
+    fn gemodel_takes_one_to_four_probabilities() {
         let of = |text: &str| Impairment::parse(text).unwrap().loss;
-        let model = |worsens, improves, bad, good| Loss::Gemodel { worsens, improves, bad, good };
+        let model = |to_bad, to_good, bad, good| Loss::Gemodel { to_bad, to_good, bad, good };
         assert_eq!(of("loss gemodel 1%"), model(0.01, 0.99, 1.0, 0.0));
         assert_eq!(of("loss gemodel 1% 10%"), model(0.01, 0.1, 1.0, 0.0));
         assert_eq!(of("loss gemodel 1% 10% 70% 0.1%"), model(0.01, 0.1, 0.7, 0.001));
@@ -312,16 +311,16 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_of_the_vocabulary_are_read_as_they_say() {
+    fn shared_examples_parse_as_expected() {
         let examples = include_str!("../test/words.tsv").lines().filter(|line| !line.starts_with('#'));
         let mut count = 0;
         for line in examples {
             let [text, verdict, rest] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
             match (Impairment::parse(text), verdict) {
-                // What tc gets means the same.
+                // The normalized parameters that tc receives must have the same meaning.
                 (Ok(link), "ok") => assert_eq!(Impairment::parse(rest), Ok(link), "{text}"),
-                (Err(why), "refused") => assert!(why.contains(rest), "{text}: {why} does not name {rest}"),
-                (other, _) => panic!("{text} is {verdict}, and was {other:?}"),
+                (Err(reason), "refused") => assert!(reason.contains(rest), "{text}: {reason} does not name {rest}"),
+                (other, _) => panic!("{text}: expected {verdict}, got {other:?}"),
             }
             count += 1;
         }
@@ -329,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_done_is_refused_by_name() {
+    fn errors_name_the_invalid_parameter() {
         for (text, named) in [
             ("rate 1mbit 20", "20"),
             ("delay 61s", "delay 61s"),
@@ -337,8 +336,8 @@ mod tests {
             ("reorder 25% gap 0 delay 5ms", "gap 0"),
             ("lag 5ms", "lag"),
         ] {
-            let refused = Impairment::parse(text).expect_err(text);
-            assert!(refused.contains(named), "{text}: {refused}");
+            let error = Impairment::parse(text).expect_err(text);
+            assert!(error.contains(named), "{text}: {error}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The lab as its users run it: links are what their words say, cuts cut, a node moves under load, and nothing is left
-//! behind.
+//! End-to-end tests of the `netlab` binary: impairments, partitions, address changes under load, and cleanup.
 //!
-//! Takes root, and skips itself loudly without. Bounds are those of counting; latencies have room for a busy machine.
+//! They need root, and print a SKIPPED banner without it. Tolerances for rates are statistical, and those for latencies
+//! allow for a busy machine.
 #![allow(clippy::disallowed_methods, clippy::print_stderr, clippy::unwrap_used, missing_docs)]
 
 #[path = "../../../tests/support/cargo.rs"]
@@ -13,193 +13,193 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The lab's program, on the lab of a folder.
-fn netlab(folder: &Path, arguments: &[&str]) -> Command {
+/// Returns a `netlab` command for the lab under `dir`.
+fn netlab(dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_netlab"));
-    command.arg("--dir").arg(folder.join("lab")).args(arguments).current_dir(folder);
+    command.arg("--dir").arg(dir.join("lab")).args(arguments).current_dir(dir);
     command
 }
 
-fn done(mut command: Command) -> Output {
+fn run_successfully(mut command: Command) -> Output {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     output
 }
 
-fn said(folder: &Path, arguments: &[&str]) -> String {
-    String::from_utf8(done(netlab(folder, arguments)).stdout).unwrap()
+fn netlab_output(dir: &Path, arguments: &[&str]) -> String {
+    String::from_utf8(run_successfully(netlab(dir, arguments)).stdout).unwrap()
 }
 
-/// Today's `dynamomini`, beside the lab's program, where that looks for it: cargo does not build the programs of other
-/// packages for a test. Nothing is left to do where all tests are run; the example is there because only with one cargo
-/// gives the dependencies the features that tests need.
+/// Builds `dynamomini` into the directory where `netlab` looks for it, because Cargo does not build other packages'
+/// binaries for a test. Building an example too makes Cargo enable the same dependency features as for tests, so
+/// nothing is rebuilt during a full test run.
 static PROGRAM: LazyLock<()> = LazyLock::new(|| {
-    let own = std::env::current_exe().unwrap();
-    let profile = match own.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {
+    let executable = std::env::current_exe().unwrap();
+    let profile = match executable.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
         named => named,
     };
-    let wanted = ["--bin", "dynamomini", "--example", "quickstart"];
-    let how = ["build", "--locked", "--quiet", "--workspace", "--all-features", "--profile", profile];
-    cargo::cargo(&[&how[..], &wanted].concat(), &[]);
+    let targets = ["--bin", "dynamomini", "--example", "quickstart"];
+    let build = ["build", "--locked", "--quiet", "--workspace", "--all-features", "--profile", profile];
+    cargo::cargo(&[&build[..], &targets].concat(), &[]);
 });
 
-/// Whether labs can be made here.
-fn able() -> bool {
+/// Returns whether a lab can be created on this machine.
+fn can_create_lab() -> bool {
     LazyLock::force(&PROGRAM);
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut command =
-        netlab(folder.path(), &["gauge", "none", "--packets", "1", "--rate", "100", "--links", "emulator"]);
+        netlab(dir.path(), &["gauge", "none", "--packets", "1", "--rate", "100", "--links", "emulator"]);
     let output = command.output().unwrap();
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        eprintln!("########## SKIPPED: no lab can be made here: {} ##########", why.trim());
+        let reason = String::from_utf8_lossy(&output.stderr);
+        eprintln!("########## SKIPPED: a lab cannot be created here: {} ##########", reason.trim());
     }
     output.status.success()
 }
 
-/// A lab that is up until dropped.
-struct Up {
+/// A lab that runs until it is dropped.
+struct RunningLab {
     process: Child,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-impl Up {
+impl RunningLab {
     fn new(arguments: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let process = Self::start(folder.path(), arguments);
-        Self { process, folder }
+        let dir = tempfile::tempdir().unwrap();
+        let process = Self::start(dir.path(), arguments);
+        Self { process, dir }
     }
 
-    /// Starts a lab and waits until it says that it is ready.
-    fn start(folder: &Path, arguments: &[&str]) -> Child {
-        let mut command = netlab(folder, &[&["up"], arguments].concat());
+    /// Starts a lab and waits until it is ready.
+    fn start(dir: &Path, arguments: &[&str]) -> Child {
+        let mut command = netlab(dir, &[&["up"], arguments].concat());
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("ready")), "{command:?} did not come up");
+        assert!(lines.any(|line| line.starts_with("{command:?} did not start")), "{command:?} did not come up");
         process
     }
 
-    fn say(&self, words: &str) -> String {
-        said(self.folder.path(), &words.split(' ').collect::<Vec<_>>())
+    fn run(&self, arguments: &str) -> String {
+        netlab_output(self.dir.path(), &arguments.split(' ').collect::<Vec<_>>())
     }
 }
 
-impl Drop for Up {
+impl Drop for RunningLab {
     fn drop(&mut self) {
-        drop(netlab(self.folder.path(), &["down"]).output());
+        drop(netlab(self.dir.path(), &["down"]).output());
         drop(self.process.wait());
     }
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < PATIENCE, "it did not come about that {what}");
+    while !condition() {
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn links_are_what_their_words_say() {
-    if !able() {
+fn links_match_their_parameters() {
+    if !can_create_lab() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let cases = ["delay 20ms", "loss 10%", "delay 5ms loss 30% duplicate 10%"];
-    let asked =
+    let arguments =
         [&["gauge", "--json", "--packets", "1500", "--rate", "750", "--links", "emulator"], &cases[..]].concat();
-    let answer = said(folder.path(), &asked);
-    let lines = answer.lines().filter(|line| line.starts_with('{'));
-    let found: Vec<serde_json::Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(found.len(), cases.len(), "{answer}");
-    assert!(found.iter().all(|case| case["unmodelled"] == 0), "the machine is too busy for this to count: {answer}");
-    let of = |case: usize, name: &str| found[case][name].as_f64().unwrap();
-    assert!((20.0..26.0).contains(&of(0, "p50")) && of(0, "lost") == 0.0, "{answer}");
+    let output = netlab_output(dir.path(), &arguments);
+    let lines = output.lines().filter(|line| line.starts_with('{'));
+    let results: Vec<serde_json::Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(results.len(), cases.len(), "{output}");
+    assert!(results.iter().all(|case| case["unmodelled"] == 0), "the machine is too busy for a valid measurement: {output}");
+    let field = |case: usize, name: &str| results[case][name].as_f64().unwrap();
+    assert!((20.0..26.0).contains(&field(0, "p50")) && field(0, "lost") == 0.0, "{output}");
     // Five standard deviations of 1500 draws.
-    assert!((of(1, "lost") - 0.1).abs() < 0.039, "{answer}");
-    // Lost unless either of the two arrives, where there are two; none is doubled of which one is lost.
-    assert!((of(2, "lost") - 0.3 * (1.0 - 0.1 * 0.7)).abs() < 0.06, "{answer}");
-    assert!((5.0..9.0).contains(&of(2, "p50")) && of(2, "doubled") > 0.02, "{answer}");
-    assert!(!folder.path().join("lab").exists(), "the folder is left behind");
+    assert!((field(1, "lost") - 0.1).abs() < 0.039, "{output}");
+    // With a 10% chance of duplication, a packet is lost only if both copies are.
+    assert!((field(2, "lost") - 0.3 * (1.0 - 0.1 * 0.7)).abs() < 0.06, "{output}");
+    assert!((5.0..9.0).contains(&field(2, "p50")) && field(2, "doubled") > 0.02, "{output}");
+    assert!(!dir.path().join("lab").exists(), "the lab directory was not removed");
 }
 
 #[test]
-fn partitions_cut_whom_they_say_and_heal() {
-    if !able() {
+fn partitions_cut_links_and_heal() {
+    if !can_create_lab() {
         return;
     }
-    let lab = Up::new(&["5", "--bare", "--links", "emulator", "--apply", "delay 2ms"]);
+    let lab = RunningLab::new(&["5", "--bare", "--links", "emulator", "--apply", "delay 2ms"]);
     let all = "11111\n".repeat(5);
-    assert_eq!(lab.say("matrix"), all);
-    assert_eq!(lab.say("partition ring"), "ok\n");
-    assert_eq!(lab.say("matrix"), "11001\n11100\n01110\n00111\n10011\n");
-    assert_eq!(lab.say("partition n1,n2"), "ok\n");
-    assert_eq!(lab.say("matrix"), "11000\n11000\n00111\n00111\n00111\n");
-    lab.say("heal");
-    lab.say("cut n2 n1");
-    // A line for each that hears, a column for each that is heard.
-    assert_eq!(lab.say("matrix"), "10111\n11111\n11111\n11111\n11111\n");
-    assert!(lab.say("show").contains("n2 > n1: cut"));
-    lab.say("heal");
-    lab.say("move n3");
-    assert_eq!(lab.say("matrix"), all);
-    assert!(lab.say("report").ends_with("for: 0\n"), "{}", lab.say("report"));
-    let refused = netlab(lab.folder.path(), &["link", "n1", "n2", "loss", "1%", "2%"]).output().unwrap();
-    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("correlated"));
+    assert_eq!(lab.run("matrix"), all);
+    assert_eq!(lab.run("partition ring"), "ok\n");
+    assert_eq!(lab.run("matrix"), "11001\n11100\n01110\n00111\n10011\n");
+    assert_eq!(lab.run("partition n1,n2"), "ok\n");
+    assert_eq!(lab.run("matrix"), "11000\n11000\n00111\n00111\n00111\n");
+    lab.run("heal");
+    lab.run("cut n2 n1");
+    // Rows are receivers and columns are senders.
+    assert_eq!(lab.run("matrix"), "10111\n11111\n11111\n11111\n11111\n");
+    assert!(lab.run("show").contains("n2 > n1: cut"));
+    lab.run("heal");
+    lab.run("move n3");
+    assert_eq!(lab.run("matrix"), all);
+    assert!(lab.run("report").ends_with("link model: 0\n"), "{}", lab.run("report"));
+    let rejected = netlab(lab.dir.path(), &["link", "n1", "n2", "loss", "1%", "2%"]).output().unwrap();
+    assert!(!rejected.status.success() && String::from_utf8_lossy(&rejected.stderr).contains("correlated"));
 }
 
 #[test]
-fn a_killed_lab_leaves_no_process_and_its_folder_is_taken_by_the_next() {
-    if !able() {
+fn killed_lab_leaves_no_process_and_its_directory_is_reused() {
+    if !can_create_lab() {
         return;
     }
-    let mut lab = Up::new(&["2", "--links", "emulator", "--storage", "memory"]);
-    let folder = lab.folder.path().join("lab");
-    let lock = std::fs::read_to_string(folder.join("lock")).unwrap();
+    let mut lab = RunningLab::new(&["2", "--links", "emulator", "--storage", "memory"]);
+    let dir = lab.dir.path().join("lab");
+    let lock = std::fs::read_to_string(dir.join("lock")).unwrap();
     let inner = lock.split_whitespace().nth(1).unwrap().to_owned();
-    // A second one may not take it.
-    let second = netlab(lab.folder.path(), &["up", "2", "--bare"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&second.stderr).contains("a lab runs in"));
+    // A second lab cannot use the same directory.
+    let second = netlab(lab.dir.path(), &["up", "2", "--bare"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&second.stderr).contains("a lab is already running in"));
     lab.process.kill().unwrap();
     lab.process.wait().unwrap();
-    until("the namespaces are gone", || !Path::new(&format!("/proc/{inner}")).exists());
-    let owned = || {
+    wait_until("the namespaces are gone", || !Path::new(&format!("/proc/{inner}")).exists());
+    let lab_processes = || {
         let processes = std::fs::read_dir("/proc").unwrap().filter_map(Result::ok);
         let lines = processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
-        lines.filter(|line| String::from_utf8_lossy(line).contains(&folder.display().to_string())).count()
+        lines.filter(|line| String::from_utf8_lossy(line).contains(&dir.display().to_string())).count()
     };
-    until("no process is left", || owned() == 0);
-    assert!(folder.exists());
-    lab.process = Up::start(lab.folder.path(), &["2", "--bare", "--links", "emulator"]);
-    assert_eq!(lab.say("matrix"), "11\n11\n");
-    done(netlab(lab.folder.path(), &["down"]));
-    assert!(!folder.exists());
+    wait_until("no process is left", || lab_processes() == 0);
+    assert!(dir.exists());
+    lab.process = RunningLab::start(lab.dir.path(), &["2", "--bare", "--links", "emulator"]);
+    assert_eq!(lab.run("matrix"), "11\n11\n");
+    run_successfully(netlab(lab.dir.path(), &["down"]));
+    assert!(!dir.exists());
 }
 
 #[test]
-fn a_node_gets_another_address_under_load_and_no_request_fails() {
-    if !able() {
+fn address_change_under_load_fails_no_request() {
+    if !can_create_lab() {
         return;
     }
-    let lab = Up::new(&["3", "--links", "emulator", "--storage", "memory", "--apply", "delay 5ms"]);
-    lab.say("exec n1 dynamomini bench load --keys 500 --value-size 100");
-    let asked = "exec n1 dynamomini bench --mix mixed --keys 500 --value-size 100 --rate 100/s --duration 10s --json";
-    let mut command = netlab(lab.folder.path(), &asked.split(' ').collect::<Vec<_>>());
+    let lab = RunningLab::new(&["3", "--links", "emulator", "--storage", "memory", "--apply", "delay 5ms"]);
+    lab.run("exec n1 dynamomini bench load --keys 500 --value-size 100");
+    let arguments = "exec n1 dynamomini bench --mix mixed --keys 500 --value-size 100 --rate 100/s --duration 10s --json";
+    let mut command = netlab(lab.dir.path(), &arguments.split(' ').collect::<Vec<_>>());
     let load = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // In the middle of the load, which says nothing that could be waited for.
+    // The benchmark prints no progress to wait for, so sleep until it is about halfway through.
     std::thread::sleep(Duration::from_secs(4));
-    lab.say("move n2");
+    lab.run("move n2");
     let output = load.wait_with_output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((&report["errors"], &report["not_begun"]), (&0.into(), &0.into()), "{report}");
     assert!(report["all"]["operations"].as_u64().unwrap() > 500, "{report}");
-    until("all see all again", || {
+    wait_until("membership converges", || {
         ["n1", "n2", "n3"].iter().all(|node| {
-            let asked = format!("exec n1 dynamomini status --json --node {node}");
-            let mut command = netlab(lab.folder.path(), &asked.split(' ').collect::<Vec<_>>());
+            let arguments = format!("exec n1 dynamomini status --json --node {node}");
+            let mut command = netlab(lab.dir.path(), &arguments.split(' ').collect::<Vec<_>>());
             command.output().is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("3/3 alive"))
         })
     });
