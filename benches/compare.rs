@@ -1,12 +1,16 @@
-//! What it costs two owners to find the few records in which they differ and to make them equal again: by anti-entropy,
-//! and by comparing everything.
+//! Measures the cost for two replicas to find and repair a few differing records, with hash trees and with a full
+//! comparison.
 //!
-//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded storages with the same records, but for
-//! some that one of them lacks or has in an older form. Then it has (1) all records of both read and checked and their
-//! digests compared, as owners without hash trees would; (2) two nodes read their storages once to make their trees;
-//! (3) both nodes started again, with the trees that they kept, which compare and mend, their start not counted; (4)
-//! the same once more, with nothing to mend. Told are the processor time of this process, and bytes: of (1) those of
-//! the message with the digests of one side.
+//! `cargo bench --bench compare -- [RECORDS] [DIFFERENT]` fills two embedded stores with the same records, except that
+//! DIFFERENT of them are missing or outdated in one store. It then measures these steps:
+//!
+//! 1. Read and verify all records of both stores and compare their digests, as replicas without hash trees would.
+//! 2. Build the hash trees of both stores.
+//! 3. Restart both nodes with their saved trees, and let anti-entropy repair the differences. Startup is not counted.
+//! 4. Repeat step 3, now with nothing to repair.
+//!
+//! Each step reports the CPU time of this process and the bytes exchanged. For step 1, those are the bytes of the
+//! messages that carry one side's digests.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;
@@ -28,33 +32,33 @@ use dynamomini::wire::rpc::Request;
 use dynamomini::wire::sync::{RecordsRequest, SyncStatus, TreeId};
 use tokio::time::{sleep, timeout};
 
-use crate::nodes::{Founded, PATIENCE};
+use crate::nodes::{BenchCluster, TIMEOUT};
 
 const PARTITIONS: u32 = 1024;
-const VALUE: usize = 100;
-/// Records in one batch of a storage, and in one page of it.
-const BATCH: usize = 256;
-/// How long after their start nodes have not begun to compare.
-const STARTED: Duration = Duration::from_millis(1_500);
-/// How often the nodes are looked at, which costs them little.
-const LOOK: Duration = Duration::from_millis(100);
+const VALUE_SIZE: usize = 100;
+/// Number of records per write batch and per scan page.
+const BATCH_SIZE: usize = 256;
+/// Time to wait after starting the nodes. By then startup is over, but anti-entropy has not begun.
+const STARTUP_TIME: Duration = Duration::from_millis(1_500);
+/// Interval between status checks, long enough that they add little CPU time.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Processor time of this process until now, in hundredths of a second: its own and the system's.
-fn spent() -> u64 {
+/// Returns the user and system CPU time of this process, in hundredths of a second.
+fn cpu_centiseconds() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    // What is before the last parenthesis is the program's name, which may hold anything.
+    // The process name before the last parenthesis may contain any character.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
 }
 
-fn say(what: &str, since: u64, bytes: u64) {
-    let spent = spent() - since;
-    println!("{what}: {}.{:02} s of processor time, {bytes} bytes", spent / 100, spent % 100);
+fn report(label: &str, since: u64, bytes: u64) {
+    let elapsed = cpu_centiseconds() - since;
+    println!("{label}: {}.{:02} s CPU, {bytes} bytes", elapsed / 100, elapsed % 100);
 }
 
-/// Two owners of the same records, but for some.
+/// Two replicas that hold the same records, apart from a few differences.
 struct Pair {
-    cluster: Founded,
+    cluster: BenchCluster,
     hash: ClusterHash,
     stores: [StoreConfig; 2],
     records: usize,
@@ -62,10 +66,10 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(folder: &Path, records: usize, different: usize) -> Self {
-        let cluster = Founded::new(2, PARTITIONS, NamespacePolicy::default().with_copies(2));
-        let store = |at: usize| StoreConfig::Embedded {
-            path: folder.join(at.to_string()),
+    fn new(dir: &Path, records: usize, different: usize) -> Self {
+        let cluster = BenchCluster::new(2, PARTITIONS, NamespacePolicy::default().with_copies(2));
+        let store = |index: usize| StoreConfig::Embedded {
+            path: dir.join(index.to_string()),
             durability: Durability::EveryBatch,
             cache_bytes: 64 << 20,
         };
@@ -77,11 +81,11 @@ impl Pair {
         self.cluster.info.partitions
     }
 
-    async fn open(&self, at: usize) -> Engine {
-        Engine::open(&self.stores[at], &self.cluster.identity(at), &Env::real()).await.unwrap().0
+    async fn open(&self, index: usize) -> Engine {
+        Engine::open(&self.stores[index], &self.cluster.identity(index), &Env::real()).await.unwrap().0
     }
 
-    /// A record, and where it is.
+    /// Returns the mutation that stores record `number` after `versions` writes.
     fn record(&self, number: usize, versions: usize) -> Mutation {
         let key = record::namespaced_key(&Namespace::default(), format!("user/{number:09}").as_bytes());
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
@@ -92,7 +96,7 @@ impl Pair {
                 after: Vec::new(),
                 stamp: Stamp(1),
                 expires_at: None,
-                value: Some(Bytes::from(vec![b'x'; VALUE])),
+                value: Some(Bytes::from(vec![b'x'; VALUE_SIZE])),
             };
             let seen: Context = state.context().clone();
             state.put(&seen, new, actor, 0);
@@ -102,36 +106,36 @@ impl Pair {
         Mutation::Put { slot: StorageKey { bucket, key }, value }
     }
 
-    /// Which version a storage has of a record; none if zero.
-    fn versions(&self, at: usize, number: usize) -> usize {
-        let each = self.records / self.different.max(1);
-        if !number.is_multiple_of(each) || number / each >= self.different {
+    /// Returns the number of writes of a record that a replica has seen. Zero means that the record is missing.
+    fn versions(&self, index: usize, number: usize) -> usize {
+        let stride = self.records / self.different.max(1);
+        if !number.is_multiple_of(stride) || number / stride >= self.different {
             return 1;
         }
-        match (number / each) % 3 {
-            0 => at,
-            1 => 1 - at,
-            _ => 1 + at,
+        match (number / stride) % 3 {
+            0 => index,
+            1 => 1 - index,
+            _ => 1 + index,
         }
     }
 
     async fn fill(&self) {
-        for at in 0..2 {
-            let engine = self.open(at).await;
-            let held: Vec<usize> = (0..self.records).filter(|number| self.versions(at, *number) > 0).collect();
-            for numbers in held.chunks(BATCH) {
-                let batch = numbers.iter().map(|number| self.record(*number, self.versions(at, *number))).collect();
+        for index in 0..2 {
+            let engine = self.open(index).await;
+            let present: Vec<usize> = (0..self.records).filter(|number| self.versions(index, *number) > 0).collect();
+            for numbers in present.chunks(BATCH_SIZE) {
+                let batch = numbers.iter().map(|number| self.record(*number, self.versions(index, *number))).collect();
                 engine.write(engine.epoch(), batch).await.unwrap();
             }
             engine.close().await.unwrap();
         }
     }
 
-    /// What a storage holds in a bucket: hash of the key and digest of each record, which was checked.
+    /// Verifies each record in a bucket, and returns its key hash and digest.
     async fn digests(&self, engine: &Engine, bucket: Bucket) -> Vec<(u64, u64)> {
         let (mut digests, mut after): (_, Option<Bytes>) = (Vec::new(), None);
         loop {
-            let page = engine.scan(bucket, b"", after.as_deref(), BATCH, 1 << 20).await.unwrap();
+            let page = engine.scan(bucket, b"", after.as_deref(), BATCH_SIZE, 1 << 20).await.unwrap();
             for (key, stored) in &page.items {
                 record::check(&self.hash, key, stored).unwrap();
                 digests.push((self.hash.tree_key(key), record::digest(stored).unwrap()));
@@ -143,10 +147,10 @@ impl Pair {
         }
     }
 
-    /// Compares everything that both hold, and finds so many records that differ.
+    /// Compares all records of both stores, and asserts that `different` of them differ.
     async fn compare_all(&self, different: usize) {
         let (one, two) = (self.open(0).await, self.open(1).await);
-        let (since, mut bytes, mut found) = (spent(), 0, 0);
+        let (since, mut bytes, mut found) = (cpu_centiseconds(), 0, 0);
         for (bucket, partition) in self.buckets().buckets().zip(self.buckets().iter()) {
             let held = self.digests(&one, bucket).await;
             let mut theirs = PeerDigests::new(&held);
@@ -162,45 +166,44 @@ impl Pair {
             differing.extend(theirs.wanted());
             found += differing.len();
         }
-        assert_eq!(found, different, "records that differ");
-        say(&format!("everything read and compared, {found} found"), since, bytes);
+        assert_eq!(found, different, "number of differing records");
+        report(&format!("full comparison, {found} differences"), since, bytes);
         one.close().await.unwrap();
         two.close().await.unwrap();
     }
 
-    async fn start(&self, at: usize) -> Node {
-        let StoreConfig::Embedded { path, .. } = &self.stores[at] else { unreachable!() };
-        self.cluster.start(at, &self.stores[at], Some(path.join("trees"))).await
+    async fn start(&self, index: usize) -> Node {
+        let StoreConfig::Embedded { path, .. } = &self.stores[index] else { unreachable!() };
+        self.cluster.start(index, &self.stores[index], Some(path.join("trees"))).await
     }
 
-    /// Has each node make its trees, alone.
-    async fn build(&self) {
-        let since = spent();
-        for at in 0..2 {
-            let node = self.start(at).await;
-            until(std::slice::from_ref(&node), |sync| sync.known == sync.partitions && sync.partitions > 0).await;
-            end([node]).await;
+    /// Starts each node alone, and waits until it has built its hash trees.
+    async fn build_trees(&self) {
+        let since = cpu_centiseconds();
+        for index in 0..2 {
+            let node = self.start(index).await;
+            wait_until(std::slice::from_ref(&node), |sync| sync.known == sync.partitions && sync.partitions > 0).await;
+            shut_down([node]).await;
         }
-        say("trees made of both storages", since, 0);
+        report("hash tree construction, both stores", since, 0);
     }
 
-    /// Starts all nodes, waits until they have found all equal, and ends them. Returns how many records were moved.
-    async fn repair(&self, what: &str) -> u64 {
+    /// Runs both nodes until anti-entropy has verified all trees. Returns the number of records transferred.
+    async fn repair(&self, label: &str) -> u64 {
         let nodes = [self.start(0).await, self.start(1).await];
-        // What a start takes is over by then, and comparing begins later.
-        sleep(STARTED).await;
-        let since = spent();
+        sleep(STARTUP_TIME).await;
+        let since = cpu_centiseconds();
         let equal = |sync: &SyncStatus| sync.peers.iter().all(|peer| peer.verified == peer.trees);
-        until(&nodes, |sync| !sync.peers.is_empty() && equal(sync)).await;
-        let (bytes, records) = moved(&nodes).await;
-        say(&format!("{what}, {records} records moved"), since, bytes);
-        end(nodes).await;
+        wait_until(&nodes, |sync| !sync.peers.is_empty() && equal(sync)).await;
+        let (bytes, records) = transferred(&nodes).await;
+        report(&format!("{label}, {records} records transferred"), since, bytes);
+        shut_down(nodes).await;
         records
     }
 }
 
-/// Bytes of messages, and records, of all exchanges since the nodes' start.
-async fn moved(nodes: &[Node]) -> (u64, u64) {
+/// Returns the bytes and records that anti-entropy has transferred since the nodes started.
+async fn transferred(nodes: &[Node]) -> (u64, u64) {
     let (mut bytes, mut records) = (0, 0);
     for node in nodes {
         for peer in node.observer().status().await.sync.peers {
@@ -211,34 +214,34 @@ async fn moved(nodes: &[Node]) -> (u64, u64) {
     (bytes, records)
 }
 
-async fn end(nodes: impl IntoIterator<Item = Node>) {
+async fn shut_down(nodes: impl IntoIterator<Item = Node>) {
     for node in nodes {
         node.shutdown().await.unwrap();
     }
 }
 
-async fn until(nodes: &[Node], holds: impl Fn(&SyncStatus) -> bool) {
+async fn wait_until(nodes: &[Node], condition: impl Fn(&SyncStatus) -> bool) {
     let all = async {
         for node in nodes {
-            while !holds(&node.observer().status().await.sync) {
-                sleep(LOOK).await;
+            while !condition(&node.observer().status().await.sync) {
+                sleep(POLL_INTERVAL).await;
             }
         }
     };
-    timeout(PATIENCE, all).await.expect("the nodes do not get on");
+    timeout(TIMEOUT, all).await.expect("timed out waiting for anti-entropy");
 }
 
 #[tokio::main]
 async fn main() {
     let numbers: Vec<usize> = std::env::args().skip(1).filter_map(|text| text.parse().ok()).collect();
-    let number = |at: usize, default: usize| numbers.get(at).copied().unwrap_or(default);
+    let number = |index: usize, default: usize| numbers.get(index).copied().unwrap_or(default);
     let (records, different) = (number(0, 1_000_000), number(1, 100));
-    let folder = tempfile::tempdir().unwrap();
-    let pair = Pair::new(folder.path(), records, different);
+    let dir = tempfile::tempdir().unwrap();
+    let pair = Pair::new(dir.path(), records, different);
     pair.fill().await;
     pair.compare_all(different).await;
-    pair.build().await;
-    assert!(pair.repair("compared by trees and mended").await >= different as u64, "too few records were moved");
-    assert_eq!(pair.repair("compared by trees, all equal").await, 0);
+    pair.build_trees().await;
+    assert!(pair.repair("hash tree comparison and repair").await >= different as u64, "too few records were transferred");
+    assert_eq!(pair.repair("hash tree comparison, no differences").await, 0);
     pair.compare_all(0).await;
 }

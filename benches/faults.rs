@@ -1,8 +1,9 @@
-//! The client under faults and under pressure, on a cluster of real processes: the longest operation while nodes are
-//! killed, restarted and paused; many requests in flight from one task.
+//! Measures client latency on a cluster of real processes while nodes are killed, restarted and paused, and client
+//! throughput with many requests in flight from one task.
 //!
-//! `cargo bench --bench faults -- DIR`, where DIR is the folder of a `dynamomini dev` cluster, whose processes are
-//! killed and started again. What it starts it ends.
+//! Run `DYNAMOMINI=PROGRAM cargo bench --bench faults -- DIR [RATE]`, where DIR is the directory of a running
+//! `dynamomini dev` cluster. The benchmark kills and restarts the cluster's nodes. On exit, it kills the processes that
+//! it started.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,7 +29,7 @@ mod steady;
 
 use steady::{Phases, Report, Steady};
 
-/// Requests of each phase.
+/// Number of requests per scenario.
 const REQUESTS: usize = 10_000;
 
 struct Node {
@@ -44,7 +45,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn of(dir: &Path) -> Self {
+    fn load(dir: &Path) -> Self {
         let bytes = std::fs::read(dir.join("cluster.json")).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let client: toml::Table = std::fs::read_to_string(dir.join("client.toml")).unwrap().parse().unwrap();
@@ -67,19 +68,19 @@ impl Cluster {
         self.addresses.iter().fold(builder, |builder, address| builder.node(address)).connect().await.unwrap()
     }
 
-    fn send(&self, node: usize, signal: Signal) {
+    fn signal(&self, node: usize, signal: Signal) {
         kill_process(Pid::from_raw(i32::try_from(self.nodes[node].pid).unwrap()).unwrap(), signal).unwrap();
     }
 
     fn kill(&mut self, node: usize) {
-        self.send(node, Signal::KILL);
+        self.signal(node, Signal::KILL);
         if let Some(mut child) = self.nodes[node].child.take() {
             child.wait().unwrap();
         }
     }
 
     fn restart(&mut self, node: usize) {
-        let program = std::env::var("DYNAMOMINI").expect("DYNAMOMINI names the program");
+        let program = std::env::var("DYNAMOMINI").expect("DYNAMOMINI must be set to the path of the binary");
         let mut command = Command::new(program);
         command.arg("node").arg("--config").arg(&self.nodes[node].config);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -97,17 +98,17 @@ impl Drop for Cluster {
     }
 }
 
-fn show(name: &str, (report, phases): (&Report, &Phases), before: &ClientMetrics, after: &ClientMetrics) {
+fn print_report(name: &str, (report, phases): (&Report, &Phases), before: &ClientMetrics, after: &ClientMetrics) {
     let ms = |latency: Duration| latency.as_secs_f64() * 1_000.0;
-    let ((longest, due), at) = (report.longest, |share| ms(report.per_mille(share)));
+    let ((longest, due), percentile) = (report.longest, |share| ms(report.per_mille(share)));
     println!(
         "{name:24} {} requests, {} errors, {} wrong; p50 {:.2} p99 {:.2} p99.9 {:.2} max {:.1} ms (due at {:.1} s); {} attempts, {} hedges, {} failovers, {} retries, {} denied",
         report.latencies.len(),
         report.errors.len(),
         report.wrong.len(),
-        at(500),
-        at(990),
-        at(999),
+        percentile(500),
+        percentile(990),
+        percentile(999),
         ms(longest),
         due.as_secs_f64(),
         after.attempts - before.attempts,
@@ -122,8 +123,8 @@ fn show(name: &str, (report, phases): (&Report, &Phases), before: &ClientMetrics
     }
 }
 
-/// The steady load beside some faults.
-async fn beside(name: &str, client: &Client, per_second: u32, faults: impl AsyncFnOnce(&mut Phases)) {
+/// Runs a steady load while `faults` runs, and prints the results.
+async fn run_with_faults(name: &str, client: &Client, per_second: u32, faults: impl AsyncFnOnce(&mut Phases)) {
     let before = client.metrics();
     let load = Steady { requests: REQUESTS, per_second, keys: 2_000 };
     let mut phases = Phases::new();
@@ -135,47 +136,47 @@ async fn beside(name: &str, client: &Client, per_second: u32, faults: impl Async
             Either::Right(((), load)) => load.await,
         }
     };
-    show(name, (&report, &phases), &before, &client.metrics());
+    print_report(name, (&report, &phases), &before, &client.metrics());
 }
 
-/// Stops each node in turn for 50 ms, every 300 ms, until the load is over.
-async fn stalls(cluster: &Cluster) {
+/// Pauses one node after another for 50 ms in every 300 ms, indefinitely.
+async fn inject_stalls(cluster: &Cluster) {
     for node in (0..cluster.nodes.len()).cycle() {
         sleep(Duration::from_millis(250)).await;
-        cluster.send(node, Signal::STOP);
+        cluster.signal(node, Signal::STOP);
         sleep(Duration::from_millis(50)).await;
-        cluster.send(node, Signal::CONT);
+        cluster.signal(node, Signal::CONT);
     }
 }
 
-/// The same load with and without hedging, while nodes stall now and then.
-async fn hedging(cluster: &Cluster, rate: u32) {
-    for (name, hedging) in [("stalls, hedged", Some(Hedging::default())), ("stalls, not hedged", None)] {
-        let client = cluster.client(hedging).await;
-        // A load that was over in the middle of a stall must not leave a node stopped.
-        beside(name, &client, rate, async |_: &mut Phases| stalls(cluster).await).await;
-        (0..cluster.nodes.len()).for_each(|node| cluster.send(node, Signal::CONT));
+/// Compares the same load with and without hedging while nodes stall.
+async fn compare_hedging(cluster: &Cluster, rate: u32) {
+    for (name, compare_hedging) in [("stalls, hedged", Some(Hedging::default())), ("stalls, not hedged", None)] {
+        let client = cluster.client(compare_hedging).await;
+        // The load may end during a stall, so resume all nodes afterwards.
+        run_with_faults(name, &client, rate, async |_: &mut Phases| inject_stalls(cluster).await).await;
+        (0..cluster.nodes.len()).for_each(|node| cluster.signal(node, Signal::CONT));
         client.close().await;
     }
 }
 
-/// Memory of this process, in MiB.
-fn memory() -> u64 {
+/// Returns the resident memory of this process, in MiB.
+fn resident_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1024
 }
 
-/// User and system CPU seconds of this process.
-fn cpu() -> f64 {
+/// Returns the user and system CPU time of this process, in seconds.
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / 100.0
 }
 
-/// Many requests in flight from one task.
-async fn many(name: &str, client: &Client, in_flight: usize, total: usize, put: bool) {
-    let (before, resident, began, busy) = (client.metrics(), memory(), Instant::now(), cpu());
+/// Measures throughput with `in_flight` concurrent requests from one task.
+async fn measure_throughput(name: &str, client: &Client, in_flight: usize, total: usize, put: bool) {
+    let (before, resident, began, cpu_before) = (client.metrics(), resident_mib(), Instant::now(), cpu_seconds());
     let mut peak = 0;
     let value = bytes::Bytes::from(vec![b'x'; 100]);
     let requests = stream::iter(0..total).map(|number| {
@@ -196,15 +197,15 @@ async fn many(name: &str, client: &Client, in_flight: usize, total: usize, put: 
         done += 1;
         errors += u64::from(outcome.is_err());
         if done.is_multiple_of(5_000) {
-            peak = peak.max(memory());
+            peak = peak.max(resident_mib());
         }
     }
-    let (after, took) = (client.metrics(), began.elapsed().as_secs_f64());
+    let (after, elapsed) = (client.metrics(), began.elapsed().as_secs_f64());
     let operations = (done * if put { 2 } else { 1 }) as f64;
     println!(
         "{name:24} {in_flight} in flight: {:.0} op/s, {errors} errors, {:.2} µs client CPU/op, packets/op {:.3} sent {:.3} received, memory {resident} -> {peak} MiB, {} hedges, {} denied",
-        operations / took,
-        (cpu() - busy) / operations * 1e6,
+        operations / elapsed,
+        (cpu_seconds() - cpu_before) / operations * 1e6,
         (after.packets_sent - before.packets_sent) as f64 / operations,
         (after.packets_received - before.packets_received) as f64 / operations,
         after.hedges - before.hedges,
@@ -215,13 +216,13 @@ async fn many(name: &str, client: &Client, in_flight: usize, total: usize, put: 
 #[tokio::main]
 async fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();
-    let mut cluster = Cluster::of(Path::new(args.first().map_or(".dynamomini", String::as_str)));
+    let mut cluster = Cluster::load(Path::new(args.first().map_or(".dynamomini", String::as_str)));
     let rate = args.get(1).map_or(500, |text| text.parse().unwrap());
     let client = cluster.client(Some(Hedging::default())).await;
     let wait = |seconds| sleep(Duration::from_secs(seconds));
-    beside("calm", &client, rate, async |_: &mut Phases| {}).await;
+    run_with_faults("no faults", &client, rate, async |_: &mut Phases| {}).await;
     for node in 0..3 {
-        beside(&format!("kill -9 n{}, restart", node + 1), &client, rate, async |phases: &mut Phases| {
+        run_with_faults(&format!("kill -9 n{}, restart", node + 1), &client, rate, async |phases: &mut Phases| {
             wait(4).await;
             phases.begin("killed");
             cluster.kill(node);
@@ -232,21 +233,21 @@ async fn main() {
         .await;
         wait(2).await;
     }
-    beside("stop and continue n3", &client, rate, async |phases: &mut Phases| {
+    run_with_faults("stop and continue n3", &client, rate, async |phases: &mut Phases| {
         for seconds in [1, 4] {
             wait(2).await;
             phases.begin(format!("stopped for {seconds} s"));
-            cluster.send(2, Signal::STOP);
+            cluster.signal(2, Signal::STOP);
             wait(seconds).await;
             phases.begin("continued");
-            cluster.send(2, Signal::CONT);
+            cluster.signal(2, Signal::CONT);
         }
     })
     .await;
-    hedging(&cluster, rate).await;
+    compare_hedging(&cluster, rate).await;
     wait(2).await;
-    many("puts and deletes", &client, 10_000, 50_000, true).await;
-    many("gets", &client, 10_000, 200_000, false).await;
-    many("gets", &client, 64, 50_000, false).await;
+    measure_throughput("puts and deletes", &client, 10_000, 50_000, true).await;
+    measure_throughput("gets", &client, 10_000, 200_000, false).await;
+    measure_throughput("gets", &client, 64, 50_000, false).await;
     client.close().await;
 }

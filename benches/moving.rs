@@ -1,9 +1,9 @@
-//! What requests take while data moves: a steady load on a cluster of real processes before, during and after a change
-//! of owners, which the program itself is asked for.
+//! Measures request latency before, during and after an ownership change, under a steady load on a cluster of real
+//! processes.
 //!
-//! `DYNAMOMINI=PROGRAM cargo bench --bench moving -- DIR RATE CHANGE…`, where DIR is the folder of a `dynamomini dev`
-//! cluster, filled beforehand (`dynamomini bench load`), RATE the requests a second (0 for none), and CHANGE as
-//! `dynamomini cluster` takes it, such as `leave n2`; `add` is `dynamomini dev add`.
+//! Run `DYNAMOMINI=PROGRAM cargo bench --bench moving -- DIR RATE CHANGE…`. DIR is the directory of a `dynamomini dev`
+//! cluster that was filled with `dynamomini bench load`. RATE is the number of requests per second, or 0 for no load.
+//! CHANGE is a `dynamomini cluster` subcommand such as `leave n2`, or `add` for `dynamomini dev add`.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 
@@ -16,13 +16,13 @@ use dynamomini::net::{TlsFiles, TlsMaterial};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-#[allow(dead_code, reason = "tests and the other benches use the rest of it")]
+#[allow(dead_code, reason = "the tests and other benchmarks use the rest of this module")]
 #[path = "../tests/support/steady.rs"]
 mod steady;
 
 use steady::{Phases, Steady};
 
-/// For how long requests are watched before the change, and after it.
+/// Duration of the measurement before and after the change.
 const BEFORE: Duration = Duration::from_secs(20);
 const AFTER: Duration = Duration::from_secs(10);
 
@@ -37,39 +37,39 @@ async fn client(dir: &Path) -> Client {
     addresses.fold(builder, |builder, address| builder.node(address)).connect().await.unwrap()
 }
 
-/// Runs the program, and gives what it printed.
-async fn program(dir: &Path, words: &[&str]) -> String {
-    let mut command = Command::new(std::env::var("DYNAMOMINI").expect("DYNAMOMINI names the program"));
-    command.args(words).stderr(Stdio::inherit());
-    if words[0] != "dev" {
+/// Runs `dynamomini` and returns its standard output.
+async fn run_cli(dir: &Path, arguments: &[&str]) -> String {
+    let mut command = Command::new(std::env::var("DYNAMOMINI").expect("DYNAMOMINI must be set to the path of the binary"));
+    command.args(arguments).stderr(Stdio::inherit());
+    if arguments[0] != "dev" {
         command.arg("--config").arg(dir.join("client.toml"));
     }
     let output = command.output().await.unwrap();
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Has owners change, and waits until that is settled.
-async fn change(dir: &Path, change: &[String]) {
-    let mut words: Vec<&str> = change.iter().map(String::as_str).collect();
-    if words == ["add"] {
-        program(dir, &["dev", "add", "--dir", dir.to_str().unwrap()]).await;
+/// Starts an ownership change and waits for it to complete.
+async fn change_ownership(dir: &Path, change: &[String]) {
+    let mut arguments: Vec<&str> = change.iter().map(String::as_str).collect();
+    if arguments == ["add"] {
+        run_cli(dir, &["dev", "add", "--dir", dir.to_str().unwrap()]).await;
     } else {
-        words.insert(0, "cluster");
-        words.extend(["--yes", "--wait"]);
-        program(dir, &words).await;
+        arguments.insert(0, "cluster");
+        arguments.extend(["--yes", "--wait"]);
+        run_cli(dir, &arguments).await;
     }
 }
 
 #[tokio::main]
 async fn main() {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    let (dir, per_second, wish) = (Path::new(&args[0]), args[1].parse().unwrap(), &args[2..]);
+    let (dir, per_second, requested) = (Path::new(&args[0]), args[1].parse().unwrap(), &args[2..]);
     if per_second == 0 {
         let began = Instant::now();
-        change(dir, wish).await;
-        println!("without requests: settled after {:.1} s", began.elapsed().as_secs_f64());
-        return println!("{}", program(dir, &["tasks", "list"]).await);
+        change_ownership(dir, requested).await;
+        println!("without load: completed after {:.1} s", began.elapsed().as_secs_f64());
+        return println!("{}", run_cli(dir, &["tasks", "list"]).await);
     }
     let client = client(dir).await;
     let mut phases = Phases::new();
@@ -77,7 +77,7 @@ async fn main() {
     let events = async {
         sleep(BEFORE).await;
         phases.begin("moving");
-        change(dir, wish).await;
+        change_ownership(dir, requested).await;
         phases.begin("after");
         sleep(AFTER).await;
     };
@@ -85,16 +85,16 @@ async fn main() {
     let ms = |latency: Duration| latency.as_secs_f64() * 1_000.0;
     println!("{} requests, {} errors, {} wrong", report.latencies.len(), report.errors.len(), report.wrong.len());
     for (name, latencies) in report.by_phase(&phases) {
-        let at = |share: usize| ms(latencies[(latencies.len() - 1) * share / 1_000]);
+        let percentile = |share: usize| ms(latencies[(latencies.len() - 1) * share / 1_000]);
         let seconds = latencies.len() as f64 / f64::from(per_second);
         println!(
             "{name:8} {seconds:6.1} s: p50 {:.2} p99 {:.2} p99.9 {:.2} longest {:.1} ms",
-            at(500),
-            at(990),
-            at(999),
-            at(1_000)
+            percentile(500),
+            percentile(990),
+            percentile(999),
+            percentile(1_000)
         );
     }
-    println!("{}", program(dir, &["tasks", "list"]).await);
+    println!("{}", run_cli(dir, &["tasks", "list"]).await);
     client.close().await;
 }

@@ -1,6 +1,8 @@
-//! Requests per second and CPU time per request of `net` on loopback, both ends in one process.
+//! Measures the transport's requests per second and CPU time per request, with both endpoints in one process on
+//! loopback.
 //!
-//! `cargo bench --bench net [SECONDS]` prints a table. It measures the frames alone: the handler echoes.
+//! `cargo bench --bench net [SECONDS]` prints a table. The handler only echoes, so the results cover the transport
+//! alone.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 #[path = "../tests/support/certs.rs"]
@@ -27,7 +29,7 @@ impl Handler for Echo {
     }
 }
 
-/// Answers from another task, as a store does: every request waits once.
+/// An echo handler that responds from another task, as a storage engine does, so that every request yields once.
 #[derive(Clone)]
 struct Queued(tokio::sync::mpsc::Sender<(Bytes, tokio::sync::oneshot::Sender<Bytes>)>);
 
@@ -48,18 +50,18 @@ impl Queued {
 
 impl Handler for Queued {
     async fn handle(&self, request: Incoming) -> Bytes {
-        let (reply, answer) = tokio::sync::oneshot::channel();
+        let (reply, response) = tokio::sync::oneshot::channel();
         drop(self.0.send((request.body, reply)).await);
-        answer.await.unwrap_or_default()
+        response.await.unwrap_or_default()
     }
 }
 
-fn endpoint(authority: &certs::Authority, uri: &str, settings: &TransportSettings) -> Endpoint {
-    let issued = authority.issue(&[uri]);
+fn endpoint(ca: &certs::Authority, uri: &str, settings: &TransportSettings) -> Endpoint {
+    let issued = ca.issue(&[uri]);
     let provider = ring_provider();
     let file = |bytes| PemFile { name: "memory", bytes };
     let (chain, key) = (file(issued.chain.as_bytes()), file(issued.key.as_bytes()));
-    let material = TlsMaterial::from_pem(chain, key, file(authority.root.as_bytes()), &provider).unwrap();
+    let material = TlsMaterial::from_pem(chain, key, file(ca.root.as_bytes()), &provider).unwrap();
     let env = Env::real();
     let keys = EndpointKeys::generate(&env);
     let socket = Socket::Address("127.0.0.1:0".parse().unwrap());
@@ -73,7 +75,7 @@ fn cpu_time() -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-async fn load(connection: &Connection, in_flight: usize, size: usize, length: Duration) -> (u64, Duration, Duration) {
+async fn load(connection: &Connection, in_flight: usize, size: usize, duration: Duration) -> (u64, Duration, Duration) {
     let done = Arc::new(AtomicU64::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let body = vec![7; size];
@@ -91,7 +93,7 @@ async fn load(connection: &Connection, in_flight: usize, size: usize, length: Du
         .collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (before, cpu, start) = (done.load(Ordering::Relaxed), cpu_time(), Instant::now());
-    tokio::time::sleep(length).await;
+    tokio::time::sleep(duration).await;
     let result = (done.load(Ordering::Relaxed) - before, cpu_time() - cpu, start.elapsed());
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
@@ -100,16 +102,16 @@ async fn load(connection: &Connection, in_flight: usize, size: usize, length: Du
     result
 }
 
-async fn measure<H: Handler>(name: &str, handler: H, settings: TransportSettings, length: Duration) {
-    let authority = certs::Authority::new("bench");
-    let server = endpoint(&authority, "dynamomini://node/n1", &settings);
+async fn measure<H: Handler>(name: &str, handler: H, settings: TransportSettings, duration: Duration) {
+    let ca = certs::Authority::new("bench");
+    let server = endpoint(&ca, "dynamomini://node/n1", &settings);
     server.serve(handler);
-    let client = endpoint(&authority, "dynamomini://client/bench", &settings);
+    let client = endpoint(&ca, "dynamomini://client/bench", &settings);
     let address = server.local_addr().unwrap();
     for (lanes, in_flight, size) in [(1, 1, 128), (1, 64, 128), (1, 64, 1024), (4, 64, 1024), (1, 1024, 128)] {
         let connection = client.connect(address, &Expect::AnyNode, lanes).await.unwrap();
         let sent = (client.counters().frames_sent.get(), client.counters().batches_sent.get());
-        let (requests, cpu, wall) = load(&connection, in_flight, size, length).await;
+        let (requests, cpu, wall) = load(&connection, in_flight, size, duration).await;
         let sent = (client.counters().frames_sent.get() - sent.0, client.counters().batches_sent.get() - sent.1);
         let (requests, batch) = (requests as f64, sent.0 as f64 / sent.1 as f64);
         println!(
@@ -124,17 +126,17 @@ async fn measure<H: Handler>(name: &str, handler: H, settings: TransportSettings
 
 fn main() {
     let seconds = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(3);
-    let length = Duration::from_secs(seconds);
+    let duration = Duration::from_secs(seconds);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         for mtu_upper_bound in [1452, 4096, 8952, 16_000, 65_000] {
             let settings = TransportSettings { mtu_upper_bound, ..TransportSettings::default() };
-            measure(&format!("echo, MTU {mtu_upper_bound}"), Echo, settings.clone(), length).await;
+            measure(&format!("echo, MTU {mtu_upper_bound}"), Echo, settings.clone(), duration).await;
             if mtu_upper_bound == 1452 || mtu_upper_bound == 16_000 {
-                measure(&format!("queued, MTU {mtu_upper_bound}"), Queued::start(), settings, length).await;
+                measure(&format!("queued, MTU {mtu_upper_bound}"), Queued::start(), settings, duration).await;
             }
         }
         let acks = TransportSettings { mtu_upper_bound: 1452, ack_every: 20, ..TransportSettings::default() };
-        measure("echo, MTU 1452, ack every 20", Echo, acks, length).await;
+        measure("echo, MTU 1452, ack every 20", Echo, acks, duration).await;
     });
 }

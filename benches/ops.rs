@@ -1,15 +1,15 @@
-//! CPU time of the nodes per put and per get: three nodes in this process, on a thread of their own.
+//! Measures the nodes' CPU time per put and per get. Three nodes share one thread of this process, and the client runs
+//! on another thread that is not counted.
 //!
-//! `cargo bench --bench ops -- [put|get] [OPERATIONS] [IN_FLIGHT]` does so many operations on 1 KiB values of 1000
-//! keys. What is counted is the time of the nodes' thread; the client has another. The nodes have the memory engine, or
-//! with `--cache-mib=N` the embedded one with so much room for recent values: with 0, each put reads its old record
-//! from a file.
+//! `cargo bench --bench ops -- [put|get] [OPERATIONS] [IN_FLIGHT]` uses 1,000 keys with 1 KiB values. The nodes use the
+//! memory engine by default. `--cache-mib=N` selects the embedded engine with a cache of that size; with 0, every put
+//! reads the old record from a file.
 //!
-//! With `--wait` it says when it is ready and waits for a line, so that an instrument can be started that counts
-//! instructions: `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, then
-//! `callgrind_control --instr=on`. Overwrites that this holds up for 0.1 s count as late, and take far more. So slow
-//! the clock down, too: `faketime -m -f '+0 x0.125'` in front, and
-//! `--toggle-collect=clock_gettime --collect-atstart=yes` for valgrind, which leaves out what that adds.
+//! To count instructions, pass `--wait`, which prints `ready` after the warmup and waits for a line of input. Run under
+//! `valgrind --tool=callgrind --separate-threads=yes --instr-atstart=no`, and then run `callgrind_control --instr=on`.
+//! Overwrites that are delayed by 0.1 s take a much more expensive path, so also slow down the clock by prefixing the
+//! command with `faketime -m -f '+0 x0.125'`. Add `--toggle-collect=clock_gettime --collect-atstart=yes` to exclude the
+//! overhead of faketime.
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 mod nodes;
@@ -20,19 +20,19 @@ use dynamomini::storage::{Durability, StoreConfig};
 use dynamomini::types::{ConflictPolicy, NamespacePolicy};
 use mimalloc::MiMalloc;
 
-use crate::nodes::{Founded, LINKS, PATIENCE};
+use crate::nodes::{BenchCluster, LINKS, TIMEOUT};
 
-/// As in the program.
+/// The allocator that the `dynamomini` binary uses.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 const KEYS: u64 = 1_000;
-const VALUE: usize = 1_024;
-/// What the nodes' thread is called.
+const VALUE_SIZE: usize = 1_024;
+/// The name of the nodes' thread.
 const THREAD: &str = "nodes";
 
-/// CPU time of the threads of the nodes, in microseconds.
-fn spent() -> u64 {
+/// Returns the CPU time of the nodes' threads, in microseconds.
+fn node_cpu_us() -> u64 {
     let mut total = 0;
     for task in std::fs::read_dir("/proc/self/task").unwrap() {
         let path = task.unwrap().path();
@@ -44,12 +44,12 @@ fn spent() -> u64 {
     total
 }
 
-async fn work(client: &Client, put: bool, operations: u64, in_flight: u64) {
+async fn run_operations(client: &Client, put: bool, operations: u64, in_flight: u64) {
     let tasks = (0..in_flight).map(|task| async move {
-        let value = Bytes::from(vec![b'x'; VALUE]);
-        for at in (task..operations).step_by(usize::try_from(in_flight).unwrap()) {
-            // Neighbours in time are no neighbours among the keys.
-            let key = format!("key:{:012}", at.wrapping_mul(0x9e37_79b9) % KEYS);
+        let value = Bytes::from(vec![b'x'; VALUE_SIZE]);
+        for index in (task..operations).step_by(usize::try_from(in_flight).unwrap()) {
+            // Scatter the keys, so that consecutive operations do not touch adjacent keys.
+            let key = format!("key:{:012}", index.wrapping_mul(0x9e37_79b9) % KEYS);
             match put {
                 true => drop(client.put(key, value.clone(), PutOptions::default()).await.unwrap()),
                 false => drop(client.get(key).await.unwrap()),
@@ -63,15 +63,15 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (options, args): (Vec<String>, Vec<String>) = args.into_iter().partition(|arg| arg.starts_with("--"));
     let wait = options.iter().any(|arg| arg == "--wait");
-    let number = |at: usize, default: u64| args.get(at).map_or(default, |text| text.parse().unwrap());
+    let number = |index: usize, default: u64| args.get(index).map_or(default, |text| text.parse().unwrap());
     let kind = args.first().map_or("both", |kind| kind.as_str());
     let (operations, in_flight) = (number(1, 20_000), number(2, 64));
 
     let cache_mib: Option<usize> = options.iter().find_map(|arg| arg.strip_prefix("--cache-mib=")?.parse().ok());
-    let folder = tempfile::tempdir().unwrap();
-    let store = |at: usize| match cache_mib {
+    let dir = tempfile::tempdir().unwrap();
+    let store = |index: usize| match cache_mib {
         Some(mib) => {
-            let path = folder.path().join(at.to_string());
+            let path = dir.path().join(index.to_string());
             StoreConfig::Embedded { path, durability: Durability::EveryBatch, cache_bytes: mib << 20 }
         }
         None => StoreConfig::Memory,
@@ -79,27 +79,27 @@ fn main() {
 
     // Without a context each put would add a sibling.
     let policy = NamespacePolicy { conflict: ConflictPolicy::LastWriteWins, ..NamespacePolicy::default() };
-    let cluster = Founded::new(3, 64, policy);
+    let cluster = BenchCluster::new(3, 64, policy);
     let runtime = |name: &str| {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build().unwrap()
     };
-    let (server, own) = (runtime(THREAD), runtime("client"));
-    let nodes = server.block_on(async {
+    let (node_runtime, client_runtime) = (runtime(THREAD), runtime("client"));
+    let nodes = node_runtime.block_on(async {
         let mut nodes = Vec::new();
-        for at in 0..3 {
-            nodes.push(cluster.start(at, &store(at), None).await);
+        for index in 0..3 {
+            nodes.push(cluster.start(index, &store(index), None).await);
         }
         nodes
     });
-    let client = own.block_on(async {
+    let client = client_runtime.block_on(async {
         let builder =
-            Client::builder(cluster.material("dynamomini://admin/bench")).timeout(PATIENCE).links(LINKS).hedging(None);
+            Client::builder(cluster.material("dynamomini://admin/bench")).timeout(TIMEOUT).links(LINKS).hedging(None);
         let builder = cluster.info.members.iter().fold(builder, |builder, member| builder.node(&member.quic));
         builder.connect().await.unwrap()
     });
-    own.block_on(async {
-        work(&client, true, KEYS, in_flight).await;
-        work(&client, false, KEYS, in_flight).await;
+    client_runtime.block_on(async {
+        run_operations(&client, true, KEYS, in_flight).await;
+        run_operations(&client, false, KEYS, in_flight).await;
     });
     if wait {
         println!("ready");
@@ -109,9 +109,9 @@ fn main() {
         if kind != name && kind != "both" {
             continue;
         }
-        let before = spent();
-        own.block_on(work(&client, put, operations, in_flight));
-        let micros = spent() - before;
+        let before = node_cpu_us();
+        client_runtime.block_on(run_operations(&client, put, operations, in_flight));
+        let micros = node_cpu_us() - before;
         println!(
             "{name}: {operations} in {micros} us CPU, {}.{:02} us each",
             micros / operations,

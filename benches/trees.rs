@@ -1,5 +1,5 @@
-//! What it costs to keep hash trees: CPU for each record that a write changes, for each that is read to make or check
-//! a tree, and for each comparison of two equal trees.
+//! Measures the CPU time of hash tree maintenance: per record scanned into a tree, per record changed by a write, and
+//! per root hash.
 //!
 //! `cargo bench --bench trees -- [BATCH]`, where BATCH is the number of records in one storage batch.
 
@@ -15,8 +15,8 @@ use dynamomini::types::{ClusterName, Copies, Epoch, Partitions};
 const RECORDS: u32 = 1_000_000;
 const PARTITIONS: u32 = 1024;
 
-fn report(what: &str, began: Instant, count: u32) {
-    println!("{what}: {:.0} ns", began.elapsed().as_secs_f64() * 1e9 / f64::from(count));
+fn report(label: &str, began: Instant, count: u32) {
+    println!("{label}: {:.0} ns", began.elapsed().as_secs_f64() * 1e9 / f64::from(count));
 }
 
 fn change(number: u32, old: Option<u64>) -> Change {
@@ -26,15 +26,15 @@ fn change(number: u32, old: Option<u64>) -> Change {
 }
 
 fn main() {
-    // Cargo's own `--bench` is no number.
+    // Skip arguments that are not numbers, such as Cargo's `--bench`.
     let batch: usize = std::env::args().skip(1).find_map(|text| text.parse().ok()).unwrap_or(8);
     let hash = ClusterHash::new(&ClusterName::new("bench").unwrap());
     let mut forest = Forest::new(hash, Partitions::new(PARTITIONS).unwrap(), Epoch(1));
 
     let pages: Vec<Vec<Item>> = (0..PARTITIONS)
         .map(|partition| {
-            let mine = (partition..RECORDS).step_by(usize::try_from(PARTITIONS).unwrap());
-            mine.map(|number| Item {
+            let numbers = (partition..RECORDS).step_by(usize::try_from(PARTITIONS).unwrap());
+            numbers.map(|number| Item {
                 key: change(number, None).key,
                 copies: Copies::settled(3),
                 digest: Some(u64::from(number)),
@@ -48,7 +48,7 @@ fn main() {
         let window = forest.next_page().unwrap();
         forest.take_page(&window, items, false);
     }
-    report("a record read into its tree", began, RECORDS);
+    report("scan, per record", began, RECORDS);
 
     let changes: Vec<Change> = (0..RECORDS).map(|number| change(number, Some(u64::from(number)))).collect();
     let batches: Vec<Vec<Change>> = changes.chunks(batch).map(<[Change]>::to_vec).collect();
@@ -58,7 +58,7 @@ fn main() {
         let flight = forest.begin(Epoch(1), batch);
         forest.stored(&flight);
     }
-    report(&format!("a record changed, in batches of {batch}"), began, RECORDS);
+    report(&format!("update in batches of {batch}, per record"), began, RECORDS);
 
     let began = Instant::now();
     let mut roots = 0_u128;
@@ -66,5 +66,5 @@ fn main() {
         roots ^= forest.tree(partition, Copies::settled(3)).unwrap().root();
     }
     assert_ne!(roots, 0, "the trees are empty");
-    report("the root of a tree", began, PARTITIONS);
+    report("root hash, per tree", began, PARTITIONS);
 }

@@ -1,5 +1,5 @@
-# Alerts for Prometheus to begin with. Set the thresholds to what you promise your users.
-# docs/monitoring.md says what to do about each.
+# Example Prometheus alerts. Adjust the thresholds to your service level objectives.
+# docs/monitoring.md explains how to respond to each alert.
 groups:
   - name: dynamomini
     rules:
@@ -10,7 +10,7 @@ groups:
         expr: max by (finding) (dynamomini_findings) > 0
         for: 5m
         annotations:
-          summary: "{{ $labels.finding }}: `dynamomini doctor` says where, and what to do"
+          summary: "{{ $labels.finding }}: `dynamomini doctor` shows the affected nodes and the remedy"
       - alert: QuorumsNotMet
         expr: rate(dynamomini_requests_total{outcome="quorum_not_met"}[5m]) > 0
         for: 1m
@@ -21,6 +21,7 @@ groups:
         expr: dynamomini_hints > 100000
       - alert: RecordsDamaged
         expr: increase(dynamomini_records_damaged_total[1h]) + increase(dynamomini_storage_rebuilds_total[1h]) > 0
-      # Two weeks before the end, or in the last quarter of a short life: when what renews it by itself has failed to.
+      # Fires two weeks before expiry, or in the last quarter of a short validity period, when automatic renewal is
+      # overdue.
       - alert: CertificateExpires
         expr: dynamomini_certificate_renewal_timestamp_seconds < time()

@@ -1,8 +1,8 @@
-//! The shopping cart of the Dynamo paper: carts are sets, two devices change one cart without knowing of each other,
-//! and the reader gets the union. Nothing that was put into a cart is lost; what one device took out while the other
-//! wrote comes back.
+//! The shopping cart from the Dynamo paper. A cart is a set, two devices update it concurrently, and a read returns the
+//! union. An added item is never lost, but an item that one device removes concurrently with the other's write
+//! reappears.
 //!
-//! Needs the `client` feature only. With a cluster of `dynamomini dev` running:
+//! Needs only the `client` feature. With `dynamomini dev` running:
 //!
 //! ```sh
 //! cargo run --example cart
@@ -18,7 +18,7 @@ use dynamomini::client::{Client, ClientError, PutOptions, Session, UnionOfSets};
 /// The key of the cart.
 const CART: &str = "example/cart";
 
-/// A device of the customer: what it has seen of the cart is in its session.
+/// One of the customer's devices. Its session tracks the versions of the cart that it has seen.
 struct Device {
     session: Session,
 }
@@ -28,13 +28,13 @@ impl Device {
         Self { session: client.with_resolver(UnionOfSets::default()).session() }
     }
 
-    /// Reads the cart: one set, however many siblings there are.
-    async fn look(&self) -> Result<BTreeSet<Bytes>, ClientError> {
+    /// Reads the cart, merging any siblings into one set.
+    async fn load(&self) -> Result<BTreeSet<Bytes>, ClientError> {
         let found = self.session.get(CART).await?;
         Ok(found.single().map(|cart| UnionOfSets::default().members(cart)).unwrap_or_default())
     }
 
-    /// Writes the cart; this replaces what this device has seen, and nothing else.
+    /// Writes the cart, replacing only the versions that this device has seen.
     async fn save(&self, cart: &BTreeSet<Bytes>) -> Result<(), ClientError> {
         self.session.put(CART, UnionOfSets::default().value(cart), PutOptions::default()).await.map(drop)
     }
@@ -46,10 +46,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::from_config(file.as_deref().unwrap_or(".dynamomini/client.toml")).await?;
     let (phone, laptop) = (Device::new(&client), Device::new(&client));
 
-    phone.look().await?;
+    phone.load().await?;
     phone.save(&BTreeSet::from([Bytes::from("milk"), Bytes::from("apples")])).await?;
-    // Both look at the same cart, and change it without knowing of each other.
-    let (mut on_phone, mut on_laptop) = (phone.look().await?, laptop.look().await?);
+    // Both devices read the same version, and then update it concurrently.
+    let (mut on_phone, mut on_laptop) = (phone.load().await?, laptop.load().await?);
     on_phone.insert(Bytes::from("pears"));
     on_laptop.insert(Bytes::from("bread"));
     on_laptop.remove(&b"apples"[..]);
@@ -57,16 +57,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     laptop.save(&on_laptop).await?;
 
     let siblings = client.get(CART).await?.siblings.len();
-    let cart = phone.look().await?;
-    let things: Vec<_> = cart.iter().map(|thing| String::from_utf8_lossy(thing)).collect();
-    say(&format!("{siblings} siblings, one cart: {}", things.join(", ")))?;
-    // The next write has seen both, and settles it.
+    let cart = phone.load().await?;
+    let items: Vec<_> = cart.iter().map(|item| String::from_utf8_lossy(item)).collect();
+    print_line(&format!("{siblings} siblings, one cart: {}", items.join(", ")))?;
+    // The phone has now seen both siblings, so its next write replaces them.
     phone.save(&cart).await?;
-    say(&format!("settled: {} sibling", client.get(CART).await?.siblings.len()))?;
+    print_line(&format!("settled: {} sibling", client.get(CART).await?.siblings.len()))?;
     client.close().await;
     Ok(())
 }
 
-fn say(line: &str) -> io::Result<()> {
+fn print_line(line: &str) -> io::Result<()> {
     writeln!(io::stdout(), "{line}")
 }

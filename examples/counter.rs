@@ -1,7 +1,7 @@
-//! A counter that several writers raise at once and that loses nothing: each writer counts for itself, in a line of its
-//! own, and a resolver of this program's own joins what concurrent writers left.
+//! A grow-only counter (G-Counter) that several writers increment concurrently without losing updates. Each writer
+//! keeps its own count, and a custom resolver merges siblings.
 //!
-//! Needs the `client` feature only. With a cluster of `dynamomini dev` running:
+//! Needs only the `client` feature. With `dynamomini dev` running:
 //!
 //! ```sh
 //! cargo run --example counter
@@ -17,21 +17,21 @@ use dynamomini::client::{Client, ClientError, PutOptions, Resolve, Session, Sibl
 /// The key of the counter.
 const VISITS: &str = "example/visits";
 
-/// What each writer has counted. A writer's own count only grows, so of two the greater is the later one.
+/// The count of each writer, stored as one line per writer. A count only grows, so the larger of two is the newer.
 #[derive(Debug, Default)]
 struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
-    fn read(value: &[u8]) -> Self {
+    fn parse(value: &[u8]) -> Self {
         let text = String::from_utf8_lossy(value);
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         Self(lines.filter_map(|(writer, count)| Some((writer.to_owned(), count.parse().ok()?))).collect())
     }
 
-    fn join(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         for (writer, count) in other.0 {
-            let held = self.0.entry(writer).or_default();
-            *held = count.max(*held);
+            let current = self.0.entry(writer).or_default();
+            *current = count.max(*current);
         }
     }
 
@@ -41,23 +41,23 @@ impl Counts {
     }
 }
 
-/// Joins the counts of siblings.
+/// A resolver that merges siblings by taking each writer's maximum count.
 #[derive(Debug)]
-struct JoinCounts;
+struct MergeCounts;
 
-impl Resolve for JoinCounts {
+impl Resolve for MergeCounts {
     fn resolve(&self, _key: &[u8], siblings: Vec<Sibling>) -> Vec<Sibling> {
         let mut all = Counts::default();
-        siblings.iter().for_each(|sibling| all.join(Counts::read(&sibling.value)));
+        siblings.iter().for_each(|sibling| all.merge(Counts::parse(&sibling.value)));
         let last = siblings.into_iter().max_by_key(|sibling| sibling.stamp);
         last.map(|last| Sibling { value: all.value(), ..last }).into_iter().collect()
     }
 }
 
-/// Adds one as this writer. Under a session no write of its own is missed, and concurrent ones are joined.
-async fn add(session: &Session, writer: &str) -> Result<(), ClientError> {
+/// Increments a writer's count. The session ensures that the writer reads its own earlier writes.
+async fn increment(session: &Session, writer: &str) -> Result<(), ClientError> {
     let found = session.get(VISITS).await?;
-    let mut counts = found.single().map(|value| Counts::read(value)).unwrap_or_default();
+    let mut counts = found.single().map(|value| Counts::parse(value)).unwrap_or_default();
     *counts.0.entry(writer.to_owned()).or_default() += 1;
     session.put(VISITS, counts.value(), PutOptions::default()).await.map(drop)
 }
@@ -68,18 +68,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::from_config(file.as_deref().unwrap_or(".dynamomini/client.toml")).await?;
     client.delete(VISITS, PutOptions::after(&client.get(VISITS).await?.context)).await?;
 
-    let joined = client.with_resolver(JoinCounts);
+    let merging = client.with_resolver(MergeCounts);
     let writer = async |name: &str| -> Result<(), ClientError> {
-        let session = joined.session();
+        let session = merging.session();
         for _ in 0..20 {
-            add(&session, name).await?;
+            increment(&session, name).await?;
         }
         Ok(())
     };
     tokio::try_join!(writer("north"), writer("south"), writer("west"))?;
 
-    let found = joined.get(VISITS).await?;
-    let counts = found.single().map(|value| Counts::read(value)).unwrap_or_default();
+    let found = merging.get(VISITS).await?;
+    let counts = found.single().map(|value| Counts::parse(value)).unwrap_or_default();
     let total: u64 = counts.0.values().sum();
     writeln!(io::stdout(), "{total} visits, counted by {} writers", counts.0.len())?;
     client.close().await;

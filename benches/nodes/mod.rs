@@ -1,4 +1,4 @@
-//! Nodes in this process for benches: whole ones, on loopback, each with an engine that the bench chooses.
+//! Runs complete nodes on loopback inside a benchmark's process.
 #![allow(dead_code)]
 
 #[path = "../../tests/support/certs.rs"]
@@ -26,10 +26,10 @@ use dynamomini::wire::rpc::{ClusterInfo, MemberInfo};
 
 use self::certs::Authority;
 
-/// Nothing is to be given up while an instrument slows everything down.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
+/// A timeout long enough that nothing expires under a profiler.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The lane of a near path, which loopback does not look like either while an instrument slows everything down.
+/// Forces a single lane. Under a profiler, loopback would otherwise look like a high-latency path and get several.
 pub(crate) const LINKS: LinkSettings = LinkSettings {
     lanes: 1,
     connect_timeout: Duration::from_secs(3),
@@ -37,24 +37,24 @@ pub(crate) const LINKS: LinkSettings = LinkSettings {
     backoff_max: Duration::from_secs(5),
 };
 
-/// The pace of gossip that costs nothing while something is measured, and holds nobody dead.
-fn quiet() -> swim::Config {
+/// Returns gossip settings that effectively disable probing, so that gossip uses no CPU and declares no node dead.
+fn idle_gossip() -> swim::Config {
     let pause = Duration::from_secs(24 * 3600);
     swim::Config { probe_interval: pause, gossip_interval: pause, sync_interval: pause, ..swim::Config::lan() }
 }
 
-/// A founded cluster of nodes that may be started, each at an address of its own.
-pub(crate) struct Founded {
-    pub(crate) authority: Authority,
+/// A cluster description with its CA, from which nodes can be started.
+pub(crate) struct BenchCluster {
+    pub(crate) ca: Authority,
     pub(crate) info: ClusterInfo,
 }
 
-impl Founded {
-    /// A cluster of so many nodes, `n1` and on.
+impl BenchCluster {
+    /// Describes a cluster with nodes `n1`, `n2` and so on, each on a free port.
     pub(crate) fn new(nodes: usize, partitions: u32, policy: NamespacePolicy) -> Self {
         let sockets: Vec<UdpSocket> = (0..nodes).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-        let member = |(at, socket): (usize, &UdpSocket)| MemberInfo {
-            name: NodeName::new(format!("n{}", at + 1)).unwrap(),
+        let member = |(index, socket): (usize, &UdpSocket)| MemberInfo {
+            name: NodeName::new(format!("n{}", index + 1)).unwrap(),
             quic: socket.local_addr().unwrap().to_string(),
             zone: Zone::new("z").unwrap(),
             weight: 100,
@@ -67,28 +67,28 @@ impl Founded {
             node: NodeName::new("n1").unwrap(),
             layout: Layout::default(),
         };
-        Self { authority: Authority::new("the authority"), info: info.with_initial_layout() }
+        Self { ca: Authority::new("bench CA"), info: info.with_initial_layout() }
     }
 
-    /// Whose storage that of a node is.
-    pub(crate) fn identity(&self, at: usize) -> StoreIdentity {
-        let node = self.info.members[at].name.clone();
+    /// Returns the identity of a node's store.
+    pub(crate) fn identity(&self, index: usize) -> StoreIdentity {
+        let node = self.info.members[index].name.clone();
         StoreIdentity { cluster: self.info.cluster.clone(), node, buckets: self.info.partitions }
     }
 
-    /// What somebody needs to be who this URI says.
+    /// Issues a certificate for the identity `uri`.
     pub(crate) fn material(&self, uri: &str) -> TlsMaterial {
-        let issued = self.authority.issue(&[uri]);
+        let issued = self.ca.issue(&[uri]);
         let chain = PemFile { name: "chain", bytes: issued.chain.as_bytes() };
         let key = PemFile { name: "key", bytes: issued.key.as_bytes() };
-        let roots = PemFile { name: "roots", bytes: self.authority.root.as_bytes() };
+        let roots = PemFile { name: "roots", bytes: self.ca.root.as_bytes() };
         TlsMaterial::from_pem(chain, key, roots, &ring_provider()).unwrap()
     }
 
-    /// Starts a node on a storage, with its trees kept in a file or made anew.
-    pub(crate) async fn start(&self, at: usize, store: &StoreConfig, trees: Option<PathBuf>) -> Node {
+    /// Starts a node. Its hash trees are saved at `trees`, or are rebuilt on every start if that is `None`.
+    pub(crate) async fn start(&self, index: usize, store: &StoreConfig, trees: Option<PathBuf>) -> Node {
         let env = Env::real();
-        let member = &self.info.members[at];
+        let member = &self.info.members[index];
         let bind = || BindConfig {
             socket: Socket::Address(member.quic.parse().unwrap()),
             material: self.material(&format!("dynamomini://node/{}", member.name)),
@@ -96,7 +96,7 @@ impl Founded {
             keys: EndpointKeys::generate(&env),
             settings: TransportSettings::default(),
         };
-        // The endpoint of the life before has its address until its connections have drained.
+        // After a restart, the previous endpoint holds the address until its connections have drained.
         let endpoint = loop {
             match Endpoint::bind(bind(), &env) {
                 Err(BindError::InUse(_)) => tokio::time::sleep(Duration::from_millis(20)).await,
@@ -105,17 +105,17 @@ impl Founded {
         };
         let parts = Parts {
             cluster: ClusterInfo { node: member.name.clone(), ..self.info.clone() },
-            engine: Engine::open(store, &self.identity(at), &env).await.unwrap().0,
+            engine: Engine::open(store, &self.identity(index), &env).await.unwrap().0,
             endpoint,
             links: LINKS,
-            timeouts: Timeouts { replica: PATIENCE, hedge: PATIENCE, ..Timeouts::default() },
+            timeouts: Timeouts { replica: TIMEOUT, hedge: TIMEOUT, ..Timeouts::default() },
             bounds: Bounds::CLIENTS,
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             trees,
             ownership: OwnershipParts::default(),
-            gossip: gossip::on_loopback(quiet(), member, self.material(&format!("dynamomini://node/{}", member.name))),
-            oversight: ProcessHost { slow: Some(PATIENCE), ..ProcessHost::default() },
+            gossip: gossip::on_loopback(idle_gossip(), member, self.material(&format!("dynamomini://node/{}", member.name))),
+            oversight: ProcessHost { slow: Some(TIMEOUT), ..ProcessHost::default() },
         };
         Node::start(parts, &env).await.unwrap()
     }

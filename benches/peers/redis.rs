@@ -1,4 +1,4 @@
-//! A Redis Cluster of three masters, its clients, and what it spends.
+//! Runs and measures a Redis Cluster with three masters.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,22 +16,22 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
-use crate::{Cost, IN_FLIGHT, KEYS, LASTS, VALUE, end, output};
+use crate::{Cost, IN_FLIGHT, KEYS, DURATION, VALUE_SIZE, shut_down, output};
 
 const PORT: u16 = 23_900;
 const MASTERS: usize = 3;
 
-/// What a cluster promises.
+/// The durability and security configuration of a Redis Cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cluster {
-    /// One replica of each master, all in memory, nothing encrypted.
-    Light,
-    /// As the nodes here: three copies, each synced to disk before it counts, and TLS between all, with certificates of
-    /// both sides.
-    Safe,
+pub(crate) enum RedisMode {
+    /// One replica per master, in memory only, without encryption.
+    InMemory,
+    /// Equivalent to DynamoMini's defaults: three copies, each synced to disk before it is acknowledged, and mutual
+    /// TLS.
+    Durable,
 }
 
-/// The one certificate that all servers and clients of a safe cluster have.
+/// The self-signed certificate that all servers and clients of a durable cluster share.
 struct Certificate {
     cert: String,
     key: String,
@@ -39,12 +39,12 @@ struct Certificate {
 }
 
 impl Certificate {
-    fn make(folder: &Path) -> Self {
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let path = |name: &str| folder.join(name).to_str().unwrap().to_owned();
+    fn generate(temp_dir: &Path) -> Self {
+        let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let path = |name: &str| temp_dir.join(name).to_str().unwrap().to_owned();
         let (cert, key) = (path("cert.pem"), path("key.pem"));
-        std::fs::write(&cert, made.cert.pem()).unwrap();
-        std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+        std::fs::write(&cert, generated.cert.pem()).unwrap();
+        std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
 
         let chain = vec![CertificateDer::from_pem_file(&cert).unwrap()];
         let mut roots = RootCertStore::empty();
@@ -65,26 +65,26 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Processor time that processes have taken so far, in seconds.
-fn processor(processes: &[Child]) -> f64 {
+/// Returns the total CPU time of the processes, in seconds.
+fn cpu_seconds(processes: &[Child]) -> f64 {
     let ticks = |process: &Child| -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id().unwrap())).unwrap();
-        // The name before it may hold spaces.
+        // The process name may contain spaces.
         let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
         fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
     };
-    // Linux counts these in hundredths.
+    // Linux reports CPU time in hundredths of a second.
     processes.iter().map(ticks).sum::<u64>() as f64 / 100.0
 }
 
-/// A connection to the master of a third of the slots, and the tag by which keys belong there.
+/// A connection to one master, and a hash tag that maps keys to that master's slots.
 struct Master {
     stream: BufReader<Box<dyn Stream>>,
     tag: &'static str,
 }
 
 impl Master {
-    /// `{b}`, `{c}` and `{a}` are in the first, second and last third of the slots.
+    /// The hash tags `{b}`, `{c}` and `{a}` map to the first, second and last third of the slots.
     async fn connect(number: usize, tls: Option<&TlsConnector>) -> Self {
         let (port, tag) = (PORT + u16::try_from(number).unwrap(), ["b", "c", "a"][number]);
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -96,7 +96,7 @@ impl Master {
         Self { stream: BufReader::new(stream), tag }
     }
 
-    async fn ask(&mut self, commands: &str) {
+    async fn send(&mut self, commands: &str) {
         self.stream.write_all(commands.as_bytes()).await.unwrap();
         self.stream.flush().await.unwrap();
     }
@@ -112,7 +112,7 @@ impl Master {
         let key = format!("{{{}}}{number}", self.tag);
         let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n{value}\r\n", key.len(), value.len());
         let wait = "*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$4\r\n1000\r\n";
-        self.ask(&format!("{set}{wait}")).await;
+        self.send(&format!("{set}{wait}")).await;
         let (set, wait) = (self.line().await, self.line().await);
         assert!(set == "+OK\r\n" && matches!(&*wait, ":1\r\n" | ":2\r\n"), "{set}{wait}");
     }
@@ -120,35 +120,35 @@ impl Master {
     async fn get(&mut self, number: usize) {
         let key = format!("{{{}}}{number}", self.tag);
         let get = format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len());
-        self.ask(&get).await;
+        self.send(&get).await;
         let length = self.line().await;
-        assert_eq!(length, format!("${VALUE}\r\n"), "{key}");
-        self.stream.read_exact(&mut vec![0; VALUE + 2]).await.unwrap();
+        assert_eq!(length, format!("${VALUE_SIZE}\r\n"), "{key}");
+        self.stream.read_exact(&mut vec![0; VALUE_SIZE + 2]).await.unwrap();
     }
 }
 
 async fn measure(servers: &[Child], tls: Option<&TlsConnector>, puts: bool) -> Cost {
-    let value: Arc<str> = "v".repeat(VALUE).into();
-    let (began, before) = (Instant::now(), processor(servers));
+    let value: Arc<str> = "v".repeat(VALUE_SIZE).into();
+    let (began, before) = (Instant::now(), cpu_seconds(servers));
     let workers = (0..IN_FLIGHT).map(|worker| {
         let (value, tls) = (value.clone(), tls.cloned());
         tokio::spawn(async move {
             let mut master = Master::connect(worker % MASTERS, tls.as_ref()).await;
             let mut latencies = Vec::new();
-            while began.elapsed() < LASTS {
-                let (number, asked) = (rand::rng().random_range(0..KEYS / MASTERS), Instant::now());
+            while began.elapsed() < DURATION {
+                let (number, sent) = (rand::rng().random_range(0..KEYS / MASTERS), Instant::now());
                 if puts {
                     master.put(number, &value).await
                 } else {
                     master.get(number).await
                 }
-                latencies.push(asked.elapsed());
+                latencies.push(sent.elapsed());
             }
             latencies
         })
     });
     let mut latencies: Vec<Duration> = join_all(workers).await.into_iter().flat_map(Result::unwrap).collect();
-    let (spent, elapsed) = (processor(servers) - before, began.elapsed());
+    let (spent, elapsed) = (cpu_seconds(servers) - before, began.elapsed());
     latencies.sort_unstable();
     Cost {
         per_second: latencies.len() as f64 / elapsed.as_secs_f64(),
@@ -157,8 +157,8 @@ async fn measure(servers: &[Child], tls: Option<&TlsConnector>, puts: bool) -> C
     }
 }
 
-fn start(port: &str, folder: &Path, certificate: Option<&Certificate>) -> Child {
-    let dir = folder.join(port);
+fn start(port: &str, temp_dir: &Path, certificate: Option<&Certificate>) -> Child {
+    let dir = temp_dir.join(port);
     std::fs::create_dir(&dir).unwrap();
     let mut server = Command::new("redis-server");
     server.args(["--bind", "127.0.0.1", "--save", "", "--cluster-enabled", "yes", "--dir"]).arg(dir);
@@ -169,16 +169,16 @@ fn start(port: &str, folder: &Path, certificate: Option<&Certificate>) -> Child 
             .args(["--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", cert])
             .args(["--appendonly", "yes", "--appendfsync", "always"]),
     };
-    server.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("redis-server is there")
+    server.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("failed to start redis-server")
 }
 
-/// Puts and gets of three masters with their replicas.
-pub(crate) async fn run(cluster: Cluster) -> [Cost; 2] {
-    let folder = tempfile::tempdir().unwrap();
-    let certificate = (cluster == Cluster::Safe).then(|| Certificate::make(folder.path()));
-    let replicas = if cluster == Cluster::Safe { 2 } else { 1 };
+/// Measures puts and gets on three masters with their replicas.
+pub(crate) async fn run(mode: RedisMode) -> [Cost; 2] {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let certificate = (mode == RedisMode::Durable).then(|| Certificate::generate(temp_dir.path()));
+    let replicas = if mode == RedisMode::Durable { 2 } else { 1 };
     let ports: Vec<String> = (0..(1 + replicas) * MASTERS).map(|at| (usize::from(PORT) + at).to_string()).collect();
-    let servers: Vec<Child> = ports.iter().map(|port| start(port, folder.path(), certificate.as_ref())).collect();
+    let servers: Vec<Child> = ports.iter().map(|port| start(port, temp_dir.path(), certificate.as_ref())).collect();
     for port in &ports {
         while TcpStream::connect(("127.0.0.1", port.parse().unwrap())).await.is_err() {
             sleep(Duration::from_millis(20)).await;
@@ -187,7 +187,7 @@ pub(crate) async fn run(cluster: Cluster) -> [Cost; 2] {
 
     let flags = certificate.iter().flat_map(|certificate| ["--tls"].into_iter().chain(certificate.flags()));
     let flags: Vec<&str> = flags.collect();
-    let cli = async |words: &[&str]| output("redis-cli", &[&flags, words].concat(), None).await;
+    let cli = async |arguments: &[&str]| output("redis-cli", &[&flags, arguments].concat(), None).await;
     let (addresses, replicas) = (ports.iter().map(|port| format!("127.0.0.1:{port}")), replicas.to_string());
     let addresses: Vec<String> = addresses.collect();
     let mut create = vec!["--cluster", "create"];
@@ -205,7 +205,7 @@ pub(crate) async fn run(cluster: Cluster) -> [Cost; 2] {
     }
 
     let tls = certificate.as_ref().map(|certificate| &certificate.connector);
-    let value = "v".repeat(VALUE);
+    let value = "v".repeat(VALUE_SIZE);
     join_all((0..IN_FLIGHT).map(async |worker| {
         let mut master = Master::connect(worker % MASTERS, tls).await;
         for key in (worker / MASTERS..KEYS / MASTERS).step_by(IN_FLIGHT / MASTERS) {
@@ -214,6 +214,6 @@ pub(crate) async fn run(cluster: Cluster) -> [Cost; 2] {
     }))
     .await;
     let costs = [measure(&servers, tls, true).await, measure(&servers, tls, false).await];
-    join_all(servers.into_iter().map(end)).await;
+    join_all(servers.into_iter().map(shut_down)).await;
     costs
 }
