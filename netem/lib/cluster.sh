@@ -1,16 +1,16 @@
 # shellcheck shell=bash
-# The cluster file, sets of nodes, and who hears whom. Pure, as vocabulary.sh, which must be read first.
+# Parses the cluster file, node sets and network partitions. Does not modify the host. Requires vocabulary.sh.
 
-# Nodes in the order of the cluster file, and what it says of each.
+# The node names in file order, and each node's attributes.
 nodes=()
 declare -A addresses_of=()
 declare -A ports_of=()
 declare -A region_of=()
 declare -A ssh_of=()
-# Its place, as two hexadecimal digits.
+# The node's position in the file as two hexadecimal digits, used in tc handles.
 declare -A number_of=()
 
-# is_address TEXT: an IPv4 or IPv6 address, by its form.
+# is_address TEXT: succeeds if TEXT has the syntax of an IPv4 or IPv6 address.
 is_address() {
     local octet
     if [[ $1 =~ ^([0-9]{1,3})\.([0-9]{1,3})\.([0-9]{1,3})\.([0-9]{1,3})$ ]]; then
@@ -22,24 +22,24 @@ is_address() {
     fi
 }
 
-# family_of ADDRESS: sets `family` to 4 or 6. A process for each address would be slow.
+# family_of ADDRESS: sets `family` to 4 or 6. Setting a variable avoids a subshell per address.
 family_of() { case $1 in *:*) family=6 ;; *) family=4 ;; esac }
 
-# What commands of the kernel call the two kinds of addresses, by `family`.
+# The protocol name, match keyword and host prefix length of each address family.
 declare -A protocol_of=([4]=ip [6]=ipv6)
 declare -A match_of=([4]=ip [6]=ip6)
 declare -A prefix_of=([4]=32 [6]=128)
 
-# cluster_line NAME ADDRESSES OPTION...: one node of the cluster file.
+# cluster_line NAME ADDRESSES OPTION...: parses one line of the cluster file.
 cluster_line() {
     local name=$1 list=${2-} address option
-    [[ $name =~ ^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$ ]] || { wrong "'$name' is not a node's name"; return; }
-    [[ ! $name =~ ^(all|rest|halves|isolate|bridge|ring|one-way)$ ]] || { wrong "'$name' has a meaning of its own: no node can be called so here"; return; }
-    [ -z "${addresses_of[$name]-}" ] || { wrong "$name is there twice"; return; }
+    [[ $name =~ ^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$ ]] || { usage_error "'$name' is not a valid node name"; return; }
+    [[ ! $name =~ ^(all|rest|halves|isolate|bridge|ring|one-way)$ ]] || { usage_error "'$name' is a reserved word and cannot be a node name"; return; }
+    [ -z "${addresses_of[$name]-}" ] || { usage_error "$name is listed twice"; return; }
     for address in ${list//,/ }; do
-        is_address "$address" || { wrong "'$address' of $name is not an IPv4 or IPv6 address"; return; }
+        is_address "$address" || { usage_error "'$address' of $name is not an IPv4 or IPv6 address"; return; }
     done
-    [ -n "${list//,/}" ] || { wrong "$name has no address"; return; }
+    [ -n "${list//,/}" ] || { usage_error "$name has no address"; return; }
     nodes+=("$name")
     printf -v "number_of[$name]" '%02x' "${#nodes[@]}"
     addresses_of[$name]=${list//,/ }
@@ -47,18 +47,18 @@ cluster_line() {
     for option in "${@:3}"; do
         case $option in
             ports=*)
-                [[ ${option#*=} =~ ^[1-9][0-9]{0,4}(,[1-9][0-9]{0,4})*$ ]] || { wrong "ports of $name: numbers with commas, not '${option#*=}'"; return; }
+                [[ ${option#*=} =~ ^[1-9][0-9]{0,4}(,[1-9][0-9]{0,4})*$ ]] || { usage_error "ports of $name must be comma-separated numbers, not '${option#*=}'"; return; }
                 ports_of[$name]=${option#*=}
                 ports_of[$name]=${ports_of[$name]//,/ }
                 ;;
             region=?*) region_of[$name]=${option#*=} ;;
             ssh=[!-]*) ssh_of[$name]=${option#*=} ;;
-            *) wrong "'$option' of $name is not understood: ports=..., region=..., ssh=..."; return ;;
+            *) usage_error "invalid option '$option' for $name: expected ports=..., region=... or ssh=..."; return ;;
         esac
     done
 }
 
-# cluster_read FILE: fills `nodes` and what is known of each.
+# cluster_read FILE: fills `nodes` and the attribute arrays.
 cluster_read() {
     local line fields text
     nodes=()
@@ -66,13 +66,13 @@ cluster_read() {
     text=$(rows "$1") || return
     while read -r line; do
         read -ra fields <<<"${line%%#*}"
-        cluster_line "${fields[@]}" || { wrong "in $1: $line"; return; }
+        cluster_line "${fields[@]}" || { usage_error "in $1: $line"; return; }
     done <<<"$text"
-    [ "${#nodes[@]}" -gt 1 ] || { wrong "$1 names fewer than two nodes"; return; }
-    [ "${#nodes[@]}" -le 250 ] || wrong "$1 names more than 250 nodes"
+    [ "${#nodes[@]}" -gt 1 ] || { usage_error "$1 lists fewer than two nodes"; return; }
+    [ "${#nodes[@]}" -le 250 ] || usage_error "$1 lists more than 250 nodes"
 }
 
-# set_nodes SET: the nodes of `n1,n2`, or of `all`, one a line, in the order of the cluster.
+# set_nodes SET: prints the nodes of a set such as `n1,n2` or `all`, one per line, in cluster order.
 set_nodes() {
     local wanted=",$1," name part
     if [ "$1" = all ]; then
@@ -80,35 +80,35 @@ set_nodes() {
         return
     fi
     for part in ${1//,/ }; do
-        [ -n "${addresses_of[$part]-}" ] || { wrong "there is no node '$part': ${nodes[*]}"; return; }
+        [ -n "${addresses_of[$part]-}" ] || { usage_error "unknown node '$part'; the nodes are ${nodes[*]}"; return; }
     done
-    [[ $1 =~ ^[^,]+(,[^,]+)*$ ]] || { wrong "'$1' is not a set of nodes such as n1,n2"; return; }
+    [[ $1 =~ ^[^,]+(,[^,]+)*$ ]] || { usage_error "'$1' is not a set of nodes such as n1,n2"; return; }
     for name in "${nodes[@]}"; do
         if [[ $wanted == *",$name,"* ]]; then printf '%s\n' "$name"; fi
     done
 }
 
-# joined NAME...: with commas.
+# joined NAME...: prints the names separated by commas.
 joined() { local IFS=,; printf '%s\n' "$*"; }
 
-# shape_groups SHAPE [ARGUMENT...]: the groups that a shape stands for, one a line.
+# shape_groups SHAPE [ARGUMENT...]: prints the groups of a named partition shape, one per line.
 shape_groups() {
     local count=${#nodes[@]} at middle half name
     half=$(((count + 1) / 2))
     case $1 in
         halves)
-            [ $# = 1 ] || { wrong "halves wants nothing more"; return; }
+            [ $# = 1 ] || { usage_error "halves takes no arguments"; return; }
             joined "${nodes[@]:0:half}"
             joined "${nodes[@]:half}"
             ;;
         isolate)
-            [ $# = 2 ] || { wrong "isolate wants a set of nodes: isolate n1"; return; }
+            [ $# = 2 ] || { usage_error "isolate takes one set of nodes: isolate n1"; return; }
             set_nodes "$2"
             ;;
         bridge)
             middle=${2-${nodes[count / 2]}}
             if [ $# -gt 2 ] || [ -z "${addresses_of[$middle]-}" ]; then
-                wrong "bridge wants one node, or nothing: bridge n3"
+                usage_error "bridge takes at max one node: bridge n3"
                 return
             fi
             local beside=()
@@ -119,7 +119,7 @@ shape_groups() {
             joined "$middle" "${beside[@]:count/2}"
             ;;
         ring)
-            [ $# = 1 ] || { wrong "ring wants nothing more"; return; }
+            [ $# = 1 ] || { usage_error "ring takes no arguments"; return; }
             for ((at = 0; at < count; at++)); do
                 joined "${nodes[at]}" "${nodes[(at + 1) % count]}"
             done
@@ -127,18 +127,18 @@ shape_groups() {
     esac
 }
 
-# partition_groups ARGUMENT...: the groups of a partition, one a line; nodes that are in none are one more group.
+# partition_groups ARGUMENT...: prints a partition's groups, one per line. Unlisted nodes form one more group.
 partition_groups() {
     local group names members name all
     local rest=()
     case ${1-} in
-        '') wrong "partition wants groups (n1,n2 n3,n4,n5) or a shape (halves, isolate n1, bridge n3, ring)"; return ;;
+        '') usage_error "partition takes groups (n1,n2 n3,n4,n5) or a shape (halves, isolate n1, bridge n3, ring)"; return ;;
         halves | isolate | bridge | ring) members=$(shape_groups "$@") || return ;;
         *)
             members=
             for group in "$@"; do
                 if [ "$group" = rest ]; then continue; fi
-                names=$(set_nodes "$group") || { wrong "a partition takes groups of these, or halves, isolate, bridge, ring, one-way"; return; }
+                names=$(set_nodes "$group") || { usage_error "partition takes groups of nodes, or halves, isolate, bridge, ring or one-way"; return; }
                 members+=${names//$'\n'/,}$'\n'
             done
             ;;
@@ -151,7 +151,7 @@ partition_groups() {
     if [ "${#rest[@]}" -gt 0 ]; then joined "${rest[@]}"; fi
 }
 
-# cuts_of_groups GROUP...: `FROM TO` for each two nodes that share no group.
+# cuts_of_groups GROUP...: prints `FROM TO` for every ordered pair of nodes that share no group.
 cuts_of_groups() {
     local from to group apart
     for from in "${nodes[@]}"; do
@@ -165,10 +165,10 @@ cuts_of_groups() {
     done
 }
 
-# cuts_one_way FROM TO: `from to` for each of these nodes.
+# cuts_one_way SENDERS RECEIVERS: prints `FROM TO` for every pair of a sender and a different receiver.
 cuts_one_way() {
     local from to senders receivers
-    [ $# = 2 ] || { wrong "a one-way cut wants two sets: who is not heard any more, and by whom"; return; }
+    [ $# = 2 ] || { usage_error "a one-way cut takes two sets: the senders and the receivers"; return; }
     senders=$(set_nodes "$1") && receivers=$(set_nodes "$2") || return
     for from in $senders; do
         for to in $receivers; do
@@ -177,7 +177,7 @@ cuts_one_way() {
     done
 }
 
-# cuts_of_partition ARGUMENT...: all that a partition cuts, `FROM TO` a line: what FROM sends does not reach TO.
+# cuts_of_partition ARGUMENT...: prints `FROM TO` for every link direction that a partition cuts.
 cuts_of_partition() {
     local groups
     if [ "${1-}" = one-way ]; then
@@ -186,7 +186,7 @@ cuts_of_partition() {
         return
     fi
     groups=$(partition_groups "$@") || return
-    # Groups hold no spaces.
+    # Groups contain no spaces, so word splitting is safe.
     # shellcheck disable=SC2086
     cuts_of_groups $groups
 }

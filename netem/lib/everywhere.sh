@@ -1,28 +1,28 @@
 # shellcheck shell=bash
-# The same verb on all hosts of the cluster file that have `ssh=`: this folder is copied there, and the verb run as root.
+# `--ssh`: copies netem to every host that has `ssh=` in the cluster file, and runs the subcommand there as root.
 
-# quoted WORD...: for a shell at the other side.
+# quoted WORD...: quotes the arguments for a remote shell.
 quoted() { printf '%q ' "$@"; }
 
-# on_host NODE ARGUMENT...: copies what is needed and runs the verb; each line of output begins with the node's name.
+# on_host NODE ARGUMENT...: runs netem on one host, and prefixes each line of output with the node's name.
 on_host() {
-    local node=$1 folder='.cache/dynamomini-netem' command
+    local node=$1 dir='.cache/dynamomini-netem' command
     shift
-    command="set -e; mkdir -p $folder; cd $folder; tar -xzf -; if [ \"\$(id -u)\" = 0 ]; then as=; else as='sudo -n'; fi; \$as ./netem $(quoted "$@" --self "$node" --cluster cluster)"
+    command="set -e; mkdir -p $dir; cd $dir; tar -xzf -; if [ \"\$(id -u)\" = 0 ]; then as=; else as='sudo -n'; fi; \$as ./netem $(quoted "$@" --self "$node" --cluster cluster)"
     {
-        # One stream for all files, so that ssh is started once.
+        # Send all files in one stream, so that only one ssh connection is needed.
         tar -C "$netem_home" -czf - netem lib profiles.tsv regions.tsv -C "$scratch" cluster "${extra_files[@]}" |
             ssh -o BatchMode=yes -o ConnectTimeout=10 "${ssh_of[$node]}" "$command"
     } 2>&1 | sed "s/^/$node: /"
 }
 
-# everywhere ARGUMENT...: on all hosts at once; fails if one fails.
-everywhere() {
+# on_all_hosts ARGUMENT...: runs netem on all hosts in parallel. Fails if it fails on any host.
+on_all_hosts() {
     local node pids=() failures=()
     scratch=$(mktemp -d)
     extra_files=()
     printf '%s\n' "$cluster_text" >"$scratch/cluster"
-    if [ "$verb" = run ]; then
+    if [ "$subcommand" = run ]; then
         cp -- "$2" "$scratch/scenario"
         extra_files=(scenario)
         set -- run scenario "${@:3}"
@@ -37,6 +37,6 @@ everywhere() {
         wait "${node#* }" || failures+=("${node% *}")
     done
     rm -rf "$scratch"
-    [ "${#pids[@]}" -gt 0 ] || { failed "no node of the cluster file has ssh=TARGET"; return; }
-    [ "${#failures[@]}" = 0 ] || failed "it failed at ${failures[*]}"
+    [ "${#pids[@]}" -gt 0 ] || { fail "no node in the cluster file has ssh=TARGET"; return; }
+    [ "${#failures[@]}" = 0 ] || fail "failed on ${failures[*]}"
 }

@@ -1,68 +1,69 @@
 # shellcheck shell=bash
-# What has to be done so that this host is as the notes want it: lines of commands, which `carry_out` runs or shows.
+# Computes the plan: the commands that bring this host to the desired state. `execute_plan` runs or prints them.
 #
-# Packets to a peer go through a class of their own under an htb that has no default class, so everything else, ssh among
-# it, passes by untouched. In the class a tbf comes first: it takes large sends (GSO) apart, for netem would count each of
-# them as one packet and lose ten datagrams at a time.
+# Each peer has its own class under an htb qdisc. There is no default class, so all other traffic, including ssh, is
+# unaffected. In each class, a tbf qdisc precedes netem to segment GSO sends. Otherwise netem would count such a send as
+# one packet, and drop ten datagrams at a time.
 
-# Lines of a plan. A line that begins with `nft` is one argument after that, and one transaction.
+# The plan, one command per element. For `nft`, the rest of the line is a single argument and runs as one transaction.
 plan=()
 add() { plan+=("$*"); }
 
-# peer_matches PEER ADDRESS out|in: sets `matches` to what packets of this link look like: to the other's ports, and from ours.
+# peer_matches PEER ADDRESS out|in: sets `matches` to the u32 selectors for a link, by the peer's ports and by ours.
 peer_matches() {
-    local way=dst there=dport here=sport port match head family
-    if [ "$3" = in ]; then way=src there=sport here=dport; fi
+    local address_field=dst peer_port=dport own_port=sport port match head family
+    if [ "$3" = in ]; then address_field=src peer_port=sport own_port=dport; fi
     family_of "$2"
     match=${match_of[$family]}
-    head="match $match protocol 17 0xff match $match $way $2/${prefix_of[$family]} match $match"
+    head="match $match protocol 17 0xff match $match $address_field $2/${prefix_of[$family]} match $match"
     matches=()
-    for port in ${ports_of[$1]}; do matches+=("$head $there $port 0xffff"); done
-    for port in ${ports_of[$self]}; do matches+=("$head $here $port 0xffff"); done
+    for port in ${ports_of[$1]}; do matches+=("$head $peer_port $port 0xffff"); done
+    for port in ${ports_of[$self]}; do matches+=("$head $own_port $port 0xffff"); done
 }
 
-# wanted_words out|in PEER: sets `words`.
-wanted_words() { if [ "$1" = out ]; then words=${out_words[$2]-}; else words=${in_words[$2]-}; fi; }
+# desired_spec out|in PEER: sets `spec` to the link's netem parameters.
+desired_spec() { if [ "$1" = out ]; then spec=${out_specs[$2]-}; else spec=${in_specs[$2]-}; fi; }
 
-# leaf_words out|in PEER: sets `words`. A link without words still has its class, so that giving it some touches no other link.
-leaf_words() {
-    wanted_words "$1" "$2"
-    if [ -z "$words" ]; then words='delay 0ms limit 20000'; fi
+# leaf_spec out|in PEER: like `desired_spec`, but with neutral parameters for an unimpaired link. Every link has a
+# class, so that impairing one later does not disturb the others.
+leaf_spec() {
+    desired_spec "$1" "$2"
+    if [ -z "$spec" ]; then spec='delay 0ms limit 20000'; fi
 }
 
-# any_words out|in: whether any link of this direction is shaped.
-any_words() {
-    local name words
+# any_desired out|in: succeeds if any link in this direction should be impaired.
+any_desired() {
+    local name spec
     for name in "${nodes[@]}"; do
-        wanted_words "$1" "$name"
-        if [ -n "$words" ]; then return 0; fi
+        desired_spec "$1" "$name"
+        if [ -n "$spec" ]; then return 0; fi
     done
     return 1
 }
 
-# any_noted out|in: whether any was before.
-any_noted() {
+# any_saved out|in: succeeds if any link in this direction was impaired before.
+any_saved() {
     local name
     for name in "${nodes[@]}"; do
-        if [ -n "${noted["$1 $name"]-}" ]; then return 0; fi
+        if [ -n "${saved["$1 $name"]-}" ]; then return 0; fi
     done
     return 1
 }
 
-# plan_tree DEVICE out|in: the whole tree of a device that has none.
+# plan_tree DEVICE out|in: creates the whole qdisc tree on a device that has none.
 plan_tree() {
-    local device=$1 way=$2 name number address match matches family words
+    local device=$1 direction=$2 name number address match matches family spec
     add tc qdisc add dev "$device" root handle "$root_handle:" htb
     for name in ${peers_at[$device]}; do
         number=${number_of[$name]}
-        leaf_words "$way" "$name"
+        leaf_spec "$direction" "$name"
         add tc class add dev "$device" parent "$root_handle:" classid "$root_handle:$number" htb rate 10gbit quantum 60000
-        # A burst of 1600 would be rounded to less than a full frame.
+        # A burst of 1600 bytes would be rounded down to less than one full frame.
         add tc qdisc add dev "$device" parent "$root_handle:$number" handle "d2$number:" tbf rate 1gbit burst 2000 limit 10000000
-        add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$words"
+        add tc qdisc add dev "$device" parent "d2$number:1" handle "d3$number:" netem "$spec"
         for address in ${addresses_at["$device $name"]}; do
             family_of "$address"
-            peer_matches "$name" "$address" "$way"
+            peer_matches "$name" "$address" "$direction"
             for match in "${matches[@]}"; do
                 add tc filter add dev "$device" parent "$root_handle:" protocol "${protocol_of[$family]}" prio $((family + 6)) u32 "$match" flowid "$root_handle:$number"
             done
@@ -70,43 +71,43 @@ plan_tree() {
     done
 }
 
-# plan_leaves DEVICE out|in: other words for links of a tree that is there. A new leaf takes the place of the old one: a
-# leaf that is changed keeps its old rate and distribution where the new words have none.
+# plan_leaves DEVICE out|in: updates the changed links in an existing tree. Leaves are replaced under an alternating
+# handle, because a leaf that is changed in place keeps its old rate and distribution if the new parameters omit them.
 plan_leaves() {
-    local device=$1 way=$2 name number other words said
-    ask_qdiscs "$device"
+    local device=$1 direction=$2 name number other spec qdiscs
+    load_qdiscs "$device"
     for name in ${peers_at[$device]}; do
-        wanted_words "$way" "$name"
-        if [ "$words" = "${noted["$way $name"]-}" ]; then continue; fi
-        leaf_words "$way" "$name"
+        desired_spec "$direction" "$name"
+        if [ "$spec" = "${saved["$direction $name"]-}" ]; then continue; fi
+        leaf_spec "$direction" "$name"
         number=${number_of[$name]}
         other=d3
-        if [[ $said == *"qdisc netem d3$number:"* ]]; then other=d4; fi
-        add tc qdisc replace dev "$device" parent "d2$number:1" handle "$other$number:" netem "$words"
+        if [[ $qdiscs == *"qdisc netem d3$number:"* ]]; then other=d4; fi
+        add tc qdisc replace dev "$device" parent "d2$number:1" handle "$other$number:" netem "$spec"
     done
 }
 
-# plan_shaping DEVICE out|in: whatever brings the device's tree to what is wanted.
+# plan_shaping DEVICE out|in: creates, updates or removes a device's qdisc tree as needed.
 plan_shaping() {
-    local device=$1 way=$2 kind
+    local device=$1 direction=$2 kind
     root_kind "$device"
-    if ! any_words "$way"; then
+    if ! any_desired "$direction"; then
         if [ "$kind" = ours ]; then add tc qdisc del dev "$device" root; fi
     elif [[ $kind == foreign* ]]; then
-        failed "$device has a root qdisc that is not netem's (${kind#foreign }): take it away first (tc qdisc del dev $device root) or name another --device"
+        fail "$device has a root qdisc that is not netem's (${kind#foreign }): remove it first (tc qdisc del dev $device root) or pass another --device"
     elif [ "$kind" = ours ] && [ -n "$same_layout" ]; then
-        plan_leaves "$device" "$way"
+        plan_leaves "$device" "$direction"
     else
-        # Replacing a root htb is refused by the kernel.
+        # The kernel does not allow replacing a root htb qdisc, so delete it first.
         if [ "$kind" = ours ]; then add tc qdisc del dev "$device" root; fi
-        plan_tree "$device" "$way"
+        plan_tree "$device" "$direction"
     fi
 }
 
-# plan_arrival_filters DEVICE: drops for cuts where nft lacks, and the way into the ifb for what is shaped on arrival.
-plan_arrival_filters() {
+# plan_ingress_filters DEVICE: adds the drop filters for cuts made with tc, and the redirects to the ifb device.
+plan_ingress_filters() {
     local device=$1 name address match matches family shaped='' head
-    if any_words in; then shaped=1; fi
+    if any_desired in; then shaped=1; fi
     for name in ${peers_at[$device]}; do
         for address in ${addresses_at["$device $name"]}; do
             family_of "$address"
@@ -124,25 +125,25 @@ plan_arrival_filters() {
     done
 }
 
-# plan_arrival DEVICE: what packets meet on arrival. Made anew when it changes, which takes some milliseconds.
-plan_arrival() {
+# plan_ingress DEVICE: recreates the ingress qdisc if its filters change. It is absent for a few milliseconds meanwhile.
+plan_ingress() {
     local device=$1 kind wanted=
-    arrival_kind "$device"
-    if any_words in || cut_by_tc "$device"; then wanted=1; fi
+    ingress_kind "$device"
+    if any_desired in || cut_by_tc "$device"; then wanted=1; fi
     if [ -n "$wanted" ] && [ "$kind" = foreign ]; then
-        failed "$device has an ingress or clsact qdisc that is not netem's: take it away first (tc qdisc del dev $device ingress)"
+        fail "$device has an ingress or clsact qdisc that is not netem's: remove it first (tc qdisc del dev $device ingress)"
         return
     fi
-    if [ "$kind" = ours ] && [ -n "$wanted" ] && [ -z "$arrival_changed" ]; then return; fi
+    if [ "$kind" = ours ] && [ -n "$wanted" ] && [ -z "$ingress_changed" ]; then return; fi
     if [ "$kind" = ours ]; then add tc qdisc del dev "$device" ingress; fi
     if [ -n "$wanted" ]; then
         add tc qdisc add dev "$device" handle ffff: ingress
-        plan_arrival_filters "$device"
+        plan_ingress_filters "$device"
     fi
 }
 
 plan_ifb() {
-    if ! any_words in; then return 0; fi
+    if ! any_desired in; then return 0; fi
     if [ -n "$assume_clear" ] || ! has_ifb; then
         add ip link add "$ifb_device" type ifb
         add ip link set "$ifb_device" up
@@ -160,7 +161,7 @@ any_cut_here() {
     return 1
 }
 
-# cut_by_tc DEVICE: whether somebody who is reached by it must not be heard, and tc has to see to that.
+# cut_by_tc DEVICE: succeeds if tc must drop the packets of a peer behind this device.
 cut_by_tc() {
     local name
     if [ "$backend" = nft ]; then return 1; fi
@@ -170,8 +171,8 @@ cut_by_tc() {
     return 1
 }
 
-# nft_rules: what this host must not hear. Dropped before anything else looks at it, and where its sender does not see it:
-# a drop on the way out would give the sender an error that no real network gives.
+# nft_rules: prints the rules that drop packets from cut peers. The receiver drops them, before any other processing,
+# because a drop at the sender would return an error that a real network does not produce.
 nft_rules() {
     local name address family ports own
     own=${ports_of[$self]// /, }
@@ -195,43 +196,43 @@ plan_nft() {
     fi
 }
 
-# changes_on_arrival: whether what is asked for on arrival differs from what is noted, other than in words.
-changes_on_arrival() {
+# ingress_changes: succeeds if the ingress filters must change. New netem parameters alone do not require that.
+ingress_changes() {
     local name before='' after=''
     if [ -z "$same_layout" ]; then return 0; fi
-    if any_noted in; then before=1; fi
-    if any_words in; then after=1; fi
+    if any_saved in; then before=1; fi
+    if any_desired in; then after=1; fi
     if [ "$before" != "$after" ]; then return 0; fi
     if [ "$backend" = nft ]; then return 1; fi
     for name in "${nodes[@]}"; do
-        if [ "${cuts["$name $self"]-}" != "${noted["cut $name $self"]-}" ]; then return 0; fi
+        if [ "${cuts["$name $self"]-}" != "${saved["cut $name $self"]-}" ]; then return 0; fi
     done
     return 1
 }
 
-# make_plan: everything, for what is wanted.
+# make_plan: computes the plan for the desired state.
 make_plan() {
     local device
     plan=()
     assume_clear=
     if [ -z "$same_layout" ]; then
-        # Another cluster file, another name, another device: what is there has another shape.
+        # The cluster file, node name, direction or device has changed, so the existing objects cannot be reused.
         plan_clear
         assume_clear=1
     fi
-    arrival_changed=
-    if changes_on_arrival; then arrival_changed=1; fi
-    # Cuts of nft are one transaction, so they come first, at one moment.
+    ingress_changed=
+    if ingress_changes; then ingress_changed=1; fi
+    # nftables applies all cuts atomically, so do that first.
     if [ "$backend" = nft ]; then plan_nft; fi
     plan_ifb || return
     for device in "${devices[@]}"; do
         plan_shaping "$device" out || return
-        plan_arrival "$device" || return
+        plan_ingress "$device" || return
     done
-    if [ -z "$assume_clear" ] && ! any_words in && has_ifb; then add ip link del "$ifb_device"; fi
+    if [ -z "$assume_clear" ] && ! any_desired in && has_ifb; then add ip link del "$ifb_device"; fi
 }
 
-# plan_clear: takes away what is ours, whatever the notes say, and nothing else.
+# plan_clear: removes all of netem's objects and nothing else, without relying on the saved state.
 plan_clear() {
     local device kind
     plan=()
@@ -240,17 +241,17 @@ plan_clear() {
     for device in $(all_devices); do
         root_kind "$device"
         if [ "$kind" = ours ]; then add tc qdisc del dev "$device" root; fi
-        arrival_kind "$device"
+        ingress_kind "$device"
         if [ "$kind" = ours ]; then add tc qdisc del dev "$device" ingress; fi
     done
     if has_ifb; then add ip link del "$ifb_device"; fi
     if has_nft_table; then add "nft delete table inet $nft_table"; fi
 }
 
-# show_plan: as commands that could be typed.
+# show_plan: prints the plan as shell commands.
 show_plan() {
     local line
-    [ "${#plan[@]}" -gt 0 ] || printf '# nothing is to be done on this host\n'
+    [ "${#plan[@]}" -gt 0 ] || printf '# nothing to do on this host\n'
     for line in "${plan[@]}"; do
         case $line in
             nft\ *) printf "nft '%s'\n" "${line#nft }" ;;
@@ -259,23 +260,23 @@ show_plan() {
     done
 }
 
-# run_tc LINE...: all of them by one tc, which stops at the first that fails and says which. (At the end of a scenario it
-# runs in a trap, where a bare `return` gives the status of before the trap.)
+# run_tc LINE...: runs the commands in one tc batch, which stops at the first failure. The status is returned
+# explicitly, because in a trap handler a bare `return` yields the status from before the trap.
 run_tc() {
     local message line=$1
     message=$(printf '%s\n' "${@#tc }" | tc -batch - 2>&1) && return 0
     if [[ $message =~ Command\ failed\ -:([0-9]+) ]]; then line=${!BASH_REMATCH[1]}; fi
-    failed "failed: $line: ${message//$'\n'/ }"
+    fail "command failed: $line: ${message//$'\n'/ }"
 }
 
-# carry_out: runs the plan, or shows it. Stops at the first command that fails.
-carry_out() {
+# execute_plan: runs the plan until a command fails, or prints it in a dry run.
+execute_plan() {
     local line batch=() command message
     if [ -n "$dry_run" ]; then
         show_plan
         return
     fi
-    # What follows no line ends the last batch.
+    # The final empty line flushes the last batch.
     for line in "${plan[@]}" ''; do
         if [[ $line == tc\ * ]]; then
             batch+=("$line")
@@ -288,7 +289,7 @@ carry_out() {
             nft\ *) command=(nft "${line#nft }") ;;
             *) read -ra command <<<"$line" ;;
         esac
-        message=$("${command[@]}" 2>&1) || { failed "failed: $line: ${message:-no message}"; return; }
+        message=$("${command[@]}" 2>&1) || { fail "command failed: $line: ${message:-no message}"; return; }
     done
     qdiscs_of=()
 }

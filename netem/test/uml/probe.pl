@@ -1,18 +1,18 @@
 #!/usr/bin/perl
-# Measures a path with datagrams, where nothing but perl-base is at hand. Linux on x86_64.
+# Measures network paths using only perl-base. It needs Linux on x86_64.
 #
-#     probe.pl echo PORT...                             sends back what comes in, over UDP and TCP, IPv4 and IPv6
-#     probe.pl ping ADDRESS PORT COUNT EVERY_MS         prints: SENT RECEIVED MIN_MS P50_MS ERRORS, of round trips
-#     probe.pl sink PORT SECONDS_OF_SILENCE             prints the numbers of what came in, once nothing comes any more
-#     probe.pl shots ADDRESS PORT COUNT PIECES          sends COUNT times PIECES datagrams of 1200 bytes by one call (GSO)
-#     probe.pl tcp ADDRESS PORT                         prints the milliseconds of the shortest of ten round trips
-#     probe.pl hold ADDRESS PORT                        waits until the other side of a TCP connection goes away
-#     probe.pl load FOLDER NAME...                      loads modules of the kernel with what they need
+#     probe.pl echo PORT...                        echoes UDP and TCP traffic over IPv4 and IPv6
+#     probe.pl ping ADDRESS PORT COUNT EVERY_MS    measures UDP round trips; prints SENT RECEIVED MIN_MS P50_MS ERRORS
+#     probe.pl sink PORT SECONDS_OF_SILENCE        prints the received sequence numbers once traffic has stopped
+#     probe.pl shots ADDRESS PORT COUNT PIECES     makes COUNT GSO sends, each of PIECES datagrams of 1200 bytes
+#     probe.pl tcp ADDRESS PORT                    prints the minimum of ten TCP round trips, in milliseconds
+#     probe.pl hold ADDRESS PORT                   waits until the peer closes a TCP connection
+#     probe.pl load DIR NAME...                    loads kernel modules and their dependencies
 use strict;
 use warnings;
 use Socket qw(:all);
 
-# Seconds of the monotonic clock; Time::HiRes is not part of perl-base.
+# Returns the monotonic time in seconds. Time::HiRes is not part of perl-base.
 sub now {
     my $time = "\0" x 16;
     syscall(228, 1, $time) == 0 or die "clock_gettime: $!";
@@ -98,7 +98,7 @@ sub ping {
         defined send $socket, pack('N', $number) . 'x' x 100, 0, $to or $errors++;
         $collect->(0);
     }
-    # On a busy machine answers come late; when nothing more comes for a second, the rest is lost.
+    # Replies are late on a busy machine, so count a datagram as lost only after one second without any reply.
     my ($end, $left) = (now() + 1, scalar keys %sent);
     while (%sent and now() < $end) {
         $collect->(0.05);
@@ -159,9 +159,9 @@ sub hold {
 }
 
 sub load {
-    my ($folder, @names) = @_;
+    my ($dir, @names) = @_;
     my (%path, %needs, %done);
-    open my $table, '<', "$folder/modules.dep" or die "$folder/modules.dep: $!";
+    open my $table, '<', "$dir/modules.dep" or die "$dir/modules.dep: $!";
     while (<$table>) {
         my ($path, $needs) = /^(\S+):\s*(.*)$/ or next;
         (my $name = $path) =~ s{^.*/|\.ko.*$}{}g;
@@ -173,17 +173,17 @@ sub load {
         my $path = shift;
         return if $done{$path}++;
         $insert->($_) for reverse split ' ', $needs{$path};
-        open my $file, '<', "$folder/$path" or die "$path: $!";
-        # What is built in, or there already, is all right.
+        open my $file, '<', "$dir/$path" or die "$path: $!";
+        # A module that is already loaded is not an error.
         my $none = '';
         syscall(313, fileno $file, $none, 0) == 0 or $!{EEXIST} or die "$path: $!";
     };
     for my $name (@names) {
-        die "there is no module $name\n" unless $path{$name};
+        die "unknown module $name\n" unless $path{$name};
         $insert->($path{$name});
     }
 }
 
-my $verb = shift // '';
-my %verbs = (echo => \&echo, ping => \&ping, sink => \&sink, shots => \&shots, tcp => \&tcp, hold => \&hold, load => \&load);
-($verbs{$verb} // die "no such verb: $verb\n")->(@ARGV);
+my $subcommand = shift // '';
+my %subcommands = (echo => \&echo, ping => \&ping, sink => \&sink, shots => \&shots, tcp => \&tcp, hold => \&hold, load => \&load);
+($subcommands{$subcommand} // die "unknown subcommand: $subcommand\n")->(@ARGV);
