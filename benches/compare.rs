@@ -241,7 +241,10 @@ async fn main() {
     pair.fill().await;
     pair.compare_all(different).await;
     pair.build_trees().await;
-    assert!(pair.repair("hash tree comparison and repair").await >= different as u64, "too few records were transferred");
+    assert!(
+        pair.repair("hash tree comparison and repair").await >= different as u64,
+        "too few records were transferred"
+    );
     assert_eq!(pair.repair("hash tree comparison, no differences").await, 0);
     pair.compare_all(0).await;
 }

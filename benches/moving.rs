@@ -39,7 +39,8 @@ async fn client(dir: &Path) -> Client {
 
 /// Runs `dynamomini` and returns its standard output.
 async fn run_cli(dir: &Path, arguments: &[&str]) -> String {
-    let mut command = Command::new(std::env::var("DYNAMOMINI").expect("DYNAMOMINI must be set to the path of the binary"));
+    let mut command =
+        Command::new(std::env::var("DYNAMOMINI").expect("DYNAMOMINI must be set to the path of the binary"));
     command.args(arguments).stderr(Stdio::inherit());
     if arguments[0] != "dev" {
         command.arg("--config").arg(dir.join("client.toml"));

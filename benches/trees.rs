@@ -34,12 +34,13 @@ fn main() {
     let pages: Vec<Vec<Item>> = (0..PARTITIONS)
         .map(|partition| {
             let numbers = (partition..RECORDS).step_by(usize::try_from(PARTITIONS).unwrap());
-            numbers.map(|number| Item {
-                key: change(number, None).key,
-                copies: Copies::settled(3),
-                digest: Some(u64::from(number)),
-            })
-            .collect()
+            numbers
+                .map(|number| Item {
+                    key: change(number, None).key,
+                    copies: Copies::settled(3),
+                    digest: Some(u64::from(number)),
+                })
+                .collect()
         })
         .collect();
     let began = Instant::now();

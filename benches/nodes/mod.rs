@@ -114,7 +114,11 @@ impl BenchCluster {
             clock_drift: Duration::from_secs(60),
             trees,
             ownership: OwnershipParts::default(),
-            gossip: gossip::on_loopback(idle_gossip(), member, self.material(&format!("dynamomini://node/{}", member.name))),
+            gossip: gossip::on_loopback(
+                idle_gossip(),
+                member,
+                self.material(&format!("dynamomini://node/{}", member.name)),
+            ),
             oversight: ProcessHost { slow: Some(TIMEOUT), ..ProcessHost::default() },
         };
         Node::start(parts, &env).await.unwrap()

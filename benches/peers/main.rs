@@ -76,7 +76,8 @@ async fn run_dynamomini(storage: &str) -> [Cost; 2] {
     output(PROGRAM, &["bench", "load", "--keys", &keys, "--value-size", &bytes], Some(&config)).await;
     let mut costs = Vec::new();
     for mix in ["put", "get"] {
-        let arguments = ["bench", "--mix", mix, "--keys", &keys, "--value-size", &bytes, "--duration", &duration, "--json"];
+        let arguments =
+            ["bench", "--mix", mix, "--keys", &keys, "--value-size", &bytes, "--duration", &duration, "--json"];
         let report: serde_json::Value =
             serde_json::from_str(&output(PROGRAM, &arguments, Some(&config)).await).expect("bench prints JSON");
         let number = |value: &serde_json::Value| value.as_f64().expect("a number");
@@ -121,7 +122,8 @@ async fn main() {
     println!("| | operations/s | p99 ms | server µs |\n|---|---|---|---|");
     for (operation, label) in ["put", "get"].into_iter().enumerate() {
         let costs = all.each_ref().map(|rounds| median(rounds, operation));
-        for (system, cost) in ["DynamoMini", "Redis Cluster", "Redis Cluster, durable with TLS"].into_iter().zip(&costs) {
+        for (system, cost) in ["DynamoMini", "Redis Cluster", "Redis Cluster, durable with TLS"].into_iter().zip(&costs)
+        {
             let ratio = |field: fn(&Cost) -> f64| field(cost) / field(&costs[1]);
             println!(
                 "| `{label}`, {system} | {:.0} ({:.2}) | {:.1} ({:.1}) | {:.0} ({:.1}) |",

@@ -16,7 +16,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
-use crate::{Cost, IN_FLIGHT, KEYS, DURATION, VALUE_SIZE, shut_down, output};
+use crate::{Cost, DURATION, IN_FLIGHT, KEYS, VALUE_SIZE, output, shut_down};
 
 const PORT: u16 = 23_900;
 const MASTERS: usize = 3;

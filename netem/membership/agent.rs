@@ -90,7 +90,8 @@ impl Program {
 fn settings(dir: &Path, member: usize, members: usize, discovery: Discovery) -> String {
     let (name, dir) = (format!("n{}", member + 1), dir.display());
     let ip = address(member);
-    let seeds = if discovery == Discovery::Seed { format!("seeds = [\"{}:7400\"]\n", address(0)) } else { String::new() };
+    let seeds =
+        if discovery == Discovery::Seed { format!("seeds = [\"{}:7400\"]\n", address(0)) } else { String::new() };
     let mut text = format!(
         "[cluster]\nname = \"lab\"\npartitions = 1024\n{seeds}[node]\nname = \"{name}\"\ndata_dir = \"{dir}/{name}\"\n\
          [listen]\nquic = \"{ip}:7400\"\ngossip = \"{ip}:7401\"\nadmin = \"{ip}:7402\"\n[storage]\nengine = \"memory\"\n\

@@ -135,7 +135,9 @@ impl<'a> Lab<'a> {
     pub(crate) fn wipe(&self, member: usize) -> Result<(), String> {
         let data_dir = self.dir.join(format!("n{}", member + 1));
         match std::fs::remove_dir_all(&data_dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(format!("{}: {error}", data_dir.display())),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(format!("{}: {error}", data_dir.display()))
+            }
             _ => Ok(()),
         }
     }
@@ -155,7 +157,9 @@ impl<'a> Lab<'a> {
         since: Instant,
     ) -> Result<Duration, String> {
         let has_reported = |observer: &usize| self.log.last(*observer, subject, since) == Some(state);
-        self.wait_for(&format!("all observers to report n{} as {state:?}", subject + 1), || observers.iter().all(has_reported))?;
+        self.wait_for(&format!("all observers to report n{} as {state:?}", subject + 1), || {
+            observers.iter().all(has_reported)
+        })?;
         let last = self.log.since(since).into_iter().filter(|event| event.subject == subject && event.state == state);
         Ok(last.map(|event| event.at - since).max().unwrap_or_default())
     }

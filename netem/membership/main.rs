@@ -10,14 +10,14 @@
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]
 
 mod agent;
+mod faults;
 mod lab;
 mod log;
 mod meter;
 mod net;
 mod options;
-mod outcome;
+mod results;
 mod scenario;
-mod trouble;
 mod wait;
 
 use std::os::unix::process::CommandExt;
@@ -26,7 +26,7 @@ use std::process::{Command, ExitCode, Stdio};
 use self::lab::Lab;
 use self::net::Net;
 use self::options::Options;
-use self::outcome::Results;
+use self::results::Results;
 
 /// The test name that `cargo test` filters are matched against.
 const NAME: &str = "membership_of_processes_in_namespaces";
@@ -66,7 +66,8 @@ fn enter(arguments: &[String], requested: bool) -> ExitCode {
     }
     let Ok(executable) = std::env::current_exe() else { return ExitCode::FAILURE };
     // PID 1 of a namespace ignores SIGINT, so a shell takes that role and this program runs as its child.
-    let error = namespaces().args(["sh", "-c", "\"$@\"; exit $?", "sh"]).arg(executable).arg("inside").args(arguments).exec();
+    let error =
+        namespaces().args(["sh", "-c", "\"$@\"; exit $?", "sh"]).arg(executable).arg("inside").args(arguments).exec();
     eprintln!("unshare: {error}");
     ExitCode::FAILURE
 }

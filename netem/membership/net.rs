@@ -51,8 +51,10 @@ impl Net {
         commands += "addr add 10.99.0.254/24 dev br0\nlink set br0 up\n";
         for member in 0..members {
             let (name, port) = (format!("n{}", member + 1), format!("v{}", member + 1));
-            writeln!(commands, "netns add {name}\nlink add {port} type veth peer name eth0 netns {name}").map_err(error_text)?;
-            writeln!(commands, "link set {port} master br0\nlink set {port} addrgenmode none up").map_err(error_text)?;
+            writeln!(commands, "netns add {name}\nlink add {port} type veth peer name eth0 netns {name}")
+                .map_err(error_text)?;
+            writeln!(commands, "link set {port} master br0\nlink set {port} addrgenmode none up")
+                .map_err(error_text)?;
             let (ip, mac) = (address(member), mac_address(member));
             writeln!(commands, "neigh replace {ip} lladdr {mac} dev br0 nud permanent").map_err(error_text)?;
         }
@@ -107,7 +109,9 @@ impl Net {
 
     /// Returns the number of packets dropped since the loss rate was last set.
     pub(crate) fn dropped(&self) -> u64 {
-        (0..self.members).map(|member| parse_counter(&self.nft_list(member, &["chain", "inet", "lab", "loss"])).packets).sum()
+        (0..self.members)
+            .map(|member| parse_counter(&self.nft_list(member, &["chain", "inet", "lab", "loss"])).packets)
+            .sum()
     }
 
     /// Drops all packets from the members in `from` to `member`.

@@ -57,7 +57,9 @@ impl Options {
                     options.scenarios = ["kill", "silent", "loss"].map(str::to_owned).to_vec();
                 }
                 name if scenario::NAMES.contains(&name) => options.scenarios.push(name.to_owned()),
-                other => return Err(format!("unknown argument {other}; {USAGE}\nscenarios: {}", scenario::NAMES.join(" "))),
+                other => {
+                    return Err(format!("unknown argument {other}; {USAGE}\nscenarios: {}", scenario::NAMES.join(" ")));
+                }
             }
         }
         if options.scenarios.is_empty() {

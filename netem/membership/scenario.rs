@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use crate::agent::Discovery;
 use crate::lab::Lab;
 use crate::log::State;
-use crate::outcome::Results;
-use crate::{meter, trouble};
+use crate::results::Results;
+use crate::{faults, meter};
 
 /// The names of all scenarios.
 pub(crate) const NAMES: [&str; 10] =
@@ -29,10 +29,10 @@ pub(crate) fn run(name: &str, lab: &mut Lab<'_>, results: &mut Results) -> Resul
         "kill" => kill(lab, results),
         "silent" => silent(lab, results),
         "restart" => restart(lab, results),
-        "loss" => trouble::loss(lab, results),
-        "sick" => trouble::starved(lab, results),
-        "halves" => trouble::halves(lab, results),
-        "oneway" => trouble::one_way(lab, results),
+        "loss" => faults::loss(lab, results),
+        "sick" => faults::starved(lab, results),
+        "halves" => faults::halves(lab, results),
+        "oneway" => faults::one_way(lab, results),
         "idle" => idle(lab, results, "idle", &[]),
         "dead" => idle(lab, results, "dead", &[1]),
         other => Err(format!("unknown scenario {other}")),
@@ -91,11 +91,21 @@ fn kill(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     // The median has a target only if there are enough samples.
     if all.len() >= 30 {
         all.sort_unstable();
-        results.record_times("kill", "marked down by all members, median", &[all[all.len() / 2]], Some(Duration::from_secs(1)));
+        results.record_times(
+            "kill",
+            "marked down by all members, median",
+            &[all[all.len() / 2]],
+            Some(Duration::from_secs(1)),
+        );
     }
     results.record_times("kill", "restarted: seen by all members", &seen, Some(CONVERGENCE_TARGET));
     results.record_times("kill", "restarted: sees all members", &sees, Some(CONVERGENCE_TARGET));
-    results.record_values("kill", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
+    results.record_values(
+        "kill",
+        "false deaths",
+        &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))],
+        Some(0.0),
+    );
     Ok(())
 }
 
@@ -112,7 +122,8 @@ fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
         let deaths = lab.events(began, State::Dead, |event| event.subject == victim);
         first.extend(deaths.first().map(|event| event.at - began));
         std::thread::sleep(Duration::from_secs(8));
-        false_deaths += lab.events(began, State::Dead, |event| event.subject != victim && event.observer != victim).len();
+        false_deaths +=
+            lab.events(began, State::Dead, |event| event.subject != victim && event.observer != victim).len();
         let reconnected = Instant::now();
         lab.net.set_attached(victim, true)?;
         lab.wait_for("membership to converge", || lab.has_converged(&all_members))?;
@@ -122,7 +133,12 @@ fn silent(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), String> {
     results.record_times("silent", "marked down by the first member", &first, None);
     results.record_times("silent", "marked down by all members", &all, Some(CONVERGENCE_TARGET));
     results.record_times("silent", "reconnected after 8 s or more: converged", &healed, Some(CONVERGENCE_TARGET));
-    results.record_values("silent", "false deaths", &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))], Some(0.0));
+    results.record_values(
+        "silent",
+        "false deaths",
+        &[f64::from(u32::try_from(false_deaths).unwrap_or(u32::MAX))],
+        Some(0.0),
+    );
     Ok(())
 }
 
@@ -178,6 +194,11 @@ fn idle(lab: &mut Lab<'_>, results: &mut Results, name: &'static str, dead: &[us
     results.record_values(name, "total sent, bytes/s (IP)", &total, dead.is_empty().then_some(300.0));
     let memory: Vec<f64> = running.iter().filter_map(|member| lab.pid(*member)).map(meter::resident_mib).collect();
     results.record_values(name, "resident memory, MiB", &memory, None);
-    results.record_values(name, "suspicions", &[trouble::count(&lab.events(began, State::Suspect, |_| true))], Some(0.0));
+    results.record_values(
+        name,
+        "suspicions",
+        &[faults::count(&lab.events(began, State::Suspect, |_| true))],
+        Some(0.0),
+    );
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::groups;
 use crate::groups::NodeSet;
-use crate::words::Impairment;
+use crate::impairment::Impairment;
 
 const PROFILES: &str = include_str!("../profiles.tsv");
 const REGIONS: &str = include_str!("../regions.tsv");
@@ -146,7 +146,9 @@ pub(crate) fn profiles() -> Vec<&'static str> {
 
 fn profile(name: &str) -> Result<String, String> {
     let found = rows(PROFILES).find(|row| row.first() == Some(&name)).and_then(|row| row.get(1).copied());
-    found.map(str::to_owned).ok_or_else(|| format!("unknown profile {name:?}: expected one of {}", profiles().join(" ")))
+    found
+        .map(str::to_owned)
+        .ok_or_else(|| format!("unknown profile {name:?}: expected one of {}", profiles().join(" ")))
 }
 
 /// Returns the names of all regions.
@@ -163,8 +165,9 @@ fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, St
         let column = regions().iter().position(|name| name == other);
         let row = rows(REGIONS).find(|row| row.first() == Some(&one.as_str()));
         let rtt_ms = row.zip(column).and_then(|(row, column)| row.get(column + 1)?.parse::<f64>().ok());
-        let rtt_ms =
-            rtt_ms.ok_or_else(|| format!("no round-trip time is known from {one} to {other}; the regions are {}", regions().join(" ")))?;
+        let rtt_ms = rtt_ms.ok_or_else(|| {
+            format!("no round-trip time is known from {one} to {other}; the regions are {}", regions().join(" "))
+        })?;
         Ok((from, to, format!("delay {}ms limit 20000", rtt_ms / 2.0)))
     };
     if node_regions.is_empty() {
@@ -199,8 +202,11 @@ pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) 
 
 fn parse_step(line: &str, nodes: usize, node_regions: &[String]) -> Result<Step, String> {
     let (at, text) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let at = at.strip_prefix("expected a time such as t+10s, found {at}").ok_or_else(|| format!("begin with a time such as t+10s, not {at}"))?;
-    let at = parse_duration(at).ok_or_else(|| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
+    let at = at
+        .strip_prefix("expected a time such as t+10s, found {at}")
+        .ok_or_else(|| format!("begin with a time such as t+10s, not {at}"))?;
+    let at = parse_duration(at)
+        .ok_or_else(|| format!("invalid duration {at}: expected a value such as 500ms, 10s, 1.5m or 1h"))?;
     Ok(Step { at, text: text.trim().to_owned(), action: parse(text, nodes, node_regions)? })
 }
 
@@ -234,7 +240,10 @@ mod tests {
         assert_eq!(parse_action("link n1 n3 delay 5ms"), shape(&[(0, 2), (2, 0)], "delay 5ms"));
         assert_eq!(parse_action("link n1 n2,n3 one-way loss 1%"), shape(&[(0, 1), (0, 2)], "loss 1%"));
         assert_eq!(parse_action("link n1 n2 none"), shape(&[(0, 1), (1, 0)], ""));
-        assert_eq!(parse_action("apply delay 1ms"), shape(&[(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)], "delay 1ms"));
+        assert_eq!(
+            parse_action("apply delay 1ms"),
+            shape(&[(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)], "delay 1ms")
+        );
     }
 
     #[test]

@@ -122,7 +122,8 @@ impl Cluster {
     }
 
     fn client_toml(&self) -> String {
-        let nodes: Vec<String> = (0..self.config.nodes).map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
+        let nodes: Vec<String> =
+            (0..self.config.nodes).map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
         let nodes = nodes.join(", ");
         format!("nodes = [{nodes}]\n[cluster]\nname = \"lab\"\n{}", self.tls_section(ADMIN))
     }

@@ -15,8 +15,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::fabric::{Counts, Fabric};
-use crate::words::Impairment;
-use crate::{groups, table};
+use crate::impairment::Impairment;
+use crate::{distribution, groups};
 
 /// Length of a device's transmit queue, in packets.
 const QUEUE_LENGTH: u32 = 10_000;
@@ -132,7 +132,10 @@ impl Emulator {
     /// Waits for the next deadline or for input. Returns whether the control socket is readable, and the readable
     /// devices.
     fn wait(&self) -> Result<(bool, Vec<usize>), String> {
-        let due = self.fabric.next_due().map_or(POLL_TIMEOUT_MAX, |at| at.saturating_sub(self.began.elapsed()).min(POLL_TIMEOUT_MAX));
+        let due = self
+            .fabric
+            .next_due()
+            .map_or(POLL_TIMEOUT_MAX, |at| at.saturating_sub(self.began.elapsed()).min(POLL_TIMEOUT_MAX));
         let timeout =
             Timespec { tv_sec: i64::try_from(due.as_secs()).unwrap_or(1), tv_nsec: i64::from(due.subsec_nanos()) };
         let descriptors = std::iter::once(self.control.as_fd()).chain(self.devices.iter().map(|device| device.as_fd()));
@@ -209,7 +212,7 @@ impl Emulator {
 
     fn shape(&mut self, from: usize, to: usize, spec: &str) -> Result<(), String> {
         let impairment = if spec.is_empty() { Impairment::default() } else { Impairment::parse(spec)? };
-        let table = impairment.distribution.as_deref().map(table::load).transpose()?;
+        let table = impairment.distribution.as_deref().map(distribution::load).transpose()?;
         self.fabric.set_impairment(from, to, spec, impairment, table);
         Ok(())
     }

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use crate::distribution::Distribution;
+use crate::impairment::Impairment;
 use crate::link::{Fate, Link};
-use crate::table::Distribution;
-use crate::words::Impairment;
 
 /// The packet counters of one link direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -99,7 +99,14 @@ impl Fabric {
     }
 
     /// Sets the impairment of one link direction.
-    pub(crate) fn set_impairment(&mut self, from: usize, to: usize, spec: &str, impairment: Impairment, table: Option<Distribution>) {
+    pub(crate) fn set_impairment(
+        &mut self,
+        from: usize,
+        to: usize,
+        spec: &str,
+        impairment: Impairment,
+        table: Option<Distribution>,
+    ) {
         let direction = self.direction(from, to);
         direction.link.set_impairment(impairment, table);
         spec.clone_into(&mut direction.spec);

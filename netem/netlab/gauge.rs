@@ -14,7 +14,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::cluster::Storage;
 use crate::lab::Lab;
-use crate::place::print_line;
+use crate::sandbox::print_line;
 use crate::{CommonArgs, actions, groups};
 
 /// The default cases: each netem parameter once, and the combinations in which parameters interact.
@@ -186,7 +186,9 @@ pub(crate) fn matrix(lab: &Lab) -> Result<String, String> {
             // Send several datagrams, because links may be lossy. Each node also sends to itself.
             for _ in 0..MATRIX_DATAGRAMS {
                 let name = u8::try_from(from).unwrap_or(u8::MAX);
-                socket.send_to(&[name], (address.as_str(), PORT)).map_err(|error| format!("failed to send: {error}"))?;
+                socket
+                    .send_to(&[name], (address.as_str(), PORT))
+                    .map_err(|error| format!("failed to send: {error}"))?;
             }
         }
     }

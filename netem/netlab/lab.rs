@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::actions::{Action, NodeOp};
 use crate::cluster::{Cluster, ClusterConfig};
-use crate::net::{LinkStats, Net, Backend};
-use crate::place::print_line;
+use crate::net::{Backend, LinkStats, Net};
+use crate::sandbox::print_line;
 use crate::{groups, net};
 
 /// Time for connections to adapt to a new link. They take twenty seconds to accept that a path's latency has risen.

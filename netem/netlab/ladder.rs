@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::Storage;
 use crate::lab::{Lab, SETTLE_TIME};
-use crate::place::print_line;
+use crate::sandbox::print_line;
 use crate::{CommonArgs, actions, bench, groups, plot};
 
 /// The columns of the table.
@@ -158,8 +158,10 @@ impl Args {
         sleep(SETTLE_TIME);
         lab.net.reset_counters()?;
         let began = Instant::now();
-        let (duration, keys, flight) = (format!("{}s", self.seconds), self.keys.to_string(), self.in_flight.to_string());
-        let arguments = ["--mix", &self.mix, "--duration", &duration, "--keys", &keys, "--value-size", &self.value_size];
+        let (duration, keys, flight) =
+            (format!("{}s", self.seconds), self.keys.to_string(), self.in_flight.to_string());
+        let arguments =
+            ["--mix", &self.mix, "--duration", &duration, "--keys", &keys, "--value-size", &self.value_size];
         let arguments = [&arguments[..], &["--in-flight", &flight, "--blind", "--distribution", "uniform"]].concat();
         let result = bench::start(lab, 0, &arguments)?.wait()?;
         let stats = lab.net.stats()?;
@@ -169,7 +171,9 @@ impl Args {
         apply(lab, "none")?;
         lab.cluster.as_ref().map_or(Ok(Duration::ZERO), |cluster| cluster.wait_for_convergence())?;
         let ms = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.1}"));
-        let s = |duration: Option<Duration>| duration.map_or("-".to_owned(), |duration| format!("{:.2}", duration.as_secs_f64()));
+        let s = |duration: Option<Duration>| {
+            duration.map_or("-".to_owned(), |duration| format!("{:.2}", duration.as_secs_f64()))
+        };
         let late = stats.emulator.as_ref().map(|report| (report.late_us.p99, report.late_us.max));
         let us = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
         Ok(vec![

@@ -8,8 +8,8 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
-use crate::table::Distribution;
-use crate::words::{Impairment, Loss};
+use crate::distribution::Distribution;
+use crate::impairment::{Impairment, Loss};
 
 /// Size of the Ethernet header. The kernel counts it against the rate, but TUN packets do not have one.
 const ETHERNET_HEADER: usize = 14;
@@ -138,7 +138,8 @@ impl Link {
 
     fn overtakes(&mut self) -> bool {
         let due = self.impairment.gap > 0 && self.since_reorder + 1 >= self.impairment.gap;
-        let overtakes = due && self.reorders.hits(self.impairment.reorder, self.impairment.reorder_correlation, &mut self.rng);
+        let overtakes =
+            due && self.reorders.hits(self.impairment.reorder, self.impairment.reorder_correlation, &mut self.rng);
         self.since_reorder = if overtakes { 0 } else { self.since_reorder.saturating_add(1) };
         overtakes
     }

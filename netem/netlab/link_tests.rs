@@ -2,7 +2,7 @@
 //! depend on a lucky seed.
 
 use super::*;
-use crate::table;
+use crate::distribution;
 
 const PACKETS: usize = 100_000;
 /// Time between packets, long enough that the queue never fills.
@@ -10,7 +10,7 @@ const STEP: Duration = Duration::from_millis(100);
 
 fn link(spec: &str) -> Link {
     let spec = if spec.is_empty() { Impairment::default() } else { Impairment::parse(spec).unwrap() };
-    let table = spec.distribution.as_deref().map(|_| table::parse(NORMAL).unwrap());
+    let table = spec.distribution.as_deref().map(|_| distribution::parse(NORMAL).unwrap());
     Link::new(spec, table, 7)
 }
 
@@ -128,7 +128,7 @@ fn jitter_follows_distribution_table() {
     let took = latencies(&run(&mut link("delay 50ms 10ms distribution normal"), PACKETS, STEP));
     let (mean, deviation) = mean_and_deviation(&took);
     assert_near("mean", mean, 50.0, 0.2);
-    let numbers: Vec<f64> = table::parse(NORMAL).unwrap().iter().copied().collect();
+    let numbers: Vec<f64> = distribution::parse(NORMAL).unwrap().iter().copied().collect();
     assert_near("deviation", deviation, 10.0 * mean_and_deviation(&numbers).1, 0.2);
 }
 
@@ -138,7 +138,10 @@ fn correlated_delays_resemble_their_predecessors() {
     let steps: Vec<f64> = took.windows(2).map(|pair| pair[1] - pair[0]).collect();
     let (_, of_steps) = mean_and_deviation(&steps);
     let (_, free) = mean_and_deviation(&latencies(&run(&mut link("delay 50ms 10ms"), PACKETS, STEP)));
-    assert!(of_steps < free / 2.0, "consecutive delays differ by {of_steps} ms, and uncorrelated delays vary by {free} ms");
+    assert!(
+        of_steps < free / 2.0,
+        "consecutive delays differ by {of_steps} ms, and uncorrelated delays vary by {free} ms"
+    );
 }
 
 #[test]
@@ -156,7 +159,8 @@ fn reordered_packets_skip_the_delay_and_keep_their_gap() {
     let overtakes = |fate: &Fate| matches!(fate, Fate::Arrives { overtakes: true, .. });
     // Each cycle has four packets for the gap, and on average four more until one is reordered at 25%.
     assert_near("overtaking", share(&fates, overtakes), 1.0 / 8.0, 0.01);
-    let positions: Vec<usize> = fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(at, _)| at).collect();
+    let positions: Vec<usize> =
+        fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(at, _)| at).collect();
     assert!(positions.windows(2).all(|pair| pair[1] - pair[0] >= 5));
     assert!(fates.iter().all(|(sent, fate)| match fate {
         Fate::Arrives { at, overtakes, .. } => (*at == *sent) == *overtakes,

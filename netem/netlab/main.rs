@@ -9,10 +9,13 @@
 mod actions;
 mod bench;
 mod cluster;
+mod control;
+mod distribution;
 mod emulator;
 mod fabric;
 mod gauge;
 mod groups;
+mod impairment;
 mod kernel;
 mod lab;
 mod ladder;
@@ -21,17 +24,14 @@ mod link;
 #[allow(dead_code, reason = "the membership test uses the rest of this module")]
 mod log;
 mod net;
-mod peer;
-mod place;
 mod plot;
-mod remote;
+mod redis_load;
+mod sandbox;
 mod serve;
 mod shell;
-mod table;
 mod trips;
 #[path = "../membership/wait.rs"]
 mod wait;
-mod words;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -40,10 +40,10 @@ use std::time::Duration;
 use clap::Parser as _;
 
 use crate::cluster::{ClusterConfig, Storage};
+use crate::control::ControlClient;
 use crate::lab::LabConfig;
 use crate::net::Backend;
-use crate::place::Sandbox;
-use crate::remote::ControlClient;
+use crate::sandbox::Sandbox;
 
 /// Timeout for a request to a running lab.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,7 +107,7 @@ enum LabCommand {
     #[command(hide = true)]
     Emulate { nodes: usize, seed: u64, control: PathBuf },
     #[command(hide = true)]
-    RedisLoad(peer::Args),
+    RedisLoad(redis_load::Args),
     #[command(external_subcommand)]
     Action(Vec<String>),
 }
@@ -192,7 +192,13 @@ impl Arguments {
         let dir = self.dir;
         let done = |()| ExitCode::SUCCESS;
         match self.command {
-            LabCommand::Up(_) | LabCommand::Play { .. } | LabCommand::Run(_) | LabCommand::Trips(_) | LabCommand::Gauge(_) if !self.inside => {
+            LabCommand::Up(_)
+            | LabCommand::Play { .. }
+            | LabCommand::Run(_)
+            | LabCommand::Trips(_)
+            | LabCommand::Gauge(_)
+                if !self.inside =>
+            {
                 run_in_sandbox(&dir)
             }
             LabCommand::Up(up) => up.run(&dir, None).map(done),
@@ -206,7 +212,7 @@ impl Arguments {
             LabCommand::Report { json: true } => send_request(&dir, "report json"),
             LabCommand::Matrix => send_request(&dir, "matrix"),
             LabCommand::Forget => send_request(&dir, "forget"),
-            LabCommand::Down => place::down(&dir).map(done),
+            LabCommand::Down => sandbox::down(&dir).map(done),
             LabCommand::Emulate { nodes, seed, control } => emulator::run(nodes, seed, &control).map(done),
             LabCommand::RedisLoad(load) => load.run().map(done),
             LabCommand::Action(arguments) => send_request(&dir, &arguments.join(" ")),
@@ -221,18 +227,18 @@ fn run_in_sandbox(dir: &Path) -> Result<ExitCode, String> {
     arguments.extend(std::env::args().skip(1));
     // Pass the absolute path last, so that it overrides any earlier `--dir`.
     arguments.extend(["--dir".to_owned(), sandbox.dir().display().to_string()]);
-    place::enter(&sandbox, &arguments)
+    sandbox::enter(&sandbox, &arguments)
 }
 
 fn send_request(dir: &Path, request: &str) -> Result<ExitCode, String> {
     let control = ControlClient::connect(&serve::control_socket(dir), REQUEST_TIMEOUT)
         .map_err(|error| format!("failed to connect to a lab in {}: {error}", dir.display()))?;
-    place::print_line(control.call(request)?.trim_end());
+    sandbox::print_line(control.call(request)?.trim_end());
     Ok(ExitCode::SUCCESS)
 }
 
 fn exec(dir: &Path, node: &str, program: &[String]) -> Result<ExitCode, String> {
-    let mut command = place::command(dir, node, program)?;
+    let mut command = sandbox::command(dir, node, program)?;
     let dir = dir.canonicalize().map_err(|error| error.to_string())?;
     command.env("DYNAMOMINI_CLIENT_CONFIG", dir.join("client.toml"));
     let path = std::env::var("PATH").unwrap_or_default();

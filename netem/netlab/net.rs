@@ -11,9 +11,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::actions::Action;
+use crate::control::ControlClient;
 use crate::emulator::Report;
 use crate::groups::NodeSet;
-use crate::remote::ControlClient;
 use crate::{emulator, groups, kernel, shell};
 
 /// Timeout for a request to the emulator.
@@ -202,7 +202,8 @@ impl Net {
             Links::Kernel => kernel::shape(&changed, &self.specs, &self.cuts),
             Links::Emulator { control, .. } => {
                 let operation = |direction| if self.cuts.contains(direction) { "cut" } else { "heal" };
-                let commands: String = changed.iter().map(|direction| link_command(operation(direction), direction) + "\n").collect();
+                let commands: String =
+                    changed.iter().map(|direction| link_command(operation(direction), direction) + "\n").collect();
                 if commands.is_empty() { Ok(()) } else { control.call(&commands).map(drop) }
             }
         }
@@ -230,7 +231,8 @@ impl Net {
         for (direction, spec) in self.specs.iter().filter(|(_, spec)| !spec.is_empty()) {
             text += &format!("{}\n", link_command("", direction).trim_start().replace(' ', " > ") + ": " + spec);
         }
-        let cuts = self.cuts.iter().map(|direction| link_command("", direction).trim_start().replace(' ', " > ") + ": cut\n");
+        let cuts =
+            self.cuts.iter().map(|direction| link_command("", direction).trim_start().replace(' ', " > ") + ": cut\n");
         text.extend(cuts);
         text
     }
@@ -255,7 +257,8 @@ impl Net {
         let emulator = match &self.links {
             Links::Kernel => None,
             Links::Emulator { control, .. } => {
-                let report: Report = serde_json::from_str(&control.call("report")?).map_err(|error| error.to_string())?;
+                let report: Report =
+                    serde_json::from_str(&control.call("report")?).map_err(|error| error.to_string())?;
                 Some(report)
             }
         };

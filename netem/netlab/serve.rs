@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crate::actions::Step;
 use crate::lab::{Lab, LabConfig};
-use crate::place::print_line;
+use crate::sandbox::print_line;
 use crate::{actions, gauge, groups, lab};
 
 /// Maximum request size.

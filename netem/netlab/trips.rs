@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::bench::BenchResult;
 use crate::cluster::Storage;
-use crate::lab::{Lab, SETTLE_TIME, LabConfig};
-use crate::place::print_line;
+use crate::lab::{Lab, LabConfig, SETTLE_TIME};
+use crate::sandbox::print_line;
 use crate::wait::poll_until;
 use crate::{CommonArgs, actions, bench, cluster, groups, net, shell};
 
@@ -190,5 +190,7 @@ fn start_redis_servers(dir: &Path) -> Result<RedisServers, String> {
         command.args(["info", "replication"]).stdin(Stdio::null());
         shell::run_with_input(command, "").is_ok_and(|report| report.matches("state=online").count() == NODES - 1)
     };
-    poll_until(cluster::TIMEOUT, is_replicating).map(|_| start_redis_servers).ok_or_else(|| "the Redis replicas did not come online".to_owned())
+    poll_until(cluster::TIMEOUT, is_replicating)
+        .map(|_| start_redis_servers)
+        .ok_or_else(|| "the Redis replicas did not come online".to_owned())
 }

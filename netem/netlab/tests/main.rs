@@ -50,8 +50,7 @@ static PROGRAM: LazyLock<()> = LazyLock::new(|| {
 fn can_create_lab() -> bool {
     LazyLock::force(&PROGRAM);
     let dir = tempfile::tempdir().unwrap();
-    let mut command =
-        netlab(dir.path(), &["gauge", "none", "--packets", "1", "--rate", "100", "--links", "emulator"]);
+    let mut command = netlab(dir.path(), &["gauge", "none", "--packets", "1", "--rate", "100", "--links", "emulator"]);
     let output = command.output().unwrap();
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
@@ -115,7 +114,10 @@ fn links_match_their_parameters() {
     let lines = output.lines().filter(|line| line.starts_with('{'));
     let results: Vec<serde_json::Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(results.len(), cases.len(), "{output}");
-    assert!(results.iter().all(|case| case["unmodelled"] == 0), "the machine is too busy for a valid measurement: {output}");
+    assert!(
+        results.iter().all(|case| case["unmodelled"] == 0),
+        "the machine is too busy for a valid measurement: {output}"
+    );
     let field = |case: usize, name: &str| results[case][name].as_f64().unwrap();
     assert!((20.0..26.0).contains(&field(0, "p50")) && field(0, "lost") == 0.0, "{output}");
     // Five standard deviations of 1500 draws.
@@ -186,7 +188,8 @@ fn address_change_under_load_fails_no_request() {
     }
     let lab = RunningLab::new(&["3", "--links", "emulator", "--storage", "memory", "--apply", "delay 5ms"]);
     lab.run("exec n1 dynamomini bench load --keys 500 --value-size 100");
-    let arguments = "exec n1 dynamomini bench --mix mixed --keys 500 --value-size 100 --rate 100/s --duration 10s --json";
+    let arguments =
+        "exec n1 dynamomini bench --mix mixed --keys 500 --value-size 100 --rate 100/s --duration 10s --json";
     let mut command = netlab(lab.dir.path(), &arguments.split(' ').collect::<Vec<_>>());
     let load = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     // The benchmark prints no progress to wait for, so sleep until it is about halfway through.

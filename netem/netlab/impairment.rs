@@ -206,7 +206,10 @@ fn loss(tokens: &mut Tokens<'_>) -> Result<Loss, String> {
     };
     if tokens.optional(percent).is_some() {
         // Measured with the kernel's netem, `loss 20% 75%` drops only 0.08% of packets.
-        return Err("correlated loss drops far fewer packets than it states, in the kernel too: use gemodel for bursts".to_owned());
+        return Err(
+            "correlated loss drops far fewer packets than it states, in the kernel too: use gemodel for bursts"
+                .to_owned(),
+        );
     }
     Ok(if probability > 0.0 { Loss::Random(probability) } else { Loss::None })
 }

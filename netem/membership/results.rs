@@ -25,12 +25,23 @@ impl Results {
     pub(crate) fn new(options: &Options) -> Self {
         println!("# {}, {} members", options.program.name(), options.members);
         println!("{:<10} {:<46} {:>24}   target", "scenario", "measurement", "median [min-max]");
-        let scenario_options = ScenarioOptions { rounds: options.rounds, duration: options.duration, loss: options.loss, brief: options.brief };
+        let scenario_options = ScenarioOptions {
+            rounds: options.rounds,
+            duration: options.duration,
+            loss: options.loss,
+            brief: options.brief,
+        };
         Self { options: scenario_options, scheduling_delay: SchedulingDelay::watch(), missed: Vec::new() }
     }
 
     /// Prints durations in seconds, and records a miss if any exceeds the target.
-    pub(crate) fn record_times(&mut self, scenario: &str, label: &str, record_times: &[Duration], target: Option<Duration>) {
+    pub(crate) fn record_times(
+        &mut self,
+        scenario: &str,
+        label: &str,
+        record_times: &[Duration],
+        target: Option<Duration>,
+    ) {
         let seconds: Vec<f64> = record_times.iter().map(Duration::as_secs_f64).collect();
         print_row(scenario, label, &summarize(&seconds, 2, " s"), target.map(|target| target.as_secs_f64()));
         // The test run uses a debug build and shares the machine with other tests, so it gets ten times as long.

@@ -51,7 +51,8 @@ impl Args {
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
             pool.try_send(BufReader::new(stream)).map_err(|error| error.to_string())?;
         }
-        let mut latencies = Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(|error| error.to_string())?;
+        let mut latencies =
+            Histogram::<u64>::new_with_bounds(1, LATENCY_MAX_US, 3).map_err(|error| error.to_string())?;
         let mut errors = 0_u64;
         let mut count = |done: Result<(Duration, bool), JoinError>| match done {
             Ok((latency, true)) => latencies.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX)),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::lab::Lab;
 use crate::log::{Event, State};
-use crate::outcome::Results;
+use crate::results::Results;
 use crate::wait::poll_until;
 
 /// Starved members alternate between being stopped and running for these durations.
@@ -53,7 +53,8 @@ pub(crate) fn starved(lab: &mut Lab<'_>, results: &mut Results) -> Result<(), St
     lab.start_all()?;
     let all_members = lab.all();
     let (starved, healthy): (Vec<usize>, Vec<usize>) = all_members.iter().partition(|member| *member % 4 == 1);
-    let (mut of_healthy, mut at_healthy, mut of_starved, mut returned) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut of_healthy, mut at_healthy, mut of_starved, mut returned) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut healed = Vec::new();
     for _ in 0..results.options.rounds {
         let began = Instant::now();
