@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::args::CommonArgs;
 use crate::cluster::Storage;
 use crate::lab::Lab;
 use crate::sandbox::print_line;
-use crate::{CommonArgs, actions, groups};
+use crate::{actions, groups};
 
 /// The default cases: each netem parameter once, and the combinations in which parameters interact.
 const CASES: [&str; 18] = [

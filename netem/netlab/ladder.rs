@@ -3,7 +3,6 @@
 //!
 //! Existing rows are not measured again, so an interrupted run resumes where it stopped.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::Write as _;
@@ -11,10 +10,12 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::args::CommonArgs;
 use crate::cluster::Storage;
 use crate::lab::{Lab, SETTLE_TIME};
+use crate::plot::Row;
 use crate::sandbox::print_line;
-use crate::{CommonArgs, actions, bench, groups, plot};
+use crate::{actions, bench, groups, plot};
 
 /// The columns of the table.
 const COLUMNS: [&str; 18] = [
@@ -76,9 +77,6 @@ pub(crate) struct Args {
     #[command(flatten)]
     common: CommonArgs,
 }
-
-/// A result row, keyed by column name.
-pub(crate) type Row = BTreeMap<String, String>;
 
 impl Args {
     /// Measures the missing rows, and writes the table and the chart.

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr, missing_docs)]
 
 mod actions;
+mod args;
 mod bench;
 mod cluster;
 mod control;
@@ -39,10 +40,9 @@ use std::time::Duration;
 
 use clap::Parser as _;
 
-use crate::cluster::{ClusterConfig, Storage};
+use crate::args::CommonArgs;
+use crate::cluster::Storage;
 use crate::control::ControlClient;
-use crate::lab::LabConfig;
-use crate::net::Backend;
 use crate::sandbox::Sandbox;
 
 /// Timeout for a request to a running lab.
@@ -132,38 +132,6 @@ struct UpArgs {
     /// The nodes' storage engine.
     #[arg(long, default_value = "embedded")]
     storage: Storage,
-}
-
-/// Arguments shared by all subcommands that start a lab.
-#[derive(Debug, Clone, clap::Args)]
-struct CommonArgs {
-    /// Link backend. By default, the kernel if it has netem, and the emulator otherwise.
-    #[arg(long)]
-    links: Option<Backend>,
-    /// Random seed for the emulator's loss and jitter.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Resolve node names to IPv6 addresses.
-    #[arg(long)]
-    ipv6: bool,
-    /// A setting that applies to all nodes. May be repeated.
-    #[arg(long = "set", value_name = "KEY=VALUE")]
-    settings: Vec<String>,
-    /// Path of the dynamomini binary. By default, the one in the same directory as this program.
-    #[arg(long)]
-    program: Option<PathBuf>,
-}
-
-impl CommonArgs {
-    /// Returns the configuration for a lab with `nodes` nodes.
-    fn lab_config(&self, nodes: usize, storage: Storage) -> Result<LabConfig, String> {
-        let sibling = || std::env::current_exe().ok().map(|path| path.with_file_name("dynamomini"));
-        let program = self.program.clone().or_else(sibling).filter(|path| path.exists());
-        let program = program.ok_or("the dynamomini binary was not found: run `cargo build`, or pass --program")?;
-        let program = program.canonicalize().map_err(|error| error.to_string())?;
-        let cluster = ClusterConfig { nodes, storage, program, settings: self.settings.clone() };
-        Ok(LabConfig { cluster, backend: self.links, seed: self.seed, ipv6: self.ipv6, bare: false })
-    }
 }
 
 impl UpArgs {

@@ -1,7 +1,10 @@
 //! Draws the ladder results as an SVG chart. Each row is a bar from p50 to p99 on a logarithmic scale, with a mark at
 //! p99.9.
 
-use crate::ladder::Row;
+use std::collections::BTreeMap;
+
+/// A result row, keyed by column name.
+pub(crate) type Row = BTreeMap<String, String>;
 
 const WIDTH: f64 = 960.0;
 /// The left and right edges of the plot area.

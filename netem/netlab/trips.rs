@@ -8,12 +8,13 @@ use std::process::{Child, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
+use crate::args::CommonArgs;
 use crate::bench::BenchResult;
 use crate::cluster::Storage;
 use crate::lab::{Lab, LabConfig, SETTLE_TIME};
 use crate::sandbox::print_line;
 use crate::wait::poll_until;
-use crate::{CommonArgs, actions, bench, cluster, groups, net, shell};
+use crate::{actions, bench, cluster, groups, net, shell};
 
 /// Time for connections to adapt to a new loss rate.
 const ADAPT_TIME: Duration = Duration::from_secs(4);
