@@ -2,12 +2,12 @@
 //!
 //! They need root, and print a SKIPPED banner without it. Tolerances for rates are statistical, and those for latencies
 //! allow for a busy machine.
-#![allow(clippy::disallowed_methods, clippy::print_stderr, clippy::unwrap_used, missing_docs)]
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, missing_docs)]
 
 #[path = "../../../tests/support/cargo.rs"]
 mod cargo;
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::LazyLock;
@@ -54,7 +54,9 @@ fn can_create_lab() -> bool {
     let output = command.output().unwrap();
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
-        eprintln!("########## SKIPPED: a lab cannot be created here: {} ##########", reason.trim());
+        // The test harness captures `eprintln!` and discards it for a passing test, but not direct writes.
+        writeln!(io::stderr(), "########## SKIPPED: a lab cannot be created here: {} ##########", reason.trim())
+            .unwrap();
     }
     output.status.success()
 }
