@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Parses the cluster file, node sets and network partitions. Does not modify the host. Requires spec.sh.
+# Parses the cluster file, node sets and network partitions. Does not modify the host.
 
 # The node names in file order, and each node's attributes.
 nodes=()

@@ -9,6 +9,10 @@ nft_table=dynamomini_netem
 declare -A cut_pref=([4]=7401 [6]=7402)
 declare -A shape_pref=([4]=7403 [6]=7404)
 
+# This host's node name, and the backend that `cut_backend` selected.
+self=
+backend=
+
 # The devices that lead to peers, the peers behind each device, and their addresses by `DEVICE PEER`. The ifb device
 # lists all peers.
 devices=()
@@ -23,11 +27,6 @@ assume_clear=
 
 # The directory for the saved state. Like qdiscs and nftables tables, it does not survive a reboot.
 state_dir=${NETEM_STATE:-/run/dynamomini-netem}
-
-fail() {
-    printf 'netem: %s\n' "$*" >&2
-    return 1
-}
 
 # find_self: prints the cluster node that has one of this host's addresses.
 find_self() {

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Parses scenario files. Does not modify the host. Requires spec.sh and cluster.sh.
+# Parses scenario files. Does not modify the host.
 
 # duration_ms TEXT: prints a duration such as 500ms, 10s, 1.5m or 1h in milliseconds.
 duration_ms() {

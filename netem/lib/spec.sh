@@ -4,17 +4,12 @@
 #
 # On invalid input, a function prints an explanation to standard error and returns 2.
 
-vocabulary_home=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-profiles_file=${NETEM_PROFILES:-$vocabulary_home/profiles.tsv}
-regions_file=${NETEM_REGIONS:-$vocabulary_home/regions.tsv}
+tables_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+profiles_file=${NETEM_PROFILES:-$tables_dir/profiles.tsv}
+regions_file=${NETEM_REGIONS:-$tables_dir/regions.tsv}
 
 # The rate of the tbf qdisc that segments large sends, which limits the speed of every link.
 rate_max_bit=1000000000
-
-usage_error() {
-    printf 'netem: %s\n' "$*" >&2
-    return 2
-}
 
 is_percent() { [[ $1 =~ ^([0-9]{1,2}(\.[0-9]+)?|100(\.0+)?)%$ ]]; }
 is_zero() { [[ $1 =~ ^0+(\.0+)?% ]]; }
@@ -166,12 +161,6 @@ normalize_spec() {
     else
         printf '%s\n' "${out[*]}"
     fi
-}
-
-# rows FILE: prints a file without its comments and blank lines.
-rows() {
-    [ -r "$1" ] || { usage_error "failed to read $1"; return; }
-    sed -e '/^[[:space:]]*#/d' -e '/^[[:space:]]*$/d' "$1"
 }
 
 profile_names() { rows "$profiles_file" | cut -f1; }

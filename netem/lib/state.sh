@@ -1,7 +1,13 @@
 # shellcheck shell=bash
 # The desired state of this host's links. It is loaded before each subcommand, and saved after a successful change.
 
+# The text of the cluster file, and the direction to shape: out, in or both.
+cluster_text=
+shape_direction=
+# Set if the cluster file, node name, direction and device are the same as in the saved state.
+same_layout=
 
+# The netem parameters by peer, and the cuts by `FROM TO`.
 declare -A out_specs=()
 declare -A in_specs=()
 declare -A cuts=()
@@ -52,36 +58,3 @@ state_write() {
 state_begin() { printf '%s\n' "${devices[@]}" >"$state_dir/arrival"; }
 
 state_remove() { rm -f "$state_dir/arrival" "$state_dir/notes" "$state_dir/cluster" "$state_dir/undo"; }
-
-# Prints the seconds since boot. Unlike the wall clock, this time never jumps.
-uptime_seconds() {
-    local now
-    read -r now _ </proc/uptime
-    printf '%s\n' "${now%.*}"
-}
-
-# arm_undo MILLISECONDS: starts a detached process that clears the host after this time, even if the caller has died.
-arm_undo() {
-    local deadline token
-    if [ -n "$dry_run" ]; then
-        printf '# after %s s: netem clear\n' $((($1 + 999) / 1000))
-        return
-    fi
-    deadline=$(($(uptime_seconds) + ($1 + 999) / 1000))
-    token=$$-$RANDOM
-    printf '%s %s\n' "$token" "$deadline" >"$state_dir/undo"
-    # The process must not inherit the lock or the terminal.
-    setsid bash "$netem_home/netem" undo-at "$token" "$deadline" </dev/null >>"$state_dir/undo.log" 2>&1 9>&- &
-}
-
-# undo_at TOKEN UPTIME: clears the host at UPTIME, unless the undo is cancelled or replaced before then.
-undo_at() {
-    local token=
-    while read -r token _ 2>/dev/null <"$state_dir/undo" && [ "$token" = "$1" ]; do
-        if [ "$(uptime_seconds)" -ge "$2" ]; then
-            locked clear_all
-            return
-        fi
-        sleep 1
-    done
-}
